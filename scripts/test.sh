@@ -114,14 +114,27 @@ build() {
   export QUORUMFS_BIN_DIR=$target/debug
 }
 
+# Builds the programs of the releases that the tests of upgrades begin with.
+releases=(1281b58 383fea2) left_out='none()'
+build_earlier() {
+  step "building earlier releases"
+  if git cat-file -e "${releases[0]}" 2>/dev/null; then
+    scripts/earlier.sh "${releases[@]}"
+  else
+    echo "NOT TESTED: upgrades. They need the history of the repository (git fetch --unshallow)"
+    left_out='test(/^upgrades::/)'
+  fi
+}
+
 # Runs the tests that the filter $1 selects. Those of whole clusters limit their number by themselves (tests/src/sandbox.rs).
-run() { step "$2"; cargo nextest run --cargo-quiet --test-threads 6 -E "$1"; }
+run() { step "$2"; cargo nextest run --cargo-quiet --test-threads 6 -E "($1) and not $left_out"; }
 
 first() { build 0; run "not binary(cluster) or ($first_clusters)" "unit tests and a few whole clusters"; }
 rest() {
   lints
   install_tools
   build 1
+  build_earlier
   run "binary(cluster) and not ($first_clusters)" "all other whole clusters"
   step "the model of the leases, and the imports"
   cargo nextest run --cargo-quiet -p quorumfs-leases-model -p quorumfs-structure
@@ -133,10 +146,11 @@ case $part in
   all) first; rest ;;
   rest) rest ;;
   quick) lints; build 0; run 'not binary(cluster)' "unit tests" ;;
-  cluster) install_tools; build "$([ $# -gt 1 ] && echo 0 || echo 1)"; run "binary(cluster)${2:+ and test($2)}" "whole clusters" ;;
+  cluster) install_tools; build "$([ $# -gt 1 ] && echo 0 || echo 1)"; build_earlier; run "binary(cluster)${2:+ and test($2)}" "whole clusters" ;;
   soak)
     install_tools
     build 1
+    build_earlier
     end=$((SECONDS + 60 * ${2:-60}))
     while [ $SECONDS -lt $end ]; do
       seed=$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')

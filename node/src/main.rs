@@ -98,14 +98,9 @@ fn recover_by_hand(settings: RecoverSettings) -> ExitCode {
         false => Consent::Look,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let done = runtime.context("cannot start the runtime").and_then(|runtime| {
-        runtime.block_on(recover(
-            &config,
-            server::LOG_FOLDER,
-            server::METADATA_FILE,
-            consent,
-        ))
-    });
+    let done = runtime
+        .context("cannot start the runtime")
+        .and_then(|runtime| runtime.block_on(recover(&config, consent)));
     match done {
         Ok(report) => {
             print!("{report}");

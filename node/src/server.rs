@@ -47,6 +47,9 @@ use quorumfs_node_parts::leader::write::WritePath;
 use quorumfs_node_parts::membership::bootstrap::{find_membership, watch_members};
 use quorumfs_node_parts::membership::changes::MembershipChanges;
 use quorumfs_node_parts::membership::features;
+use quorumfs_node_parts::membership::formats::{
+    LOG_FOLDER, METADATA_FILE, note_program, require_known_formats,
+};
 use quorumfs_node_parts::membership::identity::DataFolder;
 use quorumfs_node_parts::membership::relocation::Relocations;
 use quorumfs_node_parts::membership::renounce::{Leave, Renounced, Renouncing};
@@ -66,11 +69,6 @@ const EFFECTS_QUEUED_MAX: usize = 4096;
 
 /// Interval at which a node without a log checks whether it has one.
 const TOOK_PART_INTERVAL_MS: u64 = 250;
-
-/// The parts of the data folder that belong together: each has promises that the other completes.
-pub const LOG_FOLDER: &str = "wal";
-/// The database of the metadata; see [`LOG_FOLDER`].
-pub const METADATA_FILE: &str = "metadata.redb";
 
 /// The node cannot continue, but can start again in the same process, without a service manager.
 #[derive(Debug, thiserror::Error)]
@@ -113,7 +111,9 @@ async fn serve_with(
     if let Some(tls) = config.tls.as_ref().filter(|_| has_others(&config)) {
         require_role_of_node(tls, &config.data)?;
     }
+    require_known_formats(&config.data)?;
     let folder = DataFolder::open(&config.data, config.slot)?;
+    note_program(&folder);
     let addresses = Addresses {
         grpc: config.grpc.clone(),
         http: config.http.clone(),

@@ -1,5 +1,7 @@
 //! A cluster of real nodes on this machine, and what can be done to it.
 
+mod builder;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::Mutex;
@@ -9,6 +11,7 @@ use nix::sys::signal::Signal;
 
 use serde::Deserialize;
 
+pub use self::builder::ClusterBuilder;
 use crate::Sandbox;
 pub use crate::answers::{MemberView, RecoveryStatus, Status, StatusLeader, StatusNode, StatusWal};
 use crate::environment::{HANG, binary, wait_for, wait_until};
@@ -46,173 +49,6 @@ enum Leadership {
     MayFail,
 }
 
-/// Least time without a heartbeat after which nodes with a steady leader stand for election.
-const STEADY_ELECTION_MS: &str = "5000";
-
-/// How a cluster is to be; see [`Cluster::start`] for the usual one.
-#[derive(Debug)]
-pub struct ClusterBuilder<'a> {
-    sandbox: &'a Sandbox,
-    name: String,
-    nodes: usize,
-    founders: Option<usize>,
-    proxied: bool,
-    leadership: Leadership,
-    data_folders: Vec<(usize, PathBuf)>,
-    arguments: Vec<String>,
-    environment: Vec<(usize, String, String)>,
-    guard: Option<Guard>,
-}
-
-/// How the REST interface of a cluster is guarded.
-#[derive(Clone, Debug)]
-enum Guard {
-    /// By tokens, over HTTP.
-    Tokens,
-    /// By tokens, over HTTPS with certificates of this authority.
-    Tls(PathBuf),
-}
-
-impl<'a> ClusterBuilder<'a> {
-    /// 1, 3, 5 or 7; 3 unless said.
-    pub fn nodes(mut self, nodes: usize) -> Self {
-        self.nodes = nodes;
-        self
-    }
-
-    /// How many of them make the cluster; the others are started by the test, and join it. All, unless said.
-    pub fn founders(mut self, founders: usize) -> Self {
-        self.founders = Some(founders);
-        self
-    }
-
-    /// A prefix for the data folders, where a test has several clusters.
-    pub fn name(mut self, name: &str) -> Self {
-        self.name = format!("{name}-");
-        self
-    }
-
-    /// Nodes are killed, stopped or started again: elections take the time that they take for users.
-    pub fn for_faults(mut self) -> Self {
-        self.leadership = Leadership::MayFail;
-        self
-    }
-
-    /// Every node is reached through a [`Proxy`], by mounts and by the other nodes.
-    pub fn proxied(mut self) -> Self {
-        self.proxied = true;
-        self.for_faults()
-    }
-
-    /// Where the node of this slot keeps its data.
-    pub fn data_folder(mut self, slot: usize, folder: PathBuf) -> Self {
-        self.data_folders.push((slot, folder));
-        self
-    }
-
-    /// More arguments for every node.
-    pub fn arguments(mut self, arguments: &[&str]) -> Self {
-        self.arguments.extend(arguments.iter().map(ToString::to_string));
-        self
-    }
-
-    /// The REST interface requires tokens; [`Cluster::http`] shows those of the nodes themselves.
-    pub fn guarded(mut self) -> Self {
-        self.guard = Some(Guard::Tokens);
-        self
-    }
-
-    /// Like [`ClusterBuilder::guarded`], with these files for TLS.
-    pub fn tls(mut self, authority: &Path, certificate: &Path, key: &Path) -> Self {
-        for (flag, file) in [
-            ("--tls-ca", authority),
-            ("--tls-cert", certificate),
-            ("--tls-key", key),
-        ] {
-            let file = file.to_str().expect("UTF-8").to_string();
-            self.arguments.extend([flag.to_string(), file]);
-        }
-        self.guard = Some(Guard::Tls(authority.to_path_buf()));
-        self
-    }
-
-    /// An environment variable for the node of this slot.
-    pub fn variable(mut self, slot: usize, name: &str, value: &str) -> Self {
-        self.environment.push((slot, name.to_string(), value.to_string()));
-        self
-    }
-
-    /// The cluster, with no node running.
-    pub fn build(self) -> Cluster<'a> {
-        let listen: Vec<String> = (0..self.nodes).map(|_| self.sandbox.address()).collect();
-        let members = match self.proxied {
-            false => listen.clone(),
-            true => (0..self.nodes).map(|_| self.sandbox.address()).collect(),
-        };
-        let node = |index: usize| {
-            let slot = index + 1;
-            let name = format!("{}node-{slot}", self.name);
-            let given = self
-                .data_folders
-                .iter()
-                .find(|(s, _)| *s == slot)
-                .map(|(_, folder)| folder.clone());
-            let data = given.unwrap_or_else(|| self.sandbox.path(&name));
-            let address = self.sandbox.address();
-            let token = || data.join("admin-token");
-            let http = match &self.guard {
-                None => Http::new(&address),
-                Some(Guard::Tokens) => Http::new(&address).with_token_in(token()),
-                Some(Guard::Tls(authority)) => {
-                    Http::over_tls(&address, authority, None).with_token_in(token())
-                }
-            };
-            Node {
-                slot,
-                listen: listen[index].clone(),
-                http,
-                data,
-                log: self.sandbox.log_path(&name),
-                arguments: self.arguments.clone(),
-                environment: self
-                    .environment
-                    .iter()
-                    .filter(|(of, _, _)| *of == slot)
-                    .map(|(_, name, value)| (name.clone(), value.clone()))
-                    .chain(
-                        self.guard
-                            .is_none()
-                            .then(|| ("QUORUMFS_OPEN".into(), "true".into())),
-                    )
-                    .chain(
-                        (self.leadership == Leadership::Steady)
-                            .then(|| ("QUORUMFS_ELECTION_MS".into(), STEADY_ELECTION_MS.into())),
-                    )
-                    .collect(),
-                proxy: self
-                    .proxied
-                    .then(|| Proxy::start(&members[index], &listen[index])),
-                process: Mutex::new(None),
-            }
-        };
-        Cluster {
-            sandbox: self.sandbox,
-            founders: self.founders.unwrap_or(self.nodes),
-            leadership: self.leadership,
-            nodes: (0..self.nodes).map(node).collect(),
-            members,
-        }
-    }
-
-    /// The cluster, running and ready.
-    pub fn start(self) -> Cluster<'a> {
-        let cluster = self.build();
-        (1..=cluster.founders).for_each(|slot| cluster.start_node(slot));
-        cluster.wait_ready();
-        cluster
-    }
-}
-
 /// A cluster. Nodes are named by their slot, from 1. All methods take `&self`: helper threads kill and start nodes
 /// while the test goes on.
 #[derive(Debug)]
@@ -237,18 +73,7 @@ impl<'a> Cluster<'a> {
 
     /// To say how it is to be.
     pub fn builder(sandbox: &'a Sandbox) -> ClusterBuilder<'a> {
-        ClusterBuilder {
-            sandbox,
-            name: String::new(),
-            nodes: 3,
-            founders: None,
-            proxied: false,
-            leadership: Leadership::Steady,
-            data_folders: Vec::new(),
-            arguments: Vec::new(),
-            environment: Vec::new(),
-            guard: None,
-        }
+        ClusterBuilder::new(sandbox)
     }
 
     fn node(&self, slot: usize) -> &Node {
@@ -302,9 +127,14 @@ impl<'a> Cluster<'a> {
 
     /// The command that starts one node.
     pub fn command(&self, slot: usize) -> Command {
+        self.command_of(&binary("quorumfs-node"), slot)
+    }
+
+    /// The command that starts one node with another program, such as that of an earlier release.
+    pub fn command_of(&self, program: &Path, slot: usize) -> Command {
         let node = self.node(slot);
         let founders = self.members[..self.founders].join(",");
-        let mut command = Command::new(binary("quorumfs-node"));
+        let mut command = Command::new(program);
         command
             .args(["--slot", &slot.to_string()])
             .args(match slot <= self.founders {
@@ -329,14 +159,15 @@ impl<'a> Cluster<'a> {
 
     /// Starts one node that does not run.
     pub fn start_node(&self, slot: usize) {
+        self.start_node_by(slot, self.command(slot));
+    }
+
+    /// Starts one node that does not run, by this command.
+    pub fn start_node_by(&self, slot: usize, command: Command) {
         let mut process = self.node(slot).process.lock().expect("no panic under the lock");
         assert!(process.is_none(), "node {slot} runs already");
         let name = format!("node {slot}");
-        *process = Some(ManagedProcess::start(
-            &name,
-            self.command(slot),
-            &self.node(slot).log,
-        ));
+        *process = Some(ManagedProcess::start(&name, command, &self.node(slot).log));
     }
 
     /// Starts every node.
@@ -563,6 +394,32 @@ impl<'a> Cluster<'a> {
             let mut said = log.lines().filter(|line| !line.starts_with("--- test:"));
             said.find(|line| line.contains(text)).map(ToString::to_string)
         })
+    }
+
+    /// Runs the administrator's command with these arguments, for the nodes in `slots`.
+    pub fn quorumfs(&self, slots: &[usize], arguments: &[&str]) -> std::process::Output {
+        let nodes: Vec<&str> = slots.iter().map(|slot| self.http(*slot).address()).collect();
+        let mut command = Command::new(binary("quorumfs"));
+        command.env("QUORUMFS_NODE", nodes.join(",")).args(arguments);
+        command.output().expect("run quorumfs")
+    }
+
+    /// Waits until `quorumfs status` of one node prints this text; returns its exit code, and all that it printed.
+    #[track_caller]
+    pub fn wait_status(&self, slot: usize, text: &str) -> (i32, String) {
+        let start = Stopwatch::start();
+        loop {
+            let output = self.quorumfs(&[slot], &["status"]);
+            let shown = String::from_utf8_lossy(&output.stdout).into_owned();
+            if shown.contains(text) {
+                return (output.status.code().expect("it ended by itself"), shown);
+            }
+            assert!(
+                start.elapsed() < HANG,
+                "node {slot} does not say {text:?}: {output:?}"
+            );
+            std::thread::sleep(Duration::from_millis(200));
+        }
     }
 
     /// Mounts the cluster in a fresh folder.

@@ -164,6 +164,14 @@ pub fn bad_sectors_library(sandbox: &Sandbox) -> PathBuf {
     library
 }
 
+/// Returns a text that changes with any name, owner, mode, time of writing or byte below `folder`.
+pub fn fingerprint(folder: &Path) -> String {
+    crate::shell(&format!(
+        "cd '{}'; find . -printf '%P %U:%G %m %T@\\n' | sort; find . -type f | sort | xargs cksum",
+        folder.display()
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -65,6 +65,17 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
+/// The program `name` of the release at `commit`.
+pub fn earlier_binary(commit: &str, name: &str) -> PathBuf {
+    let path = target_folder().join("earlier").join(commit).join(name);
+    assert!(
+        path.is_file(),
+        "{} is missing: scripts/earlier.sh {commit}",
+        path.display()
+    );
+    path
+}
+
 /// `full` times `QUORUMFS_TEST_SCALE` (default 0.25): how much of the promised size this run tries.
 pub fn scaled(full: u64) -> u64 {
     let scale: f64 = match std::env::var("QUORUMFS_TEST_SCALE") {

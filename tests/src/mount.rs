@@ -29,6 +29,8 @@ pub struct MountOptions {
     pub directory: Option<PathBuf>,
     /// Environment variables of its process.
     pub variables: Vec<(String, String)>,
+    /// The program, if it is not today's.
+    pub program: Option<PathBuf>,
 }
 
 impl MountOptions {
@@ -69,7 +71,7 @@ impl Mount {
             .subdirectory
             .map(|path| format!(":{path}"))
             .unwrap_or_default();
-        let mut command = Command::new(binary("quorumfs-mount"));
+        let mut command = Command::new(options.program.unwrap_or_else(|| binary("quorumfs-mount")));
         command
             .arg(format!("{members}{below}"))
             .arg(&directory)

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope};
-use quorumfs_proto::{ClientRequest, ClientResponse, InodeNumber, Refusal, SessionId, limits};
+use quorumfs_proto::{ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, limits};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
 use tokio_stream::wrappers::ReceiverStream;
@@ -139,6 +139,27 @@ fn decode(reply: &[u8]) -> ClientResponse {
             reason: format!("cannot decode the reply: {error}"),
         })
     })
+}
+
+/// Whether a call was refused for `reason` because the leader's program does not know it.
+pub(crate) fn is_unknown_call(reason: &str) -> bool {
+    reason.starts_with("malformed")
+}
+
+/// Logs that the leader refused a call as invalid, and returns the error for the caller.
+pub(crate) fn invalid_call(reason: &str) -> FsError {
+    static TOLD: std::sync::Once = std::sync::Once::new();
+    if !is_unknown_call(reason) {
+        tracing::error!(reason, "the cluster refused a call as invalid");
+        return FsError::InvalidArgument;
+    }
+    TOLD.call_once(|| {
+        tracing::warn!(
+            "the nodes run an older program than this mount: what they do not know is refused, such as locks (ENOLCK), \
+             fallocate and quotas (EOPNOTSUPP); upgrade the nodes"
+        );
+    });
+    FsError::NotSupported
 }
 
 /// Describes a reply for the log.

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::ClientTlsConfig;
 
-use crate::calls::{QUERIES_MAX, describe_reply};
+use crate::calls::{QUERIES_MAX, describe_reply, invalid_call};
 use crate::chunk::FreshChunk;
 use crate::chunk_reader::ChunkReader;
 use crate::chunk_writer::ChunkWriter;
@@ -355,10 +355,7 @@ impl Client {
                 .ok_or(FsError::Io)?;
             Ok(reply.map(|reply| match reply {
                 ClientResponse::Answer(answer) => answer,
-                ClientResponse::Refused(Refusal::Invalid { reason }) => {
-                    tracing::error!(reason, "the cluster refused a query as invalid");
-                    Err(FsError::InvalidArgument)
-                }
+                ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
                 reply => {
                     tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");
                     Err(FsError::Io)

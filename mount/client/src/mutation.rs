@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::calls::{Calls, describe_reply};
+use crate::calls::{Calls, describe_reply, invalid_call};
 use crate::chunk::{Claim, FreshChunk};
 use crate::chunk_writer::ChunkWriter;
 use crate::connector::Backoff;
@@ -243,15 +243,7 @@ impl PendingMutation {
                         None => FsError::TimedOut,
                     }
                 }
-                (ClientResponse::Refused(Refusal::Invalid { reason }), None) => {
-                    let RequestId {
-                        session,
-                        lane,
-                        sequence,
-                    } = self.lane.request();
-                    tracing::error!(%session, lane = lane.0, sequence, reason, "the cluster refused a command as invalid");
-                    FsError::InvalidArgument
-                }
+                (ClientResponse::Refused(Refusal::Invalid { reason }), None) => invalid_call(&reason),
                 (ClientResponse::Refused(Refusal::NeverDecided), given_up) => {
                     sessions.mark_lost(&self.epoch, "it has ended");
                     return match given_up {

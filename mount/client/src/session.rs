@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, SessionSecret};
 use tokio::sync::{Notify, watch};
 
-use crate::calls::{Calls, describe_reply};
+use crate::calls::{Calls, describe_reply, is_unknown_call};
 use crate::chunk::SessionChunks;
 use crate::lanes::Lanes;
 use crate::leader_link::LeaderLink;
@@ -142,8 +142,7 @@ async fn open_new(
             }
             // The leader runs an older program without this call.
             Some(ClientResponse::Refused(Refusal::Invalid { reason }))
-                if matches!(call, ClientRequest::OpenSessionWithKey { .. })
-                    && reason.starts_with("malformed") =>
+                if matches!(call, ClientRequest::OpenSessionWithKey { .. }) && is_unknown_call(&reason) =>
             {
                 call = ClientRequest::OpenSession {
                     session,

@@ -175,7 +175,7 @@ impl<C: Cluster> Filesystem<C> {
             if state.decider == Decider::Mount {
                 return Ok(state.held.first_conflict(&lock));
             }
-            let known = self.ask(Query::locks(inode)).await?;
+            let known = self.ask(Query::locks(inode)).await.map_err(for_locks)?;
             drop(state);
             if known.decider.is_none() {
                 return Ok(known.held.first_conflict(&lock));
@@ -304,9 +304,7 @@ impl<C: Cluster> Filesystem<C> {
                 if is_undecided(error) {
                     self.state_locks_later(file, &mut state);
                 }
-                // The lock is in bounds, so the nodes are of an earlier version.
-                let is_unknown = error == FsError::InvalidArgument;
-                return Err(if is_unknown { FsError::NoLocks } else { error });
+                return Err(for_locks(error));
             }
         };
         let LockResult::Taken { decides } = result else {
@@ -506,6 +504,14 @@ impl<C: Cluster> Filesystem<C> {
                 Err(FsError::Io)
             }
         }
+    }
+}
+
+/// Programs know ENOLCK as the answer of a server without locks, which nodes of an earlier version are.
+fn for_locks(error: FsError) -> FsError {
+    match error {
+        FsError::NotSupported => FsError::NoLocks,
+        other => other,
     }
 }
 

@@ -21,6 +21,7 @@
 
 mod header;
 mod layout;
+mod unchanged;
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -32,6 +33,7 @@ use parking_lot::Mutex;
 
 use self::header::{Found, Header};
 use self::layout::{BLOCK_BYTES, Run, SUM_BYTES};
+pub use self::unchanged::UnchangedFile;
 
 /// Called with a description of the damage, once for each read that finds damage.
 pub type OnDamage = Arc<dyn Fn(&str) + Send + Sync>;

@@ -14,10 +14,27 @@ use super::error::ConsensusError;
 use super::fatal::FatalSignal;
 use super::log::LogStore;
 use super::position::decode_position;
+use super::types::LogId;
+use super::wal::memory::LogMemory;
 use quorumfs_metadata::{MetadataStore, Position};
 
 /// Makes `log` fit the state at position `state`, if possible.
 pub async fn fit_log(log: &LogStore, state: &Position) -> Result<(), ConsensusError> {
+    let Some(applied) = log.with_index(|index| missed_cut(index, state))? else {
+        return Ok(());
+    };
+    tracing::warn!(%applied, "the log was not cut behind the last snapshot; it is cut now");
+    let mut log = log.clone();
+    let before = applied.index.checked_sub(1).and_then(|index| log.log_id(index));
+    let cut = async {
+        log.truncate_after(before).await?;
+        log.purge(applied).await
+    };
+    cut.await.map_err(ConsensusError::Fit)
+}
+
+/// Checks that `log` and `state` belong together. Returns the last applied entry if the log must be cut to end there.
+pub fn missed_cut(log: &LogMemory, state: &Position) -> Result<Option<LogId>, ConsensusError> {
     let (applied, _) = decode_position(state)?;
     let held = log.range();
     let next = applied.map_or(0, |applied| applied.index + 1);
@@ -28,33 +45,23 @@ pub async fn fit_log(log: &LogStore, state: &Position) -> Result<(), ConsensusEr
         });
     }
     let Some(applied) = applied else {
-        return Ok(());
+        return Ok(None);
     };
     let contradiction = |logged| ConsensusError::Contradiction {
         logged,
         applied: applied.to_string(),
     };
     match log.log_id(applied.index) {
-        Some(logged) if logged < applied => {
-            // Another leader committed the applied entry in its place: the log's entry and all after it never were
-            // committed.
-            tracing::warn!(%logged, %applied, "the log was not cut behind the last snapshot; it is cut now");
-            let mut log = log.clone();
-            let before = applied.index.checked_sub(1).and_then(|index| log.log_id(index));
-            let cut = async {
-                log.truncate_after(before).await?;
-                log.purge(applied).await
-            };
-            cut.await.map_err(ConsensusError::Fit)
-        }
+        // Another leader committed the applied entry in its place: the log's entry and all after it never were committed.
+        Some(logged) if logged < applied => Ok(Some(applied)),
         Some(logged) if logged > applied => Err(contradiction(logged.to_string())),
-        Some(_) => Ok(()),
+        Some(_) => Ok(None),
         // The log ends before it: the missing entries were applied, and the log continues after them.
         None => match log.last_log_id() {
             Some(last) if last.index < applied.index && last > applied => {
                 Err(contradiction(last.to_string()))
             }
-            _ => Ok(()),
+            _ => Ok(None),
         },
     }
 }

@@ -196,8 +196,12 @@ impl LogStore {
 
     /// Whether the log has never had an entry or a vote.
     pub fn is_empty(&self) -> bool {
-        let memory = self.0.shared.memory.lock();
-        memory.vote.is_none() && memory.last_log_id().is_none()
+        self.with_index(LogMemory::is_empty)
+    }
+
+    /// Answers a short `question` about the index of the log.
+    pub fn with_index<T>(&self, question: impl FnOnce(&LogMemory) -> T) -> T {
+        question(&self.0.shared.memory.lock())
     }
 
     /// Returns the entry up to which whole files can be purged; see [`LogMemory::purgeable`].
@@ -213,11 +217,6 @@ impl LogStore {
     /// Returns the id of entry `index`, if the log has it.
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         self.0.shared.memory.lock().log_id(index)
-    }
-
-    /// Returns the id of the last entry, or the purge mark if there is none.
-    pub fn last_log_id(&self) -> Option<LogId> {
-        self.0.shared.memory.lock().last_log_id()
     }
 
     /// Returns the id of the last purged entry.
@@ -391,7 +390,8 @@ fn purged_error(wanted: u64, first: u64) -> io::Error {
     )
 }
 
-fn read_held(held: &Held) -> io::Result<Entry> {
+/// Returns an entry, from its file if it is not in memory.
+pub fn read_held(held: &Held) -> io::Result<Entry> {
     let (
         file,
         EntryLocation {

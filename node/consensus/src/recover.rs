@@ -10,16 +10,30 @@ use quorumfs_proto::{Member, NodeId};
 
 use super::error::ConsensusError;
 use super::fatal::FatalSignal;
-use super::fit::fit_log;
-use super::log::LogStore;
+use super::fit::{fit_log, missed_cut};
+use super::log::{LogStore, read_held};
 use super::options::ConsensusOptions;
 use super::position::decode_position;
 use super::types::{Entry, LogId, TypeConfig, Vote, VoterId, member};
-use quorumfs_metadata::MetadataStore;
+use super::wal::WalError;
+use super::wal::files::WalDirectory;
+use quorumfs_metadata::Position;
+
+/// Refuses the log in `directory` if a later program wrote it. Changes nothing; whatever else is wrong is found when it is opened.
+///
+/// # Errors
+/// [`WalError::UnknownVersion`].
+pub fn require_known_log(directory: &std::path::Path) -> Result<(), WalError> {
+    match WalDirectory::look_at(directory) {
+        Err(later @ WalError::UnknownVersion { .. }) => Err(later),
+        _ => Ok(()),
+    }
+}
 
 /// The log and state of a node that is down.
 pub struct Remains {
-    log: LogStore,
+    options: ConsensusOptions,
+    state: Position,
     /// Term and index of the last entry; `None` if there is none.
     pub last: Option<(u64, u64)>,
     /// The last entry in the durable state.
@@ -31,36 +45,28 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// Opens log and state. An error that costs the incarnation means that this node has lost entries or promises: the
-    /// cluster must not be continued from it.
-    pub async fn open(
-        options: &ConsensusOptions,
-        metadata: &MetadataStore,
-    ) -> Result<Remains, ConsensusError> {
-        let (directory, wal) = (options.directory.clone(), options.wal.clone());
-        let opened =
-            quorumfs_tasks::blocking(move || LogStore::open(&directory, &wal, FatalSignal::default()));
-        let log = opened.await.map_err(std::io::Error::other)??;
-        let state = metadata.durable_position();
+    /// Reads the log that belongs to metadata at `state`, and changes nothing. Blocking. An error that costs the incarnation
+    /// means that this node has lost entries or promises: the cluster must not be continued from it.
+    pub fn read(options: ConsensusOptions, state: Position) -> Result<Remains, ConsensusError> {
+        let mut log = WalDirectory::look_at(&options.directory)?;
         if log.is_empty() {
             return Err(match state.log_id {
                 Some(_) => ConsensusError::LogLost { index: state.index },
                 None => ConsensusError::AllLost,
             });
         }
-        fit_log(&log, &state).await?;
+        if let Some(applied) = missed_cut(&log, &state)? {
+            log.truncate_after(None);
+            log.purge(applied);
+        }
         let (_, stored) = decode_position(&state)?;
         let mut membership = stored.membership().clone();
         let held = log.range();
         for index in held.start.max(state.index)..held.end {
-            let (log, entry) = (log.clone(), index);
-            let read = quorumfs_tasks::blocking(move || log.read_entry(entry));
-            if let Some(Entry {
-                payload: EntryPayload::Membership(newer),
-                ..
-            }) = read.await.map_err(std::io::Error::other)??
-            {
-                membership = newer;
+            for held in log.read(index..index + 1, u64::MAX) {
+                if let EntryPayload::Membership(newer) = read_held(&held)?.payload {
+                    membership = newer;
+                }
             }
         }
         let sets = membership.get_joint_config().iter();
@@ -69,16 +75,22 @@ impl Remains {
             applied: state.index,
             members: membership.nodes().map(|(id, node)| member(*id, node)).collect(),
             voters: sets.map(|set| set.iter().map(|id| id.0).collect()).collect(),
-            log,
+            options,
+            state,
         })
     }
 
     /// Makes `own` the only member, by an entry after all others in the log, which counts as committed from then on.
     /// Durable when it returns.
-    pub async fn make_only_voter(mut self, own: &Member) -> Result<(), ConsensusError> {
+    pub async fn make_only_voter(self, own: &Member) -> Result<(), ConsensusError> {
         type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
+        let ConsensusOptions { directory, wal, .. } = self.options;
+        let opened =
+            quorumfs_tasks::blocking(move || LogStore::open(&directory, &wal, FatalSignal::default()));
+        let mut log = opened.await.map_err(std::io::Error::other)??;
+        fit_log(&log, &self.state).await?;
         let id = VoterId(own.id);
-        let voted = self.log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+        let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let (last_term, next) = self.last.map_or((0, 0), |(term, index)| (term, index + 1));
         let term = voted.max(last_term) + 1;
         let log_id = LogId::new(LeaderId::new_committed(term, id), next);
@@ -91,12 +103,11 @@ impl Remains {
             log_id,
             payload: EntryPayload::Membership(alone),
         };
-        let appended = self.log.blocking_append([entry]).await;
+        let appended = log.blocking_append([entry]).await;
         appended.map_err(|error| ConsensusError::Fit(std::io::Error::other(error)))?;
-        self.log.save_committed(Some(log_id)).await?;
+        log.save_committed(Some(log_id)).await?;
         // This writes the vote, and with it the changes above.
-        self.log.save_vote(&Vote::new_committed(term, id)).await?;
-        let log = self.log.clone();
+        log.save_vote(&Vote::new_committed(term, id)).await?;
         let closed = quorumfs_tasks::blocking(move || log.close()).await;
         Ok(closed.map_err(std::io::Error::other)?)
     }

@@ -11,7 +11,7 @@ use std::fmt;
 use quorumfs_proto::{Addresses, Member, NodeId};
 use serde::{Deserialize, Serialize};
 
-use quorumfs_metadata::{ApplyResult, LogCommand};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, level};
 
 /// [`NodeId`] for openraft. It is a separate type because openraft's storage suite makes ids from numbers, which only
 /// tests may do.
@@ -63,5 +63,16 @@ pub fn member(id: VoterId, addresses: &Addresses) -> Member {
     Member {
         id: id.0,
         addresses: addresses.clone(),
+    }
+}
+
+/// Returns the feature level that begins with `entry`, if this program does not know it.
+pub fn unknown_feature_level(entry: &Entry) -> Option<u32> {
+    match &entry.payload {
+        openraft::EntryPayload::Normal(LogCommand {
+            body: LogBody::RaiseFeatureLevel { level },
+            ..
+        }) if *level > level::NEWEST => Some(*level),
+        _ => None,
     }
 }

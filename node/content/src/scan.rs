@@ -13,7 +13,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
@@ -54,6 +54,25 @@ pub struct Condition {
     pub torn_records: u64,
 }
 
+/// Whether the header of a segment matches its checksum.
+///
+/// # Errors
+/// [`ContentError::UnknownVersion`] if a later program wrote it.
+pub fn has_whole_header(file: &File, path: &Path) -> Result<bool, ContentError> {
+    let mut header = [0; SEGMENT_HEADER_BYTES as usize];
+    match read_exact_at(file, &mut header, 0) {
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
+        read => read.map_err(|source| ContentError::io("read", path, source))?,
+    }
+    match segment_version(&header) {
+        Some(found) if found != FORMAT_VERSION => Err(ContentError::UnknownVersion {
+            path: path.to_path_buf(),
+            found,
+        }),
+        version => Ok(version.is_some()),
+    }
+}
+
 /// Opens the segment at `path`. Returns `Ok(None)` if it was created but never used, so that it can be removed.
 pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
     let failed = |action| {
@@ -66,15 +85,10 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         .open(&path)
         .map_err(failed("open"))?;
     let file_bytes = file.metadata().map_err(failed("inspect"))?.len();
-    let mut condition = Condition::default();
-    let mut header = [0; SEGMENT_HEADER_BYTES as usize];
-    let header_bytes = file_bytes.min(SEGMENT_HEADER_BYTES) as usize;
-    read_exact_at(&file, &mut header[..header_bytes], 0).map_err(failed("read"))?;
-    match segment_version(&header) {
-        Some(FORMAT_VERSION) => {}
-        Some(found) => return Err(ContentError::UnknownVersion { path, found }),
-        None => condition.header_damaged = true,
-    }
+    let mut condition = Condition {
+        header_damaged: !has_whole_header(&file, &path)?,
+        ..Condition::default()
+    };
 
     if let Some((footer, table)) = read_footer(&file, salt, file_bytes).map_err(failed("read"))? {
         // Space that is not freed now is freed with the segment.

@@ -25,7 +25,7 @@ use super::index::{Index, RecordLocation};
 use super::io_thread::IoThread;
 use super::options::{ContentOptions, Unlisted};
 use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
-use super::scan::{Condition, open_segment};
+use super::scan::{Condition, has_whole_header, open_segment};
 use super::segment::{Segment, drop_cached, parse_file_name};
 use super::space::Space;
 use super::writer::{Appended, OpenSegment, SegmentWriter};
@@ -99,6 +99,21 @@ pub struct ContentStore {
 }
 
 impl ContentStore {
+    /// Refuses the store in `directory` if a later program wrote a part of it. Changes nothing; whatever else is wrong is found
+    /// when it is opened.
+    ///
+    /// # Errors
+    /// [`ContentError::UnknownVersion`].
+    pub fn require_known_format(directory: &Path) -> Result<(), ContentError> {
+        for (_, _, path) in list_segments(directory).unwrap_or_default() {
+            let header = File::open(&path).map(|file| has_whole_header(&file, &path));
+            if let Ok(Err(later @ ContentError::UnknownVersion { .. })) = header {
+                return Err(later);
+            }
+        }
+        Ok(())
+    }
+
     /// Opens the store in `directory`, which is created if it does not exist, and rebuilds the index. All chunks held
     /// afterwards are durable.
     ///

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorumfs_blocks::{BlockFile, Kind, OnDamage, convert, is_medium_error, kind_of};
+use quorumfs_blocks::{BlockFile, Kind, OnDamage, UnchangedFile, convert, is_medium_error, kind_of};
 use redb::ReadableDatabase as _;
 
 use super::fault::StorageFault;
@@ -115,6 +115,24 @@ impl Database {
                 .map_err(StorageFault::io("open the metadata database"))?;
             let blocks = BlockFile::open(file, damage.for_blocks()).map_err(redb::StorageError::Io)?;
             Ok(builder.create_with_backend(blocks)?)
+        })?;
+        let database = Database { redb, damage };
+        database.create_missing_tables()?;
+        Ok(database)
+    }
+
+    /// Opens the file at `path` so that nothing is ever written to it.
+    pub(super) fn look_at(
+        path: &Path,
+        cache_bytes: usize,
+        damage: DamageSignal,
+    ) -> Result<Database, StorageFault> {
+        let file = File::open(path).map_err(cannot_open("open the metadata database"))?;
+        let redb = guarded(&damage, || {
+            let file = UnchangedFile::open(file).map_err(redb::StorageError::Io)?;
+            Ok(redb::Builder::new()
+                .set_cache_size(cache_bytes)
+                .create_with_backend(file)?)
         })?;
         let database = Database { redb, damage };
         database.create_missing_tables()?;

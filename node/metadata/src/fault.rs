@@ -86,6 +86,19 @@ impl StorageFault {
         }
     }
 
+    /// Whether a later program could go on.
+    pub(super) fn is_of_later_program(&self) -> bool {
+        match self {
+            StorageFault::Decode(DecodeError::UnknownVersion { .. })
+            | StorageFault::UnknownFormat { .. }
+            | StorageFault::UnknownFeatures { .. } => true,
+            StorageFault::Database(error) => {
+                matches!(&**error, redb::Error::Io(error) if error.kind() == std::io::ErrorKind::Unsupported)
+            }
+            _ => false,
+        }
+    }
+
     pub(super) fn damaged(what: impl Into<String>) -> StorageFault {
         StorageFault::Damaged { what: what.into() }
     }

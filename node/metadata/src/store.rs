@@ -62,8 +62,38 @@ impl MetadataStore {
         {
             create_empty(path, options)?;
         }
-        let damage = DamageSignal::default();
-        let database = Database::open(path, options.cache_bytes, damage.clone())?;
+        let database = Database::open(path, options.cache_bytes, DamageSignal::default())?;
+        MetadataStore::with(database, path, options)
+    }
+
+    /// Opens the database file at `path` to be read: it stays as it is, to the byte.
+    ///
+    /// # Errors
+    /// As [`MetadataStore::open`].
+    pub fn look_at(path: &Path) -> Result<MetadataStore, StorageFault> {
+        let options = MetadataOptions::default();
+        let database = Database::look_at(path, options.cache_bytes, DamageSignal::default())?;
+        MetadataStore::with(database, path, options)
+    }
+
+    /// Refuses the database at `path` if a later program wrote it. Changes nothing; whatever else is wrong is found when it is
+    /// opened.
+    ///
+    /// # Errors
+    /// What this program does not know.
+    pub fn require_known_format(path: &Path) -> Result<(), StorageFault> {
+        match MetadataStore::look_at(path) {
+            Err(fault) if fault.is_of_later_program() => Err(fault),
+            _ => Ok(()),
+        }
+    }
+
+    fn with(
+        database: Database,
+        path: &Path,
+        options: MetadataOptions,
+    ) -> Result<MetadataStore, StorageFault> {
+        let damage = database.damage().clone();
         Ok(MetadataStore {
             path: path.to_path_buf(),
             options,

@@ -7,10 +7,11 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use nix::sys::stat::{Mode, umask};
+use nix::unistd::{Uid, setgid, setuid};
 use tracing::warn;
 
 /// Mode of a folder.
@@ -25,6 +26,20 @@ const DEPTH_MAX: usize = 4;
 /// before threads exist.
 pub fn keep_new_files_private() {
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
+}
+
+/// Makes a process of root one of the user who owns `folder`, for good: the files that root would create there, the service could
+/// not open.
+///
+/// # Errors
+/// Those of the system calls.
+pub fn become_owner_of(folder: &Path) -> io::Result<()> {
+    let owner = fs::metadata(folder)?;
+    if Uid::effective().is_root() {
+        setgid(owner.gid().into())?;
+        setuid(owner.uid().into())?;
+    }
+    Ok(())
 }
 
 /// Removes the permissions of other users from `folder` and everything in it. A file that cannot be examined or changed

@@ -6,11 +6,12 @@ use anyhow::Context as _;
 use quorumfs_proto::ClusterId;
 use tracing::info;
 
-use super::{LOG_FOLDER, METADATA_FILE, log_only};
+use super::log_only;
 use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
 use quorumfs_node_parts::config::Config;
+use quorumfs_node_parts::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
 use quorumfs_node_parts::membership::renounce::Renounced;
 use quorumfs_node_parts::node::Node;
 
@@ -29,7 +30,7 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     };
     let opened = quorumfs_tasks::blocking(move || {
         log_only::tidy(&data)?;
-        let (content, report) = ContentStore::open(&data.join("content"), content_options)
+        let (content, report) = ContentStore::open(&data.join(CONTENT_FOLDER), content_options)
             .context("cannot open the content store")?;
         info!(
             segments = report.segments,

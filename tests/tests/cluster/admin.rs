@@ -1,18 +1,7 @@
 //! The administrator's command against a real cluster.
 
-use std::process::{Command, Output};
-
 use nix::sys::signal::Signal;
-use quorumfs_tests::environment::binary;
 use quorumfs_tests::{Cluster, Sandbox, shell};
-
-/// Runs `quorumfs` with these arguments, for the nodes in `slots`.
-fn quorumfs(cluster: &Cluster<'_>, slots: &[usize], arguments: &[&str]) -> Output {
-    let nodes: Vec<&str> = slots.iter().map(|slot| cluster.http(*slot).address()).collect();
-    let mut command = Command::new(binary("quorumfs"));
-    command.env("QUORUMFS_NODE", nodes.join(",")).args(arguments);
-    command.output().expect("run quorumfs")
-}
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
@@ -24,7 +13,7 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();
     let said = |arguments: &[&str]| {
-        let output = quorumfs(&cluster, &[1, 2], arguments);
+        let output = cluster.quorumfs(&[1, 2], arguments);
         assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
         text(&output.stdout)
     };
@@ -42,7 +31,7 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     assert!(said(&["quota", "get", "a b"]).contains(" of 1.0 MiB"));
     said(&["quota", "remove", "a b"]);
     said(&["rm", "a b/ä%.txt", "a b"]);
-    let absent = quorumfs(&cluster, &[1], &["get", "a b"]);
+    let absent = cluster.quorumfs(&[1], &["get", "a b"]);
     assert_eq!(absent.status.code(), Some(2));
     assert!(text(&absent.stderr).contains("does not exist"));
     assert_eq!(said(&["members"]).lines().count(), 5);
@@ -63,7 +52,7 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     );
 
     let status = |slots: &[usize]| {
-        let output = quorumfs(&cluster, slots, &["status"]);
+        let output = cluster.quorumfs(slots, &["status"]);
         (output.status.code(), text(&output.stdout))
     };
     let (code, shown) = status(&[1]);
@@ -85,7 +74,7 @@ fn the_admin_command_asks_and_changes_a_cluster() {
         "{code:?} {shown}"
     );
     cluster.kill(2);
-    let nobody = quorumfs(&cluster, &[1, 2], &["status"]);
+    let nobody = cluster.quorumfs(&[1, 2], &["status"]);
     assert!(text(&nobody.stderr).contains("no node can be reached"));
     cluster.start_all();
     cluster.wait_ready();

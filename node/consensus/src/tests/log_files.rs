@@ -235,6 +235,24 @@ async fn a_log_of_a_later_program_is_refused_and_left_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_log_with_a_later_feature_level_is_refused() {
+    use quorumfs_metadata::{LogBody, LogCommand, level};
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path(), &small()).unwrap();
+    let mut raises = entry(1, 0, String::new());
+    raises.payload = openraft::EntryPayload::Normal(LogCommand {
+        stamp: Default::default(),
+        body: LogBody::RaiseFeatureLevel {
+            level: level::NEWEST + 1,
+        },
+    });
+    append(&log, vec![raises]).await;
+    drop(log);
+    let refused = crate::require_known_log(folder.path()).unwrap_err();
+    assert!(refused.to_string().contains("feature level"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_missing_or_too_short_is_told() {
     let folder = tempfile::tempdir().unwrap();
     let log = open(folder.path(), &small()).unwrap();

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::WalError;
 use super::frame::{self, BatchWriter, Kind, Scan};
 use super::memory::{Cached, EntryLocation, FileInfo, LogMemory};
-use crate::types::{Entry, LogId, Vote};
+use crate::types::{Entry, LogId, Vote, unknown_feature_level};
 
 /// First record of each file: the state that the earlier files leave, since they may be gone.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -257,7 +257,7 @@ impl WalDirectory {
         match found.records.first() {
             Some(record) if record.kind == Kind::Start => codec::decode(record.payload(&bytes))
                 .map(Some)
-                .map_err(|error| inconsistent(&path, error)),
+                .map_err(|error| undecodable(&path, error)),
             _ => Ok(None),
         }
     }
@@ -272,10 +272,43 @@ impl WalDirectory {
         }
     }
 
-    /// Reads all files into `memory` and begins a new one.
+    /// Returns the log at `path`, which is empty if there is none. Changes nothing.
+    pub fn look_at(path: &Path) -> Result<LogMemory, WalError> {
+        let mut memory = LogMemory::new(0);
+        if path.exists() {
+            let path = path.to_path_buf();
+            WalDirectory { path, file_bytes: 0 }.read(&mut memory)?;
+        }
+        Ok(memory)
+    }
+
+    /// Reads all files into `memory` and begins a new one. Nothing is changed unless all can be read.
     pub fn recover(&self, memory: &mut LogMemory) -> Result<OpenFile, WalError> {
+        let Ending { tail, unfinished } = self.read(memory)?;
+        if let Some(sequence) = unfinished {
+            let path = self.file_path(sequence);
+            tracing::warn!(file = %path.display(), "removed a log file whose creation was interrupted when the node stopped");
+            self.remove(sequence)?;
+        }
+        if let Some(tail) = &tail {
+            tail.rewrite(&self.file_path(tail.sequence))?;
+        }
+        let start = Start {
+            previous_bytes: tail.as_ref().map_or(0, |tail| tail.end),
+            vote: memory.vote,
+            purged: memory.purged,
+            committed: memory.committed,
+        };
+        let sequence = tail.map_or(1, |tail| tail.sequence + 1);
+        let open = self.create(sequence, &start, 0, Purpose::Opening)?;
+        memory.files.insert(sequence, open.begun());
+        Ok(open)
+    }
+
+    /// Reads all files into `memory`.
+    fn read(&self, memory: &mut LogMemory) -> Result<Ending, WalError> {
         let mut sequences = self.sequences()?;
-        // Before anything is changed.
+        let mut ending = Ending::default();
         for &sequence in &sequences {
             self.require_known_version(sequence)?;
         }
@@ -288,9 +321,7 @@ impl WalDirectory {
             if let Some(offset) = frame::scan(&bytes, last).damaged_below_watermark {
                 return Err(damaged(&path, offset));
             }
-            tracing::warn!(file = %path.display(), "removed a log file whose creation was interrupted when the node stopped");
-            self.remove(last)?;
-            sequences.pop();
+            ending.unfinished = sequences.pop();
         }
         for pair in sequences.windows(2) {
             if pair[1] != pair[0] + 1 {
@@ -299,7 +330,6 @@ impl WalDirectory {
                 });
             }
         }
-        let mut previous_bytes = 0;
         for (at, &sequence) in sequences.iter().enumerate() {
             let sealed_bytes = match sequences.get(at + 1) {
                 None => None,
@@ -308,7 +338,7 @@ impl WalDirectory {
                     None => return Err(damaged(&self.file_path(next), 0)),
                 },
             };
-            previous_bytes = self.recover_file(sequence, sealed_bytes, memory)?;
+            ending.tail = Some(self.read_file(sequence, sealed_bytes, memory)?);
         }
         if let Some(hole) = memory.missing_entry() {
             return Err(WalError::Inconsistent {
@@ -316,31 +346,18 @@ impl WalDirectory {
                 reason: format!("entry {hole} is missing and was not purged"),
             });
         }
-        let start = Start {
-            previous_bytes,
-            vote: memory.vote,
-            purged: memory.purged,
-            committed: memory.committed,
-        };
-        let sequence = sequences.last().map_or(1, |last| last + 1);
-        let open = self.create(sequence, &start, 0, Purpose::Opening)?;
-        memory.files.insert(sequence, open.begun());
-        Ok(open)
+        Ok(ending)
     }
 
-    /// Replays file `sequence`, which ends at `sealed_bytes` if it is not the last; returns where it ends.
-    fn recover_file(
+    /// Replays file `sequence`, which ends at `sealed_bytes` if it is not the last.
+    fn read_file(
         &self,
         sequence: u64,
         sealed_bytes: Option<u64>,
         memory: &mut LogMemory,
-    ) -> Result<u64, WalError> {
+    ) -> Result<Tail, WalError> {
         let path = self.file_path(sequence);
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(&path)
-            .map_err(io_error("open log file", &path))?;
+        let file = File::open(&path).map_err(io_error("open log file", &path))?;
         let bytes = read_front(&path, sealed_bytes.unwrap_or(u64::MAX))?;
         let found = frame::scan(&bytes, sequence);
         if let Some(kind) = found.unknown_kind {
@@ -349,20 +366,8 @@ impl WalDirectory {
         if let Some(offset) = found.damaged_below_watermark {
             return Err(damaged(&path, offset));
         }
-        // What a later program wrote is found before anything is changed.
-        for record in &found.records {
-            if let Some(&version) = record
-                .payload(&bytes)
-                .first()
-                .filter(|version| **version != codec::VERSION)
-            {
-                return Err(unknown(&path, format!("encoding {version}")));
-            }
-        }
-        match sealed_bytes {
-            Some(sealed) if found.end as u64 != sealed => return Err(damaged(&path, found.end)),
-            Some(_) => {}
-            None => rewrite_tail(&path, &file, &bytes, &found)?,
+        if sealed_bytes.is_some_and(|sealed| found.end as u64 != sealed) {
+            return Err(damaged(&path, found.end));
         }
         memory.files.insert(
             sequence,
@@ -379,18 +384,23 @@ impl WalDirectory {
                 at: record.place.start as u64,
                 bytes: record.place.len() as u32,
             };
-            replay(record.kind, record.payload(&bytes), place, memory)
-                .map_err(|reason| inconsistent(&path, reason))?;
+            replay(&path, record.kind, record.payload(&bytes), place, memory)?;
         }
-        Ok(found.end as u64)
+        Ok(Tail::of(sequence, &bytes, &found))
     }
 }
 
-fn replay(kind: Kind, payload: &[u8], place: EntryLocation, memory: &mut LogMemory) -> Result<(), String> {
-    let text = |error: codec::DecodeError| error.to_string();
+fn replay(
+    path: &Path,
+    kind: Kind,
+    payload: &[u8],
+    place: EntryLocation,
+    memory: &mut LogMemory,
+) -> Result<(), WalError> {
+    let unreadable = |error| undecodable(path, error);
     match kind {
         Kind::Start => {
-            let start: Start = codec::decode(payload).map_err(text)?;
+            let start: Start = codec::decode(payload).map_err(unreadable)?;
             memory.vote = start.vote;
             memory.committed = start.committed;
             if let Some(purged) = start.purged {
@@ -398,29 +408,66 @@ fn replay(kind: Kind, payload: &[u8], place: EntryLocation, memory: &mut LogMemo
             }
         }
         Kind::Entry => {
-            let entry: Entry = codec::decode(payload).map_err(text)?;
-            memory.append(Arc::new(entry), Cached::WrittenAt(place))?;
+            let entry: Entry = codec::decode(payload).map_err(unreadable)?;
+            if let Some(level) = unknown_feature_level(&entry) {
+                // The commands that follow would look like damage.
+                return Err(unknown(path, format!("feature level {level}")));
+            }
+            let appended = memory.append(Arc::new(entry), Cached::WrittenAt(place));
+            appended.map_err(|reason| inconsistent(path, reason))?;
         }
-        Kind::Vote => memory.vote = Some(codec::decode(payload).map_err(text)?),
-        Kind::Truncate => memory.truncate_after(codec::decode(payload).map_err(text)?),
-        Kind::Purge => memory.purge(codec::decode(payload).map_err(text)?),
-        Kind::Committed => memory.committed = Some(codec::decode(payload).map_err(text)?),
+        Kind::Vote => memory.vote = Some(codec::decode(payload).map_err(unreadable)?),
+        Kind::Truncate => memory.truncate_after(codec::decode(payload).map_err(unreadable)?),
+        Kind::Purge => memory.purge(codec::decode(payload).map_err(unreadable)?),
+        Kind::Committed => memory.committed = Some(codec::decode(payload).map_err(unreadable)?),
     }
     Ok(())
 }
 
-/// Makes the last file durable: bytes that were read may never have reached the disk. The last batch is written again
-/// (the earlier ones were flushed before it was begun), a torn part is cut off, and the file is flushed.
-fn rewrite_tail(path: &Path, file: &File, bytes: &[u8], found: &Scan) -> Result<(), WalError> {
-    let torn = bytes[found.end..].iter().any(|byte| *byte != 0);
-    if torn {
-        tracing::warn!(file = %path.display(), offset = found.end, "the log ended in a torn write, which was cut off");
+/// What the last process left at the end of the log.
+#[derive(Default)]
+struct Ending {
+    /// The end of the last whole file.
+    tail: Option<Tail>,
+    /// A file after it whose creation was interrupted.
+    unfinished: Option<u64>,
+}
+
+/// The end of a file.
+struct Tail {
+    sequence: u64,
+    last_batch: Vec<u8>,
+    end: u64,
+    /// Whether a part of a further batch follows.
+    is_torn: bool,
+}
+
+impl Tail {
+    fn of(sequence: u64, bytes: &[u8], found: &Scan) -> Tail {
+        // Most of a preallocated file may follow, so it is compared by pages.
+        static ZEROS: [u8; 4096] = [0; 4096];
+        let mut rest = bytes[found.end..].chunks(ZEROS.len());
+        Tail {
+            sequence,
+            last_batch: bytes[found.last_batch..found.end].to_vec(),
+            end: found.end as u64,
+            is_torn: rest.any(|page| !ZEROS.starts_with(page)),
+        }
     }
-    file.write_all_at(&bytes[found.last_batch..found.end], found.last_batch as u64)
-        .map_err(io_error("rewrite log file", path))?;
-    file.set_len(found.end as u64)
-        .map_err(io_error("cut log file", path))?;
-    file.sync_all().map_err(io_error("flush log file", path))
+
+    /// Makes the last file durable: bytes that were read may never have reached the disk. The last batch is written again
+    /// (the earlier ones were flushed before it was begun), a torn part is cut off, and the file is flushed.
+    fn rewrite(&self, path: &Path) -> Result<(), WalError> {
+        if self.is_torn {
+            tracing::warn!(file = %path.display(), offset = self.end, "the log ended in a torn write, which was cut off");
+        }
+        let file = OpenOptions::new().write(true).open(path);
+        let file = file.map_err(io_error("open log file", path))?;
+        file.write_all_at(&self.last_batch, self.end - self.last_batch.len() as u64)
+            .map_err(io_error("rewrite log file", path))?;
+        file.set_len(self.end).map_err(io_error("cut log file", path))?;
+        file.sync_all().map_err(io_error("flush log file", path))
+    }
 }
 
 fn read_front(path: &Path, bytes_max: u64) -> Result<Vec<u8>, WalError> {
@@ -468,6 +515,13 @@ fn unknown(file: &Path, reason: String) -> WalError {
     WalError::UnknownVersion {
         file: file.to_path_buf(),
         reason,
+    }
+}
+
+fn undecodable(file: &Path, error: codec::DecodeError) -> WalError {
+    match error {
+        codec::DecodeError::UnknownVersion { found } => unknown(file, format!("encoding {found}")),
+        other => inconsistent(file, other),
     }
 }
 

@@ -251,10 +251,7 @@ fn scan_batch(bytes: &[u8], file_sequence: u64, at: usize) -> Result<(Vec<FoundR
 /// Whether a whole batch header exists at or after `from`.
 fn header_after(bytes: &[u8], file_sequence: u64, from: usize) -> bool {
     let mut at = from;
-    while let Some(found) = bytes
-        .get(at..)
-        .and_then(|rest| rest.iter().position(|byte| *byte == MAGIC[0]))
-    {
+    while let Some(found) = bytes.get(at..).and_then(|rest| memchr::memchr(MAGIC[0], rest)) {
         if batch_body_at(bytes, file_sequence, at + found).is_some() {
             return true;
         }

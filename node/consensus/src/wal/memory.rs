@@ -162,6 +162,11 @@ impl LogMemory {
         }
     }
 
+    /// Whether there is neither a vote nor an entry.
+    pub fn is_empty(&self) -> bool {
+        self.vote.is_none() && self.last_log_id().is_none()
+    }
+
     /// Returns the id of the last entry, or the purge mark if there is none.
     pub fn last_log_id(&self) -> Option<LogId> {
         let last = self.slots.len().checked_sub(1);

@@ -51,7 +51,7 @@ pub enum WalError {
     },
     /// A later program wrote the file. Nothing is changed.
     #[error(
-        "log file {file} was written by a later program ({reason}); start that one again, nothing was changed here",
+        "log file {file} was written by a later program ({reason})",
         file = file.display()
     )]
     UnknownVersion {

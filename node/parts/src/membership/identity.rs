@@ -11,6 +11,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
 use serde::{Deserialize, Serialize};
@@ -141,7 +142,7 @@ pub struct DataFolder {
     id: NodeId,
     // Locked for reading, and while the file is written.
     identity: Mutex<Identity>,
-    _lock: nix::fcntl::Flock<File>,
+    _lock: Flock<File>,
 }
 
 impl DataFolder {
@@ -150,14 +151,6 @@ impl DataFolder {
     /// # Errors
     /// [`IdentityError`].
     pub fn open(path: &Path, slot: u16) -> Result<DataFolder, IdentityError> {
-        let io = |what, at: &Path| {
-            let at = at.to_path_buf();
-            move |error| IdentityError::Io {
-                what,
-                path: at,
-                error,
-            }
-        };
         make_folder(path).map_err(io("create data folder", path))?;
         let file_path = path.join(IDENTITY_FILE);
         // Before anything is written or changed there: it may be a folder of something else.
@@ -172,29 +165,13 @@ impl DataFolder {
             .mode(FILE_MODE)
             .open(&lock_path)
             .map_err(io("open", &lock_path))?;
-        let lock = nix::fcntl::Flock::lock(lock, nix::fcntl::FlockArg::LockExclusiveNonblock)
-            .map_err(|_| IdentityError::InUse(path.to_path_buf()))?;
+        let lock = take_lock(lock, path)?;
         make_private(path);
 
-        let mut identity = match std::fs::read_to_string(&file_path) {
-            Ok(text) => parse(&text).map_err(|reason| IdentityError::Malformed {
-                path: file_path.clone(),
-                reason,
-            })?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let identity = Identity::new(slot);
-                write(path, &identity).map_err(io("write identity in", path))?;
-                identity
-            }
-            Err(error) => return Err(io("read", &file_path)(error)),
-        };
-        if identity.id.slot != slot {
-            return Err(IdentityError::OtherSlot {
-                path: path.to_path_buf(),
-                found: identity.id.slot,
-                wanted: slot,
-            });
+        if !file_path.try_exists().map_err(io("read", &file_path))? {
+            write(path, &Identity::new(slot)).map_err(io("write identity in", path))?;
         }
+        let mut identity = read(path, slot)?;
         let remains = identity.leaves_behind.take();
         if let Some(remains) = &remains {
             set_aside(path, remains)?;
@@ -210,6 +187,28 @@ impl DataFolder {
             identity: Mutex::new(identity),
             _lock: lock,
         })
+    }
+
+    /// Locks and reads a folder that exists; unlike [`DataFolder::open`] it creates, converts and tidies nothing.
+    ///
+    /// # Errors
+    /// [`IdentityError`].
+    pub fn look_at(path: &Path, slot: u16) -> Result<DataFolder, IdentityError> {
+        // A folder without that file, such as a copy, is used by no node.
+        let lock = File::open(path.join(LOCK_FILE)).or_else(|_| File::open(path));
+        let lock = take_lock(lock.map_err(io("open data folder", path))?, path)?;
+        let identity = read(path, slot)?;
+        Ok(DataFolder {
+            path: path.to_path_buf(),
+            id: identity.id,
+            identity: Mutex::new(identity),
+            _lock: lock,
+        })
+    }
+
+    /// Refuses a folder whose layout this program does not know. Whatever else is wrong is found when it is opened.
+    pub(super) fn require_known_version(path: &Path) -> Result<(), String> {
+        check_version(&std::fs::read_to_string(path.join(IDENTITY_FILE)).unwrap_or_default())
     }
 
     /// Returns the id of this node.
@@ -331,12 +330,32 @@ impl Identity {
     }
 }
 
+fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> IdentityError + use<> {
+    let path = path.to_path_buf();
+    move |error| IdentityError::Io { what, path, error }
+}
+
+fn take_lock(file: File, folder: &Path) -> Result<Flock<File>, IdentityError> {
+    Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| IdentityError::InUse(folder.to_path_buf()))
+}
+
+/// Reads the identity in `folder`, which must be one of `slot`.
+fn read(folder: &Path, slot: u16) -> Result<Identity, IdentityError> {
+    let path = folder.join(IDENTITY_FILE);
+    let text = std::fs::read_to_string(&path).map_err(io("read", &path))?;
+    let identity = parse(&text).map_err(|reason| IdentityError::Malformed { path, reason })?;
+    if identity.id.slot != slot {
+        return Err(IdentityError::OtherSlot {
+            path: folder.to_path_buf(),
+            found: identity.id.slot,
+            wanted: slot,
+        });
+    }
+    Ok(identity)
+}
+
 /// Moves the files of an earlier incarnation away; missing ones were moved before. Durable when it returns.
 fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
-    let io = |what, path: &Path| {
-        let path = path.to_path_buf();
-        move |error| IdentityError::Io { what, path, error }
-    };
     let to = folder.join(&remains.to);
     make_folder(&to).map_err(io("create", &to))?;
     for name in &remains.names {
@@ -407,14 +426,25 @@ fn entry_of(member: &Member) -> MemberEntry {
     }
 }
 
-fn parse(text: &str) -> Result<Identity, String> {
-    let file: IdentityFile = toml::from_str(text).map_err(|e| e.to_string())?;
-    if !(FOLDER_VERSION_MIN..=FOLDER_VERSION).contains(&file.version) {
-        return Err(format!(
-            "folder version {} is not known; this program knows {FOLDER_VERSION_MIN} to {FOLDER_VERSION}",
-            file.version
-        ));
+/// Looks at the version alone: a later one may have any other fields.
+fn check_version(text: &str) -> Result<(), String> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        version: u32,
     }
+    match toml::from_str(text) {
+        Ok(Versioned { version }) if !(FOLDER_VERSION_MIN..=FOLDER_VERSION).contains(&version) => {
+            Err(format!(
+                "folder version {version} is not known; this program knows {FOLDER_VERSION_MIN} to {FOLDER_VERSION}"
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn parse(text: &str) -> Result<Identity, String> {
+    check_version(text)?;
+    let file: IdentityFile = toml::from_str(text).map_err(|e| e.to_string())?;
     let cluster_of = |text: &String| {
         ClusterId::from_hex(text).ok_or_else(|| format!("cluster {text:?} is not 32 hex digits"))
     };
@@ -466,125 +496,4 @@ fn has_other_files(path: &Path) -> std::io::Result<bool> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_folder_keeps_its_identity_and_refuses_another_slot() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path(), 2).unwrap();
-        assert!(matches!(
-            DataFolder::open(dir.path(), 2),
-            Err(IdentityError::InUse(_))
-        ));
-        let id = folder.id();
-        let member = Member {
-            id,
-            addresses: Addresses {
-                grpc: "a:1".into(),
-                http: "a:2".into(),
-            },
-        };
-        let membership = Membership {
-            cluster: ClusterId([7; 16]),
-            founders: vec![member],
-        };
-        folder.bind(membership.clone()).unwrap();
-        drop(folder);
-        let again = DataFolder::open(dir.path(), 2).unwrap();
-        assert_eq!((again.id(), again.membership()), (id, Some(membership)));
-        drop(again);
-        assert!(matches!(
-            DataFolder::open(dir.path(), 1),
-            Err(IdentityError::OtherSlot {
-                found: 2,
-                wanted: 1,
-                ..
-            })
-        ));
-    }
-
-    #[test]
-    fn what_a_majority_contradicts_is_known_after_a_restart_until_the_node_is_made_anew() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path(), 1).unwrap();
-        assert_eq!(folder.contradicted_at(), None);
-        folder.note_contradicted(17).unwrap();
-        drop(folder);
-        let folder = DataFolder::open(dir.path(), 1).unwrap();
-        assert_eq!(folder.contradicted_at(), Some(17));
-        folder.renounce(&[]).unwrap();
-        assert_eq!(folder.contradicted_at(), None);
-        drop(folder);
-        assert_eq!(DataFolder::open(dir.path(), 1).unwrap().contradicted_at(), None);
-    }
-
-    #[test]
-    fn who_renounces_is_another_and_keeps_what_is_not_lost() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path(), 1).unwrap();
-        assert!(folder.is_fresh());
-        let first = folder.id();
-        folder
-            .bind(Membership {
-                cluster: ClusterId([7; 16]),
-                founders: vec![],
-            })
-            .unwrap();
-        for name in ["wal", "content"] {
-            std::fs::create_dir(dir.path().join(name)).unwrap();
-            std::fs::write(dir.path().join(name).join("file"), name).unwrap();
-        }
-        folder.renounce(&["wal", "metadata.redb"]).unwrap();
-        drop(folder);
-        // A kill at this point leaves the new identity, and the next opening sets the old files aside.
-        let text = std::fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
-        let written = parse(&text).unwrap();
-        assert_ne!(written.id, first);
-        assert!(written.leaves_behind.is_some());
-        assert!(dir.path().join("wal").exists());
-        let reborn = DataFolder::open(dir.path(), 1).unwrap();
-        assert_ne!(reborn.id(), first);
-        assert_eq!(reborn.membership(), None);
-        assert!(!reborn.took_part());
-        assert!(!reborn.is_fresh(), "it must not make a cluster");
-        assert!(dir.path().join("content/file").exists());
-        assert!(!dir.path().join("wal").exists());
-        let aside = dir.path().join(format!("damaged-{:016x}", first.incarnation));
-        assert_eq!(std::fs::read_to_string(aside.join("wal/file")).unwrap(), "wal");
-        // Once: the new incarnation's log is left in place.
-        let second = reborn.id();
-        reborn.note_took_part().unwrap();
-        std::fs::create_dir(dir.path().join("wal")).unwrap();
-        drop(reborn);
-        let again = DataFolder::open(dir.path(), 1).unwrap();
-        assert_eq!((again.id(), again.took_part()), (second, true));
-        assert!(dir.path().join("wal").exists());
-    }
-
-    #[test]
-    fn a_wiped_folder_is_a_new_incarnation_and_a_foreign_one_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let first = DataFolder::open(dir.path(), 1).unwrap().id();
-        std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
-        assert_ne!(
-            DataFolder::open(dir.path(), 1).unwrap().id().incarnation,
-            first.incarnation
-        );
-        std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
-        std::fs::write(dir.path().join("holiday.jpg"), b"x").unwrap();
-        assert!(matches!(
-            DataFolder::open(dir.path(), 1),
-            Err(IdentityError::NoIdentity(_))
-        ));
-        let strange = tempfile::tempdir().unwrap();
-        std::fs::write(strange.path().join("holiday.jpg"), b"x").unwrap();
-        assert!(DataFolder::open(strange.path(), 1).is_err());
-        let left = std::fs::read_dir(strange.path()).unwrap();
-        assert_eq!(
-            left.count(),
-            1,
-            "nothing is written to a folder of something else"
-        );
-    }
-}
+mod tests;

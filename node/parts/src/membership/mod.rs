@@ -5,6 +5,7 @@ pub mod bootstrap;
 pub mod changes;
 pub mod credential;
 pub mod features;
+pub mod formats;
 pub mod identity;
 pub mod recover;
 pub mod relocation;

@@ -10,11 +10,13 @@ use anyhow::{Context as _, bail, ensure};
 use quorumfs_proto::{ClusterId, Member};
 use quorumfs_wire as wire;
 
+use super::formats::{LOG_FOLDER, METADATA_FILE, require_known_formats};
 use super::identity::DataFolder;
 use crate::config::Config;
+use crate::private_files::become_owner_of;
 use crate::tls::TlsFiles;
 use quorumfs_consensus::{ConsensusOptions, Remains};
-use quorumfs_metadata::{MetadataOptions, MetadataStore};
+use quorumfs_metadata::{MetadataStore, Position};
 use quorumfs_transport::{Purpose, Transport};
 
 /// Most time for a member to answer about its state.
@@ -32,17 +34,13 @@ pub enum Consent {
 }
 
 /// Examines the node of `config`, which must be down, and, with consent, creates a cluster of it alone. Returns a
-/// report for people.
+/// report for people. Without consent nothing is written. Blocks while it reads.
 ///
 /// # Errors
 /// Refused if a majority is alive, or if the node's log or metadata are not intact.
-pub async fn recover(
-    config: &Config,
-    log_folder: &str,
-    metadata_file: &str,
-    consent: Consent,
-) -> anyhow::Result<String> {
-    let folder = DataFolder::open(&config.data, config.slot)?;
+pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String> {
+    require_known_formats(&config.data)?;
+    let folder = DataFolder::look_at(&config.data, config.slot)?;
     let membership = folder.membership().context(
         "this data folder belongs to no cluster yet, so there is nothing to recover. Choose the node with the \
          newest last entry",
@@ -54,18 +52,16 @@ pub async fn recover(
             http: config.http.clone(),
         },
     };
-    let path = config.data.join(metadata_file);
+    let path = config.data.join(METADATA_FILE);
     ensure!(
         path.exists(),
         "the metadata are gone ({}): do not continue from this node",
         path.display()
     );
-    let metadata = quorumfs_tasks::blocking(move || open_whole(&path)).await??;
-    let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(log_folder));
+    let state = position_if_whole(&path).context("do not continue from this node")?;
+    let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(LOG_FOLDER));
     options.had_log = folder.took_part();
-    let remains = Remains::open(&options, &metadata)
-        .await
-        .context("do not continue from this node")?;
+    let remains = Remains::read(options, state).context("do not continue from this node")?;
 
     let mut report = String::new();
     let (term, index) = remains.last.unwrap_or_default();
@@ -129,7 +125,8 @@ pub async fn recover(
         )?;
         return Ok(report);
     }
-    drop(metadata);
+    become_owner_of(&config.data)
+        .context("cannot act as the owner of the data folder; nothing was changed")?;
     let cluster = ClusterId(rand::random());
     // First: if it were last, a crash in between would leave a node that alone decides for the old cluster.
     folder.replace(cluster)?;
@@ -142,16 +139,14 @@ pub async fn recover(
     Ok(report)
 }
 
-/// Opens the metadata, if all of it is intact.
-fn open_whole(path: &std::path::Path) -> anyhow::Result<MetadataStore> {
-    let metadata =
-        MetadataStore::open(path, MetadataOptions::default()).context("do not continue from this node")?;
+/// Returns the position of the metadata, if all of it is intact.
+fn position_if_whole(path: &std::path::Path) -> anyhow::Result<Position> {
+    let metadata = MetadataStore::look_at(path)?;
     let mut from = None;
     loop {
-        let read = metadata.check(from, CHECK_BYTES);
-        from = read.context("do not continue from this node")?.next;
+        from = metadata.check(from, CHECK_BYTES)?.next;
         if from.is_none() {
-            return Ok(metadata);
+            return Ok(metadata.durable_position());
         }
     }
 }

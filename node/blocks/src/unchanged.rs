@@ -1,0 +1,114 @@
+//! A database file that is only looked at.
+//!
+//! redb writes when it opens and closes a database, and its read-only mode takes neither another backend nor a file that a killed
+//! process left. Here what it writes stays in memory: the header, and some pages of its own bookkeeping.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use redb::StorageBackend;
+
+use super::layout::BLOCK_BYTES;
+use super::{BlockFile, Kind, kind_of};
+
+/// A backend that never writes to its file.
+#[derive(Debug)]
+pub struct UnchangedFile {
+    source: Source,
+    changes: Mutex<Changes>,
+}
+
+#[derive(Debug)]
+enum Source {
+    Blocks(Box<BlockFile>),
+    Plain(File),
+}
+
+#[derive(Debug)]
+struct Changes {
+    length: u64,
+    /// Whole blocks, by their offset.
+    blocks: BTreeMap<u64, Vec<u8>>,
+}
+
+impl UnchangedFile {
+    /// Opens a database file of either [`Kind`].
+    ///
+    /// # Errors
+    /// Those of [`BlockFile::open`].
+    pub fn open(file: File) -> io::Result<UnchangedFile> {
+        let (length, source) = match kind_of(&file)? {
+            Kind::Plain => (file.metadata()?.len(), Source::Plain(file)),
+            Kind::Blocks => {
+                let blocks = BlockFile::open_with(file, Arc::new(|_| {}), |_| Ok(()))?;
+                (blocks.len()?, Source::Blocks(Box::new(blocks)))
+            }
+        };
+        let blocks = BTreeMap::new();
+        Ok(UnchangedFile {
+            source,
+            changes: Mutex::new(Changes { length, blocks }),
+        })
+    }
+
+    /// Returns the block that begins at `offset`.
+    fn block(&self, offset: u64) -> io::Result<Vec<u8>> {
+        if let Some(written) = self.changes.lock().blocks.get(&offset) {
+            return Ok(written.clone());
+        }
+        let mut block = vec![0; BLOCK_BYTES as usize];
+        match &self.source {
+            Source::Blocks(file) => file.read(offset, &mut block)?,
+            Source::Plain(file) => file.read_exact_at(&mut block, offset)?,
+        }
+        Ok(block)
+    }
+}
+
+/// Splits `length` bytes at `offset` into the offset of each block, and the range in it.
+fn pieces(offset: u64, length: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
+    let end = offset + length as u64;
+    let blocks = (offset - offset % BLOCK_BYTES..end).step_by(BLOCK_BYTES as usize);
+    blocks.map(move |at| {
+        (
+            at,
+            offset.saturating_sub(at) as usize..(end - at).min(BLOCK_BYTES) as usize,
+        )
+    })
+}
+
+impl StorageBackend for UnchangedFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.changes.lock().length)
+    }
+
+    fn read(&self, offset: u64, mut out: &mut [u8]) -> io::Result<()> {
+        pieces(offset, out.len())
+            .try_for_each(|(at, range)| io::Write::write_all(&mut out, &self.block(at)?[range]))
+    }
+
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        self.changes.lock().length = length;
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, mut data: &[u8]) -> io::Result<()> {
+        for (at, range) in pieces(offset, data.len()) {
+            let mut block = match range.len() as u64 {
+                BLOCK_BYTES => vec![0; range.len()],
+                _ => self.block(at)?,
+            };
+            io::Read::read_exact(&mut data, &mut block[range])?;
+            self.changes.lock().blocks.insert(at, block);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,122 @@
+//! A data folder keeps its identity, and refuses whoever it does not belong to.
+
+use super::*;
+
+#[test]
+fn a_folder_keeps_its_identity_and_refuses_another_slot() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = DataFolder::open(dir.path(), 2).unwrap();
+    assert!(matches!(
+        DataFolder::open(dir.path(), 2),
+        Err(IdentityError::InUse(_))
+    ));
+    let id = folder.id();
+    let member = Member {
+        id,
+        addresses: Addresses {
+            grpc: "a:1".into(),
+            http: "a:2".into(),
+        },
+    };
+    let membership = Membership {
+        cluster: ClusterId([7; 16]),
+        founders: vec![member],
+    };
+    folder.bind(membership.clone()).unwrap();
+    drop(folder);
+    let again = DataFolder::open(dir.path(), 2).unwrap();
+    assert_eq!((again.id(), again.membership()), (id, Some(membership)));
+    drop(again);
+    assert!(matches!(
+        DataFolder::open(dir.path(), 1),
+        Err(IdentityError::OtherSlot {
+            found: 2,
+            wanted: 1,
+            ..
+        })
+    ));
+}
+
+#[test]
+fn what_a_majority_contradicts_is_known_after_a_restart_until_the_node_is_made_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = DataFolder::open(dir.path(), 1).unwrap();
+    assert_eq!(folder.contradicted_at(), None);
+    folder.note_contradicted(17).unwrap();
+    drop(folder);
+    let folder = DataFolder::open(dir.path(), 1).unwrap();
+    assert_eq!(folder.contradicted_at(), Some(17));
+    folder.renounce(&[]).unwrap();
+    assert_eq!(folder.contradicted_at(), None);
+    drop(folder);
+    assert_eq!(DataFolder::open(dir.path(), 1).unwrap().contradicted_at(), None);
+}
+
+#[test]
+fn who_renounces_is_another_and_keeps_what_is_not_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = DataFolder::open(dir.path(), 1).unwrap();
+    assert!(folder.is_fresh());
+    let first = folder.id();
+    folder
+        .bind(Membership {
+            cluster: ClusterId([7; 16]),
+            founders: vec![],
+        })
+        .unwrap();
+    for name in ["wal", "content"] {
+        std::fs::create_dir(dir.path().join(name)).unwrap();
+        std::fs::write(dir.path().join(name).join("file"), name).unwrap();
+    }
+    folder.renounce(&["wal", "metadata.redb"]).unwrap();
+    drop(folder);
+    // A kill at this point leaves the new identity, and the next opening sets the old files aside.
+    let text = std::fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
+    let written = parse(&text).unwrap();
+    assert_ne!(written.id, first);
+    assert!(written.leaves_behind.is_some());
+    assert!(dir.path().join("wal").exists());
+    let reborn = DataFolder::open(dir.path(), 1).unwrap();
+    assert_ne!(reborn.id(), first);
+    assert_eq!(reborn.membership(), None);
+    assert!(!reborn.took_part());
+    assert!(!reborn.is_fresh(), "it must not make a cluster");
+    assert!(dir.path().join("content/file").exists());
+    assert!(!dir.path().join("wal").exists());
+    let aside = dir.path().join(format!("damaged-{:016x}", first.incarnation));
+    assert_eq!(std::fs::read_to_string(aside.join("wal/file")).unwrap(), "wal");
+    // Once: the new incarnation's log is left in place.
+    let second = reborn.id();
+    reborn.note_took_part().unwrap();
+    std::fs::create_dir(dir.path().join("wal")).unwrap();
+    drop(reborn);
+    let again = DataFolder::open(dir.path(), 1).unwrap();
+    assert_eq!((again.id(), again.took_part()), (second, true));
+    assert!(dir.path().join("wal").exists());
+}
+
+#[test]
+fn a_wiped_folder_is_a_new_incarnation_and_a_foreign_one_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = DataFolder::open(dir.path(), 1).unwrap().id();
+    std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
+    assert_ne!(
+        DataFolder::open(dir.path(), 1).unwrap().id().incarnation,
+        first.incarnation
+    );
+    std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
+    std::fs::write(dir.path().join("holiday.jpg"), b"x").unwrap();
+    assert!(matches!(
+        DataFolder::open(dir.path(), 1),
+        Err(IdentityError::NoIdentity(_))
+    ));
+    let strange = tempfile::tempdir().unwrap();
+    std::fs::write(strange.path().join("holiday.jpg"), b"x").unwrap();
+    assert!(DataFolder::open(strange.path(), 1).is_err());
+    let left = std::fs::read_dir(strange.path()).unwrap();
+    assert_eq!(
+        left.count(),
+        1,
+        "nothing is written to a folder of something else"
+    );
+}

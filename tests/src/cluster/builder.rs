@@ -1,0 +1,191 @@
+//! How a cluster of a test is to be, before its first node runs.
+
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use super::{Cluster, Leadership, Node};
+use crate::Sandbox;
+use crate::http::Http;
+use crate::proxy::Proxy;
+
+/// Least time without a heartbeat after which nodes with a steady leader stand for election.
+const STEADY_ELECTION_MS: &str = "5000";
+
+/// How a cluster is to be; see [`Cluster::start`] for the usual one.
+#[derive(Debug)]
+pub struct ClusterBuilder<'a> {
+    sandbox: &'a Sandbox,
+    name: String,
+    nodes: usize,
+    founders: Option<usize>,
+    proxied: bool,
+    leadership: Leadership,
+    data_folders: Vec<(usize, PathBuf)>,
+    arguments: Vec<String>,
+    environment: Vec<(usize, String, String)>,
+    guard: Option<Guard>,
+}
+
+/// How the REST interface of a cluster is guarded.
+#[derive(Clone, Debug)]
+enum Guard {
+    /// By tokens, over HTTP.
+    Tokens,
+    /// By tokens, over HTTPS with certificates of this authority.
+    Tls(PathBuf),
+}
+
+impl<'a> ClusterBuilder<'a> {
+    pub(super) fn new(sandbox: &'a Sandbox) -> Self {
+        ClusterBuilder {
+            sandbox,
+            name: String::new(),
+            nodes: 3,
+            founders: None,
+            proxied: false,
+            leadership: Leadership::Steady,
+            data_folders: Vec::new(),
+            arguments: Vec::new(),
+            environment: Vec::new(),
+            guard: None,
+        }
+    }
+
+    /// 1, 3, 5 or 7; 3 unless said.
+    pub fn nodes(mut self, nodes: usize) -> Self {
+        self.nodes = nodes;
+        self
+    }
+
+    /// How many of them make the cluster; the others are started by the test, and join it. All, unless said.
+    pub fn founders(mut self, founders: usize) -> Self {
+        self.founders = Some(founders);
+        self
+    }
+
+    /// A prefix for the data folders, where a test has several clusters.
+    pub fn name(mut self, name: &str) -> Self {
+        self.name = format!("{name}-");
+        self
+    }
+
+    /// Nodes are killed, stopped or started again: elections take the time that they take for users.
+    pub fn for_faults(mut self) -> Self {
+        self.leadership = Leadership::MayFail;
+        self
+    }
+
+    /// Every node is reached through a [`Proxy`], by mounts and by the other nodes.
+    pub fn proxied(mut self) -> Self {
+        self.proxied = true;
+        self.for_faults()
+    }
+
+    /// Where the node of this slot keeps its data.
+    pub fn data_folder(mut self, slot: usize, folder: PathBuf) -> Self {
+        self.data_folders.push((slot, folder));
+        self
+    }
+
+    /// More arguments for every node.
+    pub fn arguments(mut self, arguments: &[&str]) -> Self {
+        self.arguments.extend(arguments.iter().map(ToString::to_string));
+        self
+    }
+
+    /// The REST interface requires tokens; [`Cluster::http`] shows those of the nodes themselves.
+    pub fn guarded(mut self) -> Self {
+        self.guard = Some(Guard::Tokens);
+        self
+    }
+
+    /// Like [`ClusterBuilder::guarded`], with these files for TLS.
+    pub fn tls(mut self, authority: &Path, certificate: &Path, key: &Path) -> Self {
+        for (flag, file) in [
+            ("--tls-ca", authority),
+            ("--tls-cert", certificate),
+            ("--tls-key", key),
+        ] {
+            let file = file.to_str().expect("UTF-8").to_string();
+            self.arguments.extend([flag.to_string(), file]);
+        }
+        self.guard = Some(Guard::Tls(authority.to_path_buf()));
+        self
+    }
+
+    /// An environment variable for the node of this slot.
+    pub fn variable(mut self, slot: usize, name: &str, value: &str) -> Self {
+        self.environment.push((slot, name.to_string(), value.to_string()));
+        self
+    }
+
+    /// The cluster, with no node running.
+    pub fn build(self) -> Cluster<'a> {
+        let listen: Vec<String> = (0..self.nodes).map(|_| self.sandbox.address()).collect();
+        let members = match self.proxied {
+            false => listen.clone(),
+            true => (0..self.nodes).map(|_| self.sandbox.address()).collect(),
+        };
+        let node = |index: usize| {
+            let slot = index + 1;
+            let name = format!("{}node-{slot}", self.name);
+            let given = self
+                .data_folders
+                .iter()
+                .find(|(s, _)| *s == slot)
+                .map(|(_, folder)| folder.clone());
+            let data = given.unwrap_or_else(|| self.sandbox.path(&name));
+            let address = self.sandbox.address();
+            let token = || data.join("admin-token");
+            let http = match &self.guard {
+                None => Http::new(&address),
+                Some(Guard::Tokens) => Http::new(&address).with_token_in(token()),
+                Some(Guard::Tls(authority)) => {
+                    Http::over_tls(&address, authority, None).with_token_in(token())
+                }
+            };
+            Node {
+                slot,
+                listen: listen[index].clone(),
+                http,
+                data,
+                log: self.sandbox.log_path(&name),
+                arguments: self.arguments.clone(),
+                environment: self
+                    .environment
+                    .iter()
+                    .filter(|(of, _, _)| *of == slot)
+                    .map(|(_, name, value)| (name.clone(), value.clone()))
+                    .chain(
+                        self.guard
+                            .is_none()
+                            .then(|| ("QUORUMFS_OPEN".into(), "true".into())),
+                    )
+                    .chain(
+                        (self.leadership == Leadership::Steady)
+                            .then(|| ("QUORUMFS_ELECTION_MS".into(), STEADY_ELECTION_MS.into())),
+                    )
+                    .collect(),
+                proxy: self
+                    .proxied
+                    .then(|| Proxy::start(&members[index], &listen[index])),
+                process: Mutex::new(None),
+            }
+        };
+        Cluster {
+            sandbox: self.sandbox,
+            founders: self.founders.unwrap_or(self.nodes),
+            leadership: self.leadership,
+            nodes: (0..self.nodes).map(node).collect(),
+            members,
+        }
+    }
+
+    /// The cluster, running and ready.
+    pub fn start(self) -> Cluster<'a> {
+        let cluster = self.build();
+        (1..=cluster.founders).for_each(|slot| cluster.start_node(slot));
+        cluster.wait_ready();
+        cluster
+    }
+}

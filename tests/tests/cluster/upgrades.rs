@@ -1,0 +1,198 @@
+//! Upgrades from the real programs of earlier releases, which `scripts/earlier.sh` builds: the data folders that they leave, and
+//! their nodes and mounts beside today's.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use quorumfs_tests::environment::{Finally, HANG, earlier_binary, wait_for};
+use quorumfs_tests::healing::assert_same_metadata;
+use quorumfs_tests::mount::MountOptions;
+use quorumfs_tests::shell::shell_fails;
+use quorumfs_tests::tree::{self, TreeSize};
+use quorumfs_tests::{Cluster, Mount, Random, Sandbox, shell};
+
+/// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes do not work beside later ones.
+const FIRST: &str = "1281b58";
+/// The first release whose nodes can be replaced one by one.
+const ROLLING: &str = "383fea2";
+
+fn start_old<'a>(sandbox: &'a Sandbox, release: &str) -> Cluster<'a> {
+    let cluster = Cluster::builder(sandbox).for_faults().build();
+    let program = earlier_binary(release, "quorumfs-node");
+    for slot in cluster.slots() {
+        cluster.start_node_by(slot, cluster.command_of(&program, slot));
+    }
+    cluster.wait_ready();
+    cluster
+}
+
+fn mount_old(cluster: &Cluster<'_>, release: &str) -> Mount {
+    cluster.mount_with(MountOptions {
+        program: Some(earlier_binary(release, "quorumfs-mount")),
+        ..MountOptions::default()
+    })
+}
+
+/// Copies a tree with all kinds of files to `tree` of the mount; returns the original.
+fn fill(sandbox: &Sandbox, mount: &Mount) -> PathBuf {
+    let original = sandbox.path("original");
+    tree::make(
+        &original,
+        TreeSize {
+            files: 60,
+            bytes: 1 << 20,
+        },
+        &mut Random::announced(),
+    );
+    shell(&format!(
+        "cp -a '{}' '{}'",
+        original.display(),
+        mount.path("tree").display()
+    ));
+    original
+}
+
+/// A node that could not use its folder would be rebuilt from the others, under another incarnation.
+fn incarnations(cluster: &Cluster<'_>) -> Vec<serde_json::Value> {
+    cluster
+        .slots()
+        .map(|slot| cluster.status(slot).expect("status").node.incarnation)
+        .collect()
+}
+
+fn upgrade_all_at_once(release: &str, name: &str, end: fn(&Cluster<'_>)) {
+    let sandbox = Sandbox::light(&format!("upgrade-{release}-{name}"));
+    let cluster = start_old(&sandbox, release);
+    let old = mount_old(&cluster, release);
+    let original = fill(&sandbox, &old);
+    let before = incarnations(&cluster);
+    end(&cluster);
+    cluster.start_all();
+    cluster.wait_ready();
+    let new = cluster.mount();
+    tree::assert_equal(&original, &new.path("tree"));
+    // The old mount was never unmounted.
+    fs::write(old.path("after"), "old").expect("write");
+    assert_eq!(fs::read(new.path("after")).expect("read"), b"old");
+    fs::write(new.path("after"), "the new one").expect("write");
+    assert_eq!(fs::read(old.path("after")).expect("read"), b"the new one");
+    let (_, shown) = cluster.wait_status(1, &old.directory().display().to_string());
+    assert_eq!(
+        shown.contains("unmount, and mount again"),
+        release == FIRST,
+        "{shown}"
+    );
+    assert_same_metadata(&cluster);
+    assert_eq!(incarnations(&cluster), before);
+}
+
+fn stop_all(cluster: &Cluster<'_>) {
+    cluster
+        .slots()
+        .for_each(|slot| assert!(cluster.terminate(slot).success()));
+}
+
+#[test]
+fn stopped_nodes_of_the_first_format_are_upgraded() {
+    upgrade_all_at_once(FIRST, "stopped", stop_all);
+}
+
+#[test]
+fn killed_nodes_of_the_first_format_are_upgraded() {
+    upgrade_all_at_once(FIRST, "killed", |cluster| cluster.kill_all());
+}
+
+#[test]
+fn stopped_nodes_of_the_second_format_are_upgraded() {
+    upgrade_all_at_once(ROLLING, "stopped", stop_all);
+}
+
+#[test]
+fn killed_nodes_of_the_second_format_are_upgraded() {
+    upgrade_all_at_once(ROLLING, "killed", |cluster| cluster.kill_all());
+}
+
+#[test]
+fn nodes_are_upgraded_one_after_the_other_under_load() {
+    let sandbox = Sandbox::heavy("upgrade-rolling");
+    let cluster = start_old(&sandbox, ROLLING);
+    let mounts = [mount_old(&cluster, ROLLING), cluster.mount()];
+    let original = fill(&sandbox, &mounts[0]);
+    let before = incarnations(&cluster);
+    let held = fs::File::create(mounts[1].path("locked")).expect("create");
+    held.lock().expect("a new mount has locks on old nodes");
+    let is_locked = || {
+        let tried = fs::File::open(mounts[0].path("locked")).expect("open").try_lock();
+        matches!(tried, Err(fs::TryLockError::WouldBlock))
+    };
+    assert!(is_locked());
+
+    // Small content travels in the log, large content beside it.
+    let content = |round: u64| vec![round as u8; [100, 50_000, 3_000][round as usize % 3]];
+    let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let _end = Finally(|| is_over.store(true, Ordering::Relaxed));
+        scope.spawn(|| {
+            for round in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                let mount = &mounts[round as usize % 2];
+                fs::write(mount.path("next"), content(round)).expect("write");
+                fs::rename(mount.path("next"), mount.path(round.to_string())).expect("rename");
+                let mut lines = fs::File::options()
+                    .create(true)
+                    .append(true)
+                    .open(mount.path("lines"))
+                    .expect("open");
+                lines.write_all(format!("{round}\n").as_bytes()).expect("append");
+                rounds.store(round + 1, Ordering::Relaxed);
+            }
+        });
+        for slot in cluster.slots() {
+            assert!(cluster.terminate(slot).success());
+            cluster.start_node(slot);
+            // As the manual says.
+            cluster.wait_status(slot, "one more may fail");
+            let goal = rounds.load(Ordering::Relaxed) + 6;
+            wait_for("both mounts work", HANG, || {
+                rounds.load(Ordering::Relaxed) >= goal
+            });
+        }
+        // It needs a feature level that the old nodes did not know.
+        fs::create_dir_all(mounts[1].path("whole/tree")).expect("mkdir");
+        wait_for("a tree is deleted by one request", HANG, || {
+            cluster.http(1).delete("/dav/whole/").status == 204
+        });
+    });
+
+    let (fresh, rounds) = (cluster.mount(), rounds.into_inner());
+    tree::assert_equal(&original, &fresh.path("tree"));
+    for round in 0..rounds {
+        assert!(
+            fs::read(fresh.path(round.to_string())).expect("read") == content(round),
+            "{round}"
+        );
+    }
+    let lines: String = (0..rounds).map(|round| format!("{round}\n")).collect();
+    assert_eq!(fs::read_to_string(fresh.path("lines")).expect("read"), lines);
+    assert!(is_locked());
+    assert_same_metadata(&cluster);
+    assert_eq!(incarnations(&cluster), before);
+}
+
+#[test]
+fn a_new_mount_on_nodes_without_locks_says_why_it_has_none() {
+    let sandbox = Sandbox::light("upgrade-mount-first");
+    let cluster = start_old(&sandbox, FIRST);
+    let mount = cluster.mount();
+    let lock = format!("flock '{}' true", mount.path("file").display());
+    fs::write(mount.path("file"), "one").expect("write");
+    let refusal = shell_fails(&lock);
+    assert!(refusal.contains("No locks available"), "{refusal}");
+    assert!(mount.log().contains("upgrade the nodes"), "{}", mount.log());
+    fs::write(mount.path("file"), "two").expect("write");
+    assert_eq!(fs::read(mount.path("file")).expect("read"), b"two");
+    stop_all(&cluster);
+    cluster.start_all();
+    shell(&lock);
+}
