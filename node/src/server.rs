@@ -56,6 +56,7 @@ use quorumfs_node_parts::membership::renounce::{Leave, Renounced, Renouncing};
 use quorumfs_node_parts::node::{Node, Parts};
 use quorumfs_node_parts::observe::clock::{ClockMonitor, StampClock};
 use quorumfs_node_parts::observe::health::HealthMonitor;
+use quorumfs_node_parts::observe::survey::Survey;
 use quorumfs_node_parts::replication::PeerChunks;
 use quorumfs_node_parts::replication::placement::Placement;
 use quorumfs_node_parts::replication::recovery::Recovery;
@@ -183,6 +184,7 @@ async fn serve_with(
     // Closed while this node still serves: it may be the leader that must be told.
     close_session(&config.data, &closing).await;
     leave(&node, &stop).await;
+    node.history().save();
     result
 }
 
@@ -344,12 +346,6 @@ async fn run_parts(
         repair.clone(),
         Duration::from_secs(config.sweep_interval_s),
     );
-    let membership_changes = MembershipChanges::new(
-        consensus.clone(),
-        metadata.clone(),
-        placement.clone(),
-        transport.clone(),
-    );
     let stamped = metadata.clone();
     let stamps = Arc::new(StampClock::new(move || stamped.last_stamp()));
     let clock = ClockMonitor::new(config.ntp.clone(), Duration::from_millis(config.ntp_interval_ms));
@@ -360,6 +356,14 @@ async fn run_parts(
         clock.clone(),
         stamps.clone(),
     );
+    let membership_changes = MembershipChanges::new(
+        consensus.clone(),
+        metadata.clone(),
+        placement.clone(),
+        transport.clone(),
+        health.clone(),
+    );
+    let survey = Survey::new(consensus.clone(), transport.clone(), health.clone());
     let sessions = SessionTracker::new(consensus.clone(), metadata.clone(), stamps.clone());
     let contradicted = node.clone();
     let auditor = Auditor::new(
@@ -458,8 +462,11 @@ async fn run_parts(
         relocations,
         sessions,
         health,
+        survey: survey.clone(),
     };
     node.begin(parts);
+    // It asks this node too, which answers from now on.
+    tasks.supervise("survey", survey, Survey::run);
     info!("the node takes part in its cluster");
     // A failed flush is never retried: the content of the disk is unknown.
     let (reason, storage_failed) = tokio::select! {

@@ -1,10 +1,11 @@
 //! How the cluster is, on one screen: what works and what does not in one sentence, then the nodes, the content, the mounts.
+//!
+//! The node judges; this file prints.
 
-use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::node::Node;
@@ -17,67 +18,82 @@ struct Member {
     http_address: String,
     voter: bool,
     leader: bool,
+    #[serde(default)]
+    replaced: bool,
     says: Option<Report>,
-    problem: Option<String>,
 }
 
 #[derive(Deserialize)]
 struct Report {
     available_bytes: u64,
-    has_room: bool,
     chunk_bytes_held: u64,
-    chunks_missing: u64,
     operations_per_s: f64,
+    #[serde(default)]
     mounts: Vec<String>,
-    outdated_settings: Option<String>,
+    #[serde(default)]
+    version: String,
+    aside: Option<String>,
 }
 
-/// The part of `GET /health/status` that is shown.
-#[derive(Default, Deserialize)]
-struct Health {
-    problems: Vec<String>,
-    clock_problems: Vec<String>,
+/// The part of `GET /status` that is shown.
+#[derive(Deserialize)]
+struct Own {
+    judgement: Option<Judgement>,
+    writable: bool,
+    reason: Option<String>,
+    cluster_space: Option<Space>,
 }
 
-/// The part of `GET /recovery/status` that is shown.
-#[derive(Default, Deserialize)]
-struct Recovery {
-    total_files: u64,
-    named_bytes: u64,
-    copies: u64,
-    missing_bytes: u64,
-    lost_chunks: u64,
-    seconds_to_go: Option<u64>,
+#[derive(Deserialize)]
+struct Space {
+    capacity_bytes: u64,
+    available_bytes: u64,
 }
 
-/// Whether programs can work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
-    /// A majority answers; so many more nodes may fail.
-    Works { spare: usize },
-    /// Too few nodes answer: calls wait.
-    Waits,
+#[derive(Deserialize, Serialize)]
+struct Judgement {
+    state: State,
+    sentence: String,
+    reasons: Vec<String>,
+    notices: Vec<String>,
+    removed: bool,
 }
 
-fn standing(members: &[Member]) -> Standing {
-    let voters = members.iter().filter(|member| member.voter);
-    let (all, alive) = voters.fold((0, 0), |(all, alive), voter| {
-        (all + 1, alive + usize::from(voter.says.is_some()))
-    });
-    match alive.checked_sub(all / 2 + 1) {
-        Some(spare) => Standing::Works { spare },
-        None => Standing::Waits,
+#[derive(Clone, Copy, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Well,
+    Attention,
+    Stopped,
+}
+
+impl Judgement {
+    /// Stands in for that of a node whose program makes none. It promises nothing: such a node does not tell who stands aside.
+    fn of_older_node(own: &Own, members: &[Member]) -> Judgement {
+        let answering = members.iter().filter(|member| member.says.is_some()).count();
+        Judgement {
+            state: match (own.writable, answering == members.len()) {
+                (false, _) => State::Stopped,
+                (true, false) => State::Attention,
+                (true, true) => State::Well,
+            },
+            sentence: format!("{answering} of {} nodes answer.", members.len()),
+            reasons: own.reason.iter().cloned().collect(),
+            notices: vec![
+                "this node is older than this command; an upgraded one tells how many may fail".to_string(),
+            ],
+            removed: false,
+        }
     }
 }
 
 /// What the nodes say at one moment.
 pub struct Status {
+    judgement: Judgement,
+    space: Option<Space>,
     nodes: Value,
     members: Vec<Member>,
-    health: Value,
     recovery: Value,
-    /// Why the node asks for no token, if it should.
-    open: Option<String>,
 }
 
 impl Status {
@@ -86,13 +102,19 @@ impl Status {
     /// # Errors
     /// If none can be reached, or it refuses to answer.
     pub fn ask(node: &Node) -> anyhow::Result<Status> {
-        let nodes: Value = node.get("/nodes")?;
+        // First, so that the judgement rests on these answers. A node that is starting has only a status.
+        let nodes: Value = node.get("/nodes").unwrap_or_else(|_| json!([]));
+        let members: Vec<Member> = Deserialize::deserialize(&nodes)?;
+        let mut own: Own = node.get("/status")?;
         Ok(Status {
-            members: Deserialize::deserialize(&nodes)?,
+            judgement: own
+                .judgement
+                .take()
+                .unwrap_or_else(|| Judgement::of_older_node(&own, &members)),
+            space: own.cluster_space,
             nodes,
-            health: node.get("/health/status")?,
-            recovery: node.get("/recovery/status")?,
-            open: node.get::<Value>("/status")?["open"].as_str().map(str::to_string),
+            members,
+            recovery: node.get("/recovery/status").unwrap_or_default(),
         })
     }
 
@@ -106,50 +128,100 @@ impl Status {
     }
 
     /// Returns the status as text for one screen.
-    pub fn screen(&self) -> anyhow::Result<String> {
-        let health = Health::deserialize(&self.health)?;
-        let recovery = Recovery::deserialize(&self.recovery)?;
-        let mut text = screen(&self.members, standing(&self.members), &health, &recovery);
-        if let Some(open) = &self.open {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "notice: {open}");
+    pub fn screen(&self) -> String {
+        let judgement = &self.judgement;
+        let mut lines = vec![judgement.sentence.clone(), String::new()];
+        if !judgement.removed && !self.members.is_empty() {
+            lines.push(row([
+                "NODE", "ROLE", "HTTP", "CONTENT", "FREE", "CALLS/S", "VERSION",
+            ]));
+            lines.extend(
+                self.members
+                    .iter()
+                    .filter(|member| !member.replaced)
+                    .map(Member::row),
+            );
+            lines.push(String::new());
+            lines.extend(self.space_line());
+            // The leader hears from all.
+            let leader = self.members.iter().filter(|member| member.leader);
+            lines.extend(
+                leader
+                    .flat_map(|leader| &leader.says)
+                    .flat_map(|says| says.mounts.clone()),
+            );
         }
-        Ok(text)
+        lines.extend(
+            judgement
+                .reasons
+                .iter()
+                .map(|reason| format!("problem: {reason}")),
+        );
+        lines.extend(judgement.notices.iter().map(|notice| format!("notice: {notice}")));
+        lines.join("\n") + "\n"
     }
 
-    fn exit_code(&self) -> anyhow::Result<ExitCode> {
-        let health = Health::deserialize(&self.health)?;
-        let attention = self.members.iter().any(|member| member.says.is_none())
-            || health
-                .problems
-                .iter()
-                .any(|problem| !health.clock_problems.contains(problem));
-        Ok(match standing(&self.members) {
-            Standing::Waits => ExitCode::from(FAILED),
-            Standing::Works { .. } if attention => ExitCode::from(ATTENTION),
-            Standing::Works { .. } => ExitCode::SUCCESS,
-        })
+    fn space_line(&self) -> Option<String> {
+        let Space {
+            capacity_bytes,
+            available_bytes,
+        } = *self.space.as_ref()?;
+        let (files, copies) = (self.recovery["total_files"].as_u64()?, &self.recovery["copies"]);
+        Some(format!(
+            "{} used, {} free; files and folders: {files}; copies of each: {copies}",
+            size(capacity_bytes.saturating_sub(available_bytes)),
+            size(available_bytes)
+        ))
     }
+}
+
+impl Member {
+    fn row(&self) -> String {
+        let slot = self.slot.to_string();
+        let Some(says) = &self.says else {
+            return row([&slot, "away", &self.http_address, "", "", "", ""]);
+        };
+        let role = match (self.voter, &says.aside, self.leader) {
+            (false, ..) => "joining",
+            (true, Some(_), _) => "aside",
+            (true, None, true) => "leader",
+            (true, None, false) => "follower",
+        };
+        let calls = format!("{:.0}", says.operations_per_s);
+        row([
+            &slot,
+            role,
+            &self.http_address,
+            &size(says.chunk_bytes_held),
+            &size(says.available_bytes),
+            &calls,
+            &says.version,
+        ])
+    }
+}
+
+fn row([slot, role, address, held, free, calls, version]: [&str; 7]) -> String {
+    let row = format!("{slot:<5} {role:<9} {address:<24} {held:>10} {free:>10} {calls:>8}  {version}");
+    row.trim_end().to_string()
 }
 
 /// Prints the status. The exit code says whether something needs attention.
 pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     let status = Status::ask(node)?;
     if json {
-        let Status {
-            nodes,
-            health,
-            recovery,
-            ..
-        } = &status;
+        let health: Value = node.get("/health/status").unwrap_or_default();
         println!(
             "{}",
-            json!({"nodes": nodes, "health": health, "recovery": recovery})
+            json!({"judgement": status.judgement, "nodes": status.nodes, "health": health, "recovery": status.recovery})
         );
     } else {
-        print!("{}", status.screen()?);
+        print!("{}", status.screen());
     }
-    status.exit_code()
+    Ok(match status.judgement.state {
+        State::Well => ExitCode::SUCCESS,
+        State::Attention => ExitCode::from(ATTENTION),
+        State::Stopped => ExitCode::from(FAILED),
+    })
 }
 
 /// Returns a number of bytes as people read it.
@@ -157,184 +229,37 @@ pub fn size(bytes: u64) -> String {
     ByteSize(bytes).display().iec().to_string()
 }
 
-/// Returns the members without those whose place a new incarnation is about to take.
-fn present(members: &[Member]) -> impl Iterator<Item = &Member> {
-    let is_replaced = |old: &Member| {
-        let mut others = members.iter();
-        old.says.is_none() && others.any(|new| new.slot == old.slot && new.says.is_some())
-    };
-    members.iter().filter(move |member| !is_replaced(member))
-}
-
-fn sentence(members: &[Member], standing: Standing) -> String {
-    let alive = members.iter().filter(|member| member.says.is_some()).count();
-    let nodes = format!("{alive} of {} nodes answer", present(members).count());
-    match standing {
-        Standing::Works { spare: 0 } => format!("{nodes}; none may fail now."),
-        Standing::Works { spare: 1 } => format!("{nodes}; one more may fail."),
-        Standing::Works { spare } => format!("{nodes}; {spare} more may fail."),
-        Standing::Waits => format!("{nodes}: too few. Programs wait until a majority is back."),
-    }
-}
-
-fn screen(members: &[Member], standing: Standing, health: &Health, recovery: &Recovery) -> String {
-    let mut text = sentence(members, standing);
-    text.push_str("\n\n");
-    let mut line = |arguments: std::fmt::Arguments<'_>| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "{arguments}");
-    };
-    line(format_args!(
-        "{:<5} {:<9} {:<24} {:>10} {:>10} {:>8}",
-        "NODE", "ROLE", "HTTP", "CONTENT", "FREE", "CALLS/S"
-    ));
-    for member in present(members) {
-        let role = match (member.leader, member.voter) {
-            (true, _) => "leader",
-            (false, true) => "follower",
-            (false, false) => "joining",
-        };
-        let (slot, address) = (member.slot, &member.http_address);
-        let Some(report) = &member.says else {
-            let problem = member.problem.as_deref().unwrap_or("it does not answer");
-            line(format_args!("{slot:<5} {:<9} {address:<24} {problem}", "away"));
-            continue;
-        };
-        let (held, free) = (size(report.chunk_bytes_held), size(report.available_bytes));
-        let note = match (report.has_room, report.chunks_missing) {
-            (false, _) => String::from("  full"),
-            (true, 0) => String::new(),
-            (true, missing) => format!("  {missing} pieces to fetch"),
-        };
-        let calls = report.operations_per_s;
-        line(format_args!(
-            "{slot:<5} {role:<9} {address:<24} {held:>10} {free:>10} {calls:>8.0}{note}"
-        ));
-    }
-    let Recovery {
-        total_files,
-        named_bytes,
-        copies,
-        ..
-    } = recovery;
-    let files = if *total_files == 1 { "file" } else { "files" };
-    line(format_args!(
-        "\n{total_files} {files} with {}; copies of each: {copies}",
-        size(*named_bytes)
-    ));
-    if recovery.missing_bytes > 0 {
-        let left = recovery
-            .seconds_to_go
-            .map_or(String::new(), |seconds| format!(", {seconds} s to go"));
-        line(format_args!(
-            "healing: {} to fetch{left}",
-            size(recovery.missing_bytes)
-        ));
-    }
-    if recovery.lost_chunks > 0 {
-        line(format_args!(
-            "{} pieces of content are on no node that answers",
-            recovery.lost_chunks
-        ));
-    }
-    // The leader hears from all.
-    let leader = members.iter().find(|member| member.leader);
-    let mounts = leader.and_then(|leader| Some(&leader.says.as_ref()?.mounts));
-    for mount in mounts.into_iter().flatten() {
-        line(format_args!("{mount}"));
-    }
-    for member in members {
-        if let Some(outdated) = member
-            .says
-            .as_ref()
-            .and_then(|says| says.outdated_settings.as_ref())
-        {
-            line(format_args!("notice: node {}: {outdated}", member.slot));
-        }
-    }
-    let (clocks, others): (Vec<&String>, Vec<&String>) = health
-        .problems
-        .iter()
-        .partition(|problem| health.clock_problems.contains(problem));
-    for problem in others {
-        line(format_args!("problem: {problem}"));
-    }
-    // Nothing but the times of files depends on clocks.
-    if let Some((first, more)) = clocks.split_first() {
-        let more = match more.len() {
-            0 => String::new(),
-            more => format!(" (and {more} more)"),
-        };
-        line(format_args!("notice: {first}{more}"));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn member(slot: u16, answers: bool) -> Member {
-        Member {
-            slot,
-            http_address: format!("node{slot}:8081"),
-            voter: true,
-            leader: slot == 1,
-            says: answers.then_some(Report {
-                available_bytes: 5 << 30,
-                has_room: true,
-                chunk_bytes_held: 3 << 20,
-                chunks_missing: 0,
-                operations_per_s: 7.4,
-                mounts: vec![String::from("mount on desk:/mnt")],
-                outdated_settings: None,
-            }),
-            problem: None,
+    #[test]
+    fn every_node_has_a_line_also_if_an_older_one_was_asked() {
+        let says = json!({"available_bytes": 5_u64 << 30, "chunk_bytes_held": 0, "operations_per_s": 7.4, "mounts": ["mount on desk:/mnt"]});
+        let nodes = json!([
+            {"slot": 1, "http_address": "a:8081", "voter": true, "leader": true, "says": says},
+            {"slot": 2, "http_address": "b:8081", "voter": true, "leader": false, "says": null},
+        ]);
+        let members: Vec<Member> = Deserialize::deserialize(&nodes).unwrap();
+        let own = Own::deserialize(json!({"writable": true})).unwrap();
+        let judgement = Judgement::of_older_node(&own, &members);
+        assert!(matches!(judgement.state, State::Attention));
+        let shown = Status {
+            judgement,
+            space: None,
+            nodes,
+            members,
+            recovery: Value::Null,
         }
-    }
-
-    #[test]
-    fn the_first_sentence_says_what_may_still_fail() {
-        let said = |answers: &[bool]| {
-            let members: Vec<Member> = (1..)
-                .zip(answers)
-                .map(|(slot, answers)| member(slot, *answers))
-                .collect();
-            sentence(&members, standing(&members))
-        };
-        assert_eq!(
-            said(&[true, true, true]),
-            "3 of 3 nodes answer; one more may fail."
-        );
-        assert_eq!(
-            said(&[true, false, true]),
-            "2 of 3 nodes answer; none may fail now."
-        );
-        assert!(said(&[true, false, false]).contains("too few"));
-        assert_eq!(said(&[true; 5]), "5 of 5 nodes answer; 2 more may fail.");
-    }
-
-    #[test]
-    fn every_node_has_a_line() {
-        let members = [member(1, true), member(2, false)];
-        let shown = screen(
-            &members,
-            standing(&members),
-            &Health::default(),
-            &Recovery::default(),
-        );
-        assert!(shown.contains("\nmount on desk:/mnt\n"), "{shown}");
-        let of = |slot: &str| {
-            shown
-                .lines()
-                .skip(1)
-                .find(|line| line.starts_with(slot))
-                .expect("a line")
-        };
-        assert!(
-            of("1 ").contains("leader") && of("1 ").contains("5.0 GiB"),
-            "{shown}"
-        );
-        assert!(of("2 ").contains("it does not answer"), "{shown}");
+        .screen();
+        for part in [
+            "1 of 2 nodes answer.\n",
+            "\n1     leader ",
+            "5.0 GiB",
+            "\n2     away ",
+            "\nmount on desk:/mnt\n",
+        ] {
+            assert!(shown.contains(part), "{shown}");
+        }
     }
 }

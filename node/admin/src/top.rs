@@ -36,7 +36,7 @@ pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
     let mut output = std::io::stdout().lock();
     loop {
         let shown = match Status::ask(node) {
-            Ok(status) => format!("{}{}", status.screen()?, doing(node, &status)),
+            Ok(status) => format!("{}{}", status.screen(), doing(node, &status)),
             // A node that restarts is what one wants to watch.
             Err(error) => format!("{error:#}\n"),
         };

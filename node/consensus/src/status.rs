@@ -88,7 +88,7 @@ impl Consensus {
     /// Returns this node's status.
     pub fn status(&self) -> ConsensusStatus {
         let metrics = self.metrics();
-        let reason = self.unwritable_reason();
+        let reason = self.why_aside().or_else(|| self.why_no_room());
         ConsensusStatus {
             id: self.id(),
             role: match metrics.state {
@@ -126,7 +126,8 @@ impl Consensus {
         stood_down.then(|| STOOD_DOWN.to_string())
     }
 
-    fn unwritable_reason(&self) -> Option<String> {
+    /// Returns why this node neither leads nor follows a leader now, if it does not.
+    pub fn why_aside(&self) -> Option<String> {
         if let Some(trouble) = self.trouble() {
             return Some(trouble);
         }
@@ -135,7 +136,9 @@ impl Consensus {
             return Some("this node belongs to no cluster yet".to_string());
         }
         if metrics.membership_config.get_node(&self.0.id).is_none() {
-            return Some("this node was removed from its cluster".to_string());
+            return Some(
+                "this node was removed from its cluster, or has not caught up with its joining".to_string(),
+            );
         }
         if let Err(reason) = self.recovered() {
             return Some(reason);
@@ -154,6 +157,11 @@ impl Consensus {
             let seconds = heard.elapsed().as_secs();
             return Some(format!("the leader has not been heard of for {seconds} s"));
         }
+        None
+    }
+
+    /// Returns why the log of this node does not take every command, if it does not.
+    pub fn why_no_room(&self) -> Option<String> {
         if self.0.log.status().disk_full || self.0.flusher.disk_full() {
             return Some("the disk is full".to_string());
         }

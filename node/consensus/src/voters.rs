@@ -39,7 +39,15 @@ impl VoterSets {
 
     /// Returns how many voters may fail, whichever they are.
     pub fn failures_tolerated(&self) -> usize {
-        let each = self.0.iter().map(|voters| voters.len().saturating_sub(1) / 2);
+        self.spare(|_| true)
+    }
+
+    /// Returns how many of the voters for which `counts` is true may fail, whichever they are.
+    pub fn spare(&self, counts: impl Fn(&NodeId) -> bool) -> usize {
+        let each = self.0.iter().map(|voters| {
+            let counted = voters.iter().filter(|voter| counts(voter)).count();
+            counted.saturating_sub(voters.len() / 2 + 1)
+        });
         each.min().unwrap_or(0)
     }
 

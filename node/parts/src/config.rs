@@ -94,6 +94,10 @@ pub struct Settings {
     /// gRPC address of this node, as other nodes reach it (with --join; else its entry in --members)
     #[arg(long, env = "QUORUMFS_GRPC", value_name = "HOST:PORT")]
     grpc: Option<String>,
+    /// Take the place of the member in this slot, which is gone for good, although it had another address and was alive a
+    /// moment ago
+    #[arg(long, env = "QUORUMFS_REPLACE", num_args = 0..=1, default_missing_value = "true")]
+    replace: Option<bool>,
     /// Folder for this node's log, metadata and content; created if it does not exist
     #[arg(long, env = "QUORUMFS_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
@@ -211,6 +215,8 @@ pub struct Config {
     pub members: Vec<String>,
     /// Whether this node is one of those that create the cluster; else it joins a running one.
     pub founds: bool,
+    /// Whether it may take the slot of a member at another address that was alive a moment ago.
+    pub replace: bool,
     /// This node's gRPC address as others reach it.
     pub grpc: String,
     /// The data folder.
@@ -289,7 +295,7 @@ macro_rules! each_setting {
 }
 
 each_setting!(
-    slot members join grpc data http listen_grpc listen_http tls_ca tls_cert tls_key
+    slot members join grpc replace data http listen_grpc listen_http tls_ca tls_cert tls_key
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
     metrics_summary_s
@@ -399,6 +405,7 @@ impl Settings {
             slot,
             members,
             founds,
+            replace: self.replace.unwrap_or(false),
             grpc,
             data,
             http,

@@ -23,7 +23,9 @@ use crate::membership::identity::{DataFolder, Membership};
 use crate::membership::relocation::Relocations;
 use crate::observe::health::HealthMonitor;
 use crate::observe::history::History;
+use crate::observe::judgement::{Facts, Judgement, Obstacle, judge};
 use crate::observe::metrics::Metrics;
+use crate::observe::survey::Survey;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
@@ -31,6 +33,10 @@ use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::MetadataStore;
 use quorumfs_tasks::Tasks;
+
+/// What an administrator should know of a cluster that [is open](Node::is_open_until_token).
+pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster is older than tokens: \
+    everybody who reaches the port can read and change every file; the first `quorumfs token create` ends that";
 
 /// A node as its edges see it.
 pub struct Node {
@@ -92,13 +98,8 @@ pub struct Parts {
     pub sessions: Arc<SessionTracker>,
     /// Knows which nodes answer, and the state of this node's clock.
     pub health: Arc<HealthMonitor>,
-}
-
-impl Parts {
-    /// Whether writes can be acknowledged now, as far as this node knows.
-    pub fn is_writable(&self) -> bool {
-        self.consensus.status().writable && self.space.quorum_has_room()
-    }
+    /// Knows what the members say of themselves.
+    pub survey: Arc<Survey>,
 }
 
 impl Node {
@@ -106,12 +107,12 @@ impl Node {
     pub fn new(own: Member, folder: DataFolder, tasks: Arc<Tasks>) -> Node {
         Node {
             own,
+            history: History::open(folder.path()),
             folder,
             waiting_for: WaitReason::default(),
             trouble: Mutex::default(),
             invitation: Invitation::default(),
             metrics: Arc::default(),
-            history: History::default(),
             tasks,
             parts: OnceLock::new(),
             log_only: OnceLock::new(),
@@ -133,6 +134,59 @@ impl Node {
         let of_parts = self.parts().map(|parts| (parts.cluster, &parts.consensus));
         let alone = || self.log_only.get();
         of_parts.or_else(|| alone().map(|(cluster, consensus)| (*cluster, consensus)))
+    }
+
+    /// Returns how the cluster is, from what this node knows now. Asks nobody.
+    pub fn judgement(&self) -> Judgement {
+        let obstacle = self.obstacle();
+        let Some(parts) = self.parts() else {
+            return judge(Facts {
+                obstacle,
+                ..Facts::default()
+            });
+        };
+        let health = parts.health.report();
+        let of_members = self.waiting_for.lock().clone();
+        judge(Facts {
+            obstacle,
+            members: parts.survey.members(),
+            voters: parts.consensus.voter_sets(),
+            lost_chunks: parts.recovery.status().lost_chunks,
+            warnings: of_members.into_iter().chain(health.partitions).collect(),
+            clock_problems: health.clock_problems,
+            notices: Vec::from_iter(self.is_open_until_token().then(|| OPEN_WARNING.to_string())),
+        })
+    }
+
+    fn obstacle(&self) -> Option<Obstacle> {
+        if let Some(trouble) = self.trouble() {
+            return Some(Obstacle::Damaged(trouble));
+        }
+        let Some(parts) = self.parts() else {
+            return Some(Obstacle::Starting(self.not_ready()));
+        };
+        if parts.relocations.is_removed() {
+            return Some(Obstacle::Removed);
+        }
+        if let Some(reason) = parts.survey.why_undecided() {
+            return Some(Obstacle::Undecided(reason));
+        }
+        if !parts.space.quorum_has_room() {
+            let reason = "the disks of too many nodes are full: no quorum has free space";
+            return Some(Obstacle::Full(reason.to_string()));
+        }
+        // The cluster does without a follower whose disk is full.
+        parts
+            .consensus
+            .why_no_room()
+            .filter(|_| parts.consensus.is_leader())
+            .map(Obstacle::Full)
+    }
+
+    /// Whether the cluster is from before tokens, and has had none since.
+    pub fn is_open_until_token(&self) -> bool {
+        let view = self.parts().map(|parts| parts.metadata.view());
+        matches!(view, Some(Ok(view)) if matches!(view.is_open_until_token(), Ok(true)))
     }
 
     /// Returns a warning for the administrator of a node that is running.

@@ -51,27 +51,17 @@ fn the_admin_command_asks_and_changes_a_cluster() {
         "{listed}"
     );
 
-    let status = |slots: &[usize]| {
-        let output = cluster.quorumfs(slots, &["status"]);
-        (output.status.code(), text(&output.stdout))
-    };
-    let (code, shown) = status(&[1]);
-    assert!(
-        code == Some(0) && shown.starts_with("3 of 3 nodes answer; one more may fail."),
-        "{code:?} {shown}"
-    );
-    // The first node that is named need not be there.
+    let code_with = |sentence| cluster.wait_status(2, sentence).0;
+    cluster.wait_at_rest();
+    assert_eq!(code_with("3 of 3 nodes answer; one more may fail."), 0);
     cluster.kill(1);
-    let (code, shown) = status(&[1, 2]);
-    assert!(
-        code == Some(1) && shown.starts_with("2 of 3 nodes answer; none may fail now."),
-        "{code:?} {shown}"
-    );
+    assert_eq!(code_with("2 of 3 nodes answer; none may fail now."), 1);
     cluster.kill(3);
-    let (code, shown) = status(&[1, 2]);
+    // The first node that is named need not be there. The answer is right at once.
+    let alone = cluster.quorumfs(&[1, 2], &["status"]);
     assert!(
-        code == Some(2) && shown.contains("Programs wait"),
-        "{code:?} {shown}"
+        alone.status.code() == Some(2) && text(&alone.stdout).contains("Programs wait"),
+        "{alone:?}"
     );
     cluster.kill(2);
     let nobody = cluster.quorumfs(&[1, 2], &["status"]);

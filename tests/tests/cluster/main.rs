@@ -5,6 +5,7 @@
 mod admin;
 mod audit;
 mod authorization;
+mod bad_day;
 mod bad_disk;
 mod bad_input;
 mod conformance;

@@ -31,7 +31,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     let token = fs::read_to_string(cluster.data_folder(2).join("admin-token")).expect("read the token");
     browser.fill("token", token.trim());
     browser.click("Log in");
-    browser.wait_text("All 3 nodes answer; any one may fail.");
+    browser.wait_text("3 of 3 nodes answer; one more may fail.");
     browser.wait_text(&mount.directory().display().to_string());
     browser.wait_item("This node takes part in its cluster");
     browser.picture("calm");
@@ -50,7 +50,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
         .find(|slot| *slot != 2)
         .unwrap_or(cluster.leader());
     cluster.kill(victim);
-    browser.wait_text("2 of 3 nodes answer; none of them may fail.");
+    browser.wait_text("2 of 3 nodes answer; none may fail now.");
     browser.wait_item(&format!(" Node {victim} does not answer"));
     browser.picture("node-down");
     // Its disk was replaced.
@@ -58,7 +58,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     cluster.start_node(victim);
     browser.wait_text("to go");
     browser.picture("healing");
-    browser.wait_text("All 3 nodes answer; any one may fail.");
+    browser.wait_text("3 of 3 nodes answer; one more may fail.");
     browser.wait_item(&format!("Node {victim} answers again"));
 
     browser.be_a_phone();
@@ -71,7 +71,12 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("This node has not answered for");
     browser.picture("own-node-down");
     cluster.start_node(2);
-    browser.wait_text("All 3 nodes answer; any one may fail.");
+    browser.wait_text("3 of 3 nodes answer; one more may fail.");
+    let history = cluster.http(2).get("/history").expect(&[200]).text();
+    assert!(
+        history.contains(&format!("Node {victim} does not answer")),
+        "from before the kill: {history}"
+    );
 }
 
 #[test]

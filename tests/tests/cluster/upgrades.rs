@@ -196,3 +196,15 @@ fn a_new_mount_on_nodes_without_locks_says_why_it_has_none() {
     cluster.start_all();
     shell(&lock);
 }
+
+#[test]
+fn a_node_that_answers_and_cannot_follow_is_not_counted() {
+    let sandbox = Sandbox::light("upgrade-aside");
+    let cluster = start_old(&sandbox, FIRST);
+    cluster.wait_at_rest();
+    [1, 2].into_iter().for_each(|slot| cluster.restart(slot));
+    let (code, shown) = cluster.wait_status(1, "node 3 stands aside");
+    assert!(code == 1 && shown.contains("none may fail now"), "{shown}");
+    cluster.restart(3);
+    cluster.wait_status(1, "one more may fail");
+}

@@ -71,7 +71,7 @@ pub async fn find_membership(
             None => decide(&answers, own, config, folder.is_fresh()),
         };
         let decision = match decision {
-            Decision::Join { cluster, at, reason } => match join(own, cluster, at, transport).await {
+            Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
                 Ok(membership) => Decision::Bind(membership),
                 Err(refusal) => Decision::Wait(format!("{reason}; it asks to be accepted: {refusal}")),
             },
@@ -127,7 +127,9 @@ pub async fn watch_members(
             format!("this node was removed from its cluster {cluster}: stop it; its data folder is not needed any more")
         });
         was_unknown = is_unknown;
-        let strange = stranger(&answers, own, cluster).or(twin).or(removed);
+        let strange = stranger(&answers, own, cluster).or(twin);
+        relocations.set_removed(strange.is_none() && removed.is_some());
+        let strange = strange.or(removed);
         let previous = std::mem::replace(&mut *waiting_for.lock(), strange.clone());
         if let Some(reason) = strange.filter(|reason| previous.as_ref() != Some(reason)) {
             error!("{reason}");
@@ -229,6 +231,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
 
 /// Asks the leader of `cluster`, which one of the nodes `at` should know, to accept this node.
 async fn join(
+    config: &Config,
     own: &Member,
     cluster: ClusterId,
     at: Vec<String>,
@@ -249,6 +252,7 @@ async fn join(
                 node: Some(own.clone().into()),
                 cluster_id: bytes::Bytes::copy_from_slice(&cluster.0),
                 feature_level: level::NEWEST,
+                replace: config.replace,
             };
             let answer = peer.join(request).await;
             answer

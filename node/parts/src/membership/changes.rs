@@ -27,6 +27,7 @@ use quorumfs_wire as wire;
 use tracing::{debug, info, warn};
 
 use self::removal::Aim;
+use crate::observe::health::HealthMonitor;
 use crate::replication::placement::{Layout, Placement};
 use quorumfs_consensus::{Consensus, MembershipError};
 use quorumfs_metadata::MetadataStore;
@@ -45,6 +46,17 @@ const HELLO_TIMEOUT_MS: u64 = 1_500;
 const COMPLETE_TIMEOUT_MS: u64 = 60_000;
 /// Most members, learners included.
 const MEMBERS_MAX: usize = 9;
+/// For this time after its last answer a member keeps its slot: a machine starts again within it.
+const SLOT_KEPT: Duration = Duration::from_mins(15);
+
+/// What a new node wants if a silent member at another address has its slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfSilent {
+    /// The slot may be mistyped, and the member about to come back.
+    Wait,
+    /// The administrator says that the member is gone.
+    Replace,
+}
 
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,6 +90,7 @@ pub struct MembershipChanges {
     metadata: Arc<MetadataStore>,
     placement: Arc<Placement>,
     transport: Arc<Transport>,
+    health: Arc<HealthMonitor>,
     /// Locked by one change by hand at a time, so that two changes do not rely on nodes that the other removes.
     changing: tokio::sync::Mutex<()>,
     /// The last node that was permitted to give up its state, and the time. Locked during a permission.
@@ -93,12 +106,14 @@ impl MembershipChanges {
         metadata: Arc<MetadataStore>,
         placement: Arc<Placement>,
         transport: Arc<Transport>,
+        health: Arc<HealthMonitor>,
     ) -> Arc<MembershipChanges> {
         Arc::new(MembershipChanges {
             consensus,
             metadata,
             placement,
             transport,
+            health,
             changing: tokio::sync::Mutex::new(()),
             renouncing: tokio::sync::Mutex::default(),
             removal: Mutex::default(),
@@ -110,7 +125,12 @@ impl MembershipChanges {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub async fn take_in(&self, member: &Member, knows: u32) -> Result<Vec<Member>, ChangeError> {
+    pub async fn take_in(
+        &self,
+        member: &Member,
+        knows: u32,
+        if_silent: IfSilent,
+    ) -> Result<Vec<Member>, ChangeError> {
         self.must_lead()?;
         let view = self.metadata.view();
         let level = view
@@ -139,13 +159,7 @@ impl MembershipChanges {
             if !same_slot {
                 continue;
             }
-            let found = self.who_is_at(&known.addresses.grpc).await;
-            if found.map(|(found, _)| found.id) == Ok(known.id) {
-                return Err(ChangeError::Refused(format!(
-                    "slot {} is in use by the node at {}, which answers; give the new node a slot of its own",
-                    known.id.slot, known.addresses.grpc
-                )));
-            }
+            self.require_gone(known, member, if_silent).await?;
             if !voters.contains(&known.id) {
                 self.consensus.remove_learners([known.id].into()).await?;
             }
@@ -158,6 +172,33 @@ impl MembershipChanges {
         info!(node = %member.id, address = member.addresses.grpc, "a node joins as a learner");
         self.consensus.add_learner(member.clone()).await?;
         Ok(self.consensus.members())
+    }
+
+    /// Checks that `new` may take the slot of the member `known`.
+    async fn require_gone(
+        &self,
+        known: &Member,
+        new: &Member,
+        if_silent: IfSilent,
+    ) -> Result<(), ChangeError> {
+        let (slot, address) = (known.id.slot, &known.addresses.grpc);
+        let found = self.who_is_at(address).await.map(|(found, _)| found.id);
+        if found == Ok(known.id) {
+            return Err(ChangeError::Refused(format!(
+                "slot {slot} is in use by the node at {address}, which answers; give the new node a slot of its own"
+            )));
+        }
+        // Who answers at the member's address is its machine, with a new disk or a state that was set aside.
+        if found == Ok(new.id)
+            || if_silent == IfSilent::Replace
+            || self.health.silence_of(known.id) >= SLOT_KEPT
+        {
+            return Ok(());
+        }
+        Err(ChangeError::Refused(format!(
+            "slot {slot} belongs to the node at {address}, which was alive a moment ago and may be restarting; give the new node \
+             another slot and an empty data folder, or start it with --replace if that node is gone for good"
+        )))
     }
 
     /// Accepts the node that waits at `address`, and tells it.
@@ -175,7 +216,7 @@ impl MembershipChanges {
                 found.id.slot
             )));
         }
-        let members = self.take_in(&found, knows).await?;
+        let members = self.take_in(&found, knows, IfSilent::Wait).await?;
         let invitation = wire::InviteRequest {
             node: Some(found.clone().into()),
             cluster_id: bytes::Bytes::copy_from_slice(&self.consensus.cluster().0),

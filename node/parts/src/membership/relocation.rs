@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, Member, NodeId};
@@ -32,6 +33,8 @@ pub struct Relocations {
     claims: Mutex<BTreeSet<String>>,
     /// Members that were found elsewhere than recorded.
     moved: Mutex<BTreeMap<NodeId, Addresses>>,
+    /// Whether the members that answer do not count this node as one.
+    is_removed: AtomicBool,
 }
 
 impl Relocations {
@@ -50,12 +53,22 @@ impl Relocations {
             transport: transport.clone(),
             claims: Mutex::default(),
             moved: Mutex::default(),
+            is_removed: AtomicBool::new(false),
         })
     }
 
     /// Returns this node as its settings have it.
     pub fn own(&self) -> &Member {
         &self.own
+    }
+
+    /// Whether this node was removed. Only the others can tell: it may never get the entry that removes it.
+    pub fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_removed(&self, is_removed: bool) {
+        self.is_removed.store(is_removed, Ordering::Relaxed);
     }
 
     /// Returns the connections of this node.

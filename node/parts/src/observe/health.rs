@@ -13,7 +13,7 @@ pub mod judgement;
 pub mod merged;
 mod report;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -26,7 +26,7 @@ use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use self::encoding::{VIEWS_MAX, node_from_wire, node_to_wire, view_from_wire, view_to_wire};
-use self::judgement::{Change, HealthState, PeerHealth};
+use self::judgement::{Change, PeerHealth};
 use self::merged::{AgedView, Belief, Merged, View};
 use crate::observe::clock::{ClockMonitor, StampClock};
 use quorumfs_consensus::Consensus;
@@ -249,13 +249,7 @@ impl HealthMonitor {
     ///
     /// # Errors
     /// The reason why not.
-    pub async fn can_serve(&self) -> Result<(), String> {
-        if let Some(reason) = self.consensus.status().reason {
-            return Err(match self.unreached() {
-                unreached if unreached.is_empty() => reason,
-                unreached => format!("{reason}; this node does not reach {}", unreached.join(" and ")),
-            });
-        }
+    pub async fn confirm_leader(&self) -> Result<(), String> {
         if self.consensus.is_leader() {
             return self.confirm_leadership().await;
         }
@@ -264,7 +258,7 @@ impl HealthMonitor {
         match self.ask(&leader, Leadership::Confirm).await {
             Err(reason) => Err(format!("the leader, node {slot}, does not answer: {reason}")),
             Ok(answer) if answer.not_leading.is_empty() => Ok(()),
-            Ok(answer) => Err(format!("node {slot} cannot lead: {}", answer.not_leading)),
+            Ok(_) => Err(format!("no majority follows the last leader, node {slot}")),
         }
     }
 
@@ -279,29 +273,13 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns descriptions of the other nodes whose last probe failed.
-    pub fn unreached(&self) -> Vec<String> {
+    /// Returns for how long a member has answered no probe of this node, at least.
+    pub fn silence_of(&self, member: NodeId) -> Duration {
         let known = self.known.lock();
-        let silent = known
-            .peers
-            .values()
-            .filter(|peer| peer.health.failures_in_row() > 0);
-        silent
-            .map(|peer| {
-                let reason = peer.health.last_error().unwrap_or("it does not answer");
-                format!("node {} ({reason})", peer.member.id.slot)
-            })
-            .collect()
-    }
-
-    /// Returns the slots of the nodes that are unhealthy in the eyes of this one.
-    pub fn unhealthy(&self) -> BTreeSet<u16> {
-        let known = self.known.lock();
-        let unhealthy = known
-            .peers
-            .values()
-            .filter(|peer| peer.health.state() == HealthState::Unhealthy);
-        unhealthy.map(|peer| peer.member.id.slot).collect()
+        let health = known.peers.get(&member).map(|peer| &peer.health);
+        health.map_or(Duration::ZERO, |health| {
+            health.last_success().unwrap_or(health.since()).elapsed()
+        })
     }
 
     /// Stores received views that are newer than the known ones, of members only.
@@ -435,7 +413,7 @@ impl Peer {
 }
 
 /// Returns the innermost cause: tonic's own message is "transport error".
-fn described(status: &tonic::Status) -> String {
+pub(super) fn described(status: &tonic::Status) -> String {
     let mut cause: Option<&dyn std::error::Error> = std::error::Error::source(status);
     let mut innermost = None;
     while let Some(error) = cause {

@@ -1,16 +1,21 @@
 //! The last hour of the cluster as this node saw it: rates for the plots of the dashboard, and what happened.
 //!
 //! Events are the differences between two [`Situation`]s, so that no other module must report them; what begins and ends between
-//! two is not noticed. All is in memory, bounded, and begins with the process. Does not know how a situation is found.
+//! two is not noticed. Both are bounded, and kept in a file of the data folder, so that the way to a crash can be seen afterwards.
+//! Nothing depends on that file: it is not flushed, and begun anew if it cannot be read. Does not know how a situation is found.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use tracing::debug;
 use utoipa::ToSchema;
 
 use crate::wall_clock::unix_ms;
 
+/// The name of the history in the data folder.
+const FILE: &str = "history.json";
 /// Interval of the samples, in seconds.
 pub const SAMPLE_INTERVAL_S: u64 = 10;
 /// Number of samples: an hour.
@@ -19,7 +24,7 @@ const SAMPLES_MAX: usize = 360;
 const EVENTS_MAX: usize = 200;
 
 /// The rates of all nodes together, averaged over the ten seconds before.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Sample {
     /// Time of the sample, in milliseconds since 1970.
     pub unix_ms: u64,
@@ -36,7 +41,7 @@ pub struct Sample {
 }
 
 /// How much an event matters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// A change that needs nobody.
@@ -48,7 +53,7 @@ pub enum Severity {
 }
 
 /// Something that happened.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
     /// When this node noticed it, in milliseconds since 1970.
     pub unix_ms: u64,
@@ -92,27 +97,54 @@ pub struct Situation {
     pub writable: bool,
 }
 
-/// The samples and events of this process.
-#[derive(Debug, Default)]
-pub struct History(Mutex<Recorded>);
+/// The samples and events of this node.
+#[derive(Debug)]
+pub struct History {
+    file: PathBuf,
+    recorded: Mutex<Recorded>,
+}
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Recorded {
+    #[serde(skip)]
     last: Option<Situation>,
     samples: VecDeque<Sample>,
     events: VecDeque<Event>,
 }
 
 impl History {
-    /// Adds a sample; the oldest is dropped after an hour.
-    pub fn add_sample(&self, sample: Sample) {
-        push(&mut self.0.lock().samples, sample, SAMPLES_MAX);
+    /// Continues the history in the data folder `data`.
+    pub fn open(data: &Path) -> History {
+        let file = data.join(FILE);
+        let saved = std::fs::read(&file).unwrap_or_default();
+        let mut recorded: Recorded = serde_json::from_slice(&saved).unwrap_or_default();
+        let oldest_ms = unix_ms().saturating_sub(SAMPLES_MAX as u64 * SAMPLE_INTERVAL_S * 1000);
+        recorded.samples.retain(|sample| sample.unix_ms >= oldest_ms);
+        History {
+            file,
+            recorded: Mutex::new(recorded),
+        }
     }
 
-    /// Records what has changed since the last situation.
-    pub fn observe(&self, now: Situation) {
+    /// Writes the history to its file, if the disk takes it. Blocking.
+    pub fn save(&self) {
+        let text = serde_json::to_vec(&*self.recorded.lock()).expect("numbers and strings are JSON");
+        let beside = self.file.with_extension("new");
+        if let Err(error) = std::fs::write(&beside, text).and_then(|()| std::fs::rename(&beside, &self.file))
+        {
+            debug!(%error, "cannot save the history");
+        }
+    }
+
+    /// Adds a sample; the oldest is dropped after an hour.
+    pub fn add_sample(&self, sample: Sample) {
+        push(&mut self.recorded.lock().samples, sample, SAMPLES_MAX);
+    }
+
+    /// Records what has changed since the last situation; returns whether anything has.
+    pub fn observe(&self, now: Situation) -> bool {
         let unix_ms = unix_ms();
-        let mut recorded = self.0.lock();
+        let mut recorded = self.recorded.lock();
         let happened = match &recorded.last {
             Some(before) => changes(before, &now),
             None => vec![(
@@ -120,6 +152,7 @@ impl History {
                 String::from("This node takes part in its cluster"),
             )],
         };
+        let has_news = !happened.is_empty();
         for (severity, text) in happened {
             let event = Event {
                 unix_ms,
@@ -129,11 +162,12 @@ impl History {
             push(&mut recorded.events, event, EVENTS_MAX);
         }
         recorded.last = Some(now);
+        has_news
     }
 
     /// Returns a copy of all.
     pub fn report(&self) -> HistoryReport {
-        let recorded = self.0.lock();
+        let recorded = self.recorded.lock();
         HistoryReport {
             interval_s: SAMPLE_INTERVAL_S,
             samples: recorded.samples.iter().copied().collect(),
@@ -143,7 +177,7 @@ impl History {
 }
 
 fn push<Item>(queue: &mut VecDeque<Item>, item: Item, length_max: usize) {
-    if queue.len() == length_max {
+    while queue.len() >= length_max {
         queue.pop_front();
     }
     queue.push_back(item);
@@ -273,7 +307,8 @@ mod tests {
 
     #[test]
     fn an_hour_is_kept() {
-        let history = History::default();
+        let folder = tempfile::tempdir().unwrap();
+        let history = History::open(folder.path());
         for unix_ms in 0..2 * SAMPLES_MAX as u64 {
             history.add_sample(Sample {
                 unix_ms,
@@ -290,5 +325,17 @@ mod tests {
         );
         assert_eq!(report.samples[0].unix_ms, SAMPLES_MAX as u64);
         assert_eq!(report.events[0].text, "Node 1 leads since term 399");
+
+        let recent = Sample {
+            unix_ms: unix_ms(),
+            ..Sample::default()
+        };
+        history.add_sample(recent);
+        history.save();
+        let restarted = History::open(folder.path()).report();
+        assert_eq!(
+            (restarted.samples, restarted.events),
+            (vec![recent], report.events)
+        );
     }
 }

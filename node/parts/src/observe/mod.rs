@@ -3,4 +3,6 @@
 pub mod clock;
 pub mod health;
 pub mod history;
+pub mod judgement;
 pub mod metrics;
+pub mod survey;

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
 use quorumfs_node_parts::integrity::completeness::{Asked, LACKING_CHUNKS_MAX, completeness};
-use quorumfs_node_parts::membership::changes::{ChangeError, Gone, Removal};
+use quorumfs_node_parts::membership::changes::{ChangeError, Gone, IfSilent, Removal};
 use quorumfs_node_parts::membership::identity::Membership;
 use quorumfs_node_parts::node::{Node, NodeHandle, Parts};
 use quorumfs_node_parts::observe::metrics::report::Throughput;
@@ -94,7 +94,6 @@ fn member_of(member: Option<wire::Member>) -> Result<Member, Status> {
     Member::try_from(member).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// Returns the gRPC address of the leader, empty if unknown; converts other errors to a status.
 /// Returns the leader, as far as it is known, if this node is not the leader; `None` if the command was applied.
 fn other_leader(response: ClientResponse) -> Result<Option<String>, Status> {
     match response {
@@ -108,6 +107,7 @@ fn other_leader(response: ClientResponse) -> Result<Option<String>, Status> {
     }
 }
 
+/// Returns the gRPC address of the leader, empty if unknown; converts other errors to a status.
 fn leader_or_status(error: ChangeError) -> Result<String, Status> {
     match error {
         ChangeError::NotLeader(leader) => Ok(leader.map(|member| member.addresses.grpc).unwrap_or_default()),
@@ -169,9 +169,14 @@ impl Peer for PeerService {
             )));
         }
         let member = member_of(request.node)?;
+        let if_silent = if request.replace {
+            IfSilent::Replace
+        } else {
+            IfSilent::Wait
+        };
         let joined = parts
             .membership_changes
-            .take_in(&member, request.feature_level)
+            .take_in(&member, request.feature_level, if_silent)
             .await;
         let (not_leader, leader, members) = match joined {
             Ok(members) => (false, String::new(), members),
@@ -489,6 +494,12 @@ impl Peer for PeerService {
             recovery_seconds_to_go: recovery.seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
+            aside: Some(
+                self.node
+                    .trouble()
+                    .or_else(|| parts.consensus.why_aside())
+                    .unwrap_or_default(),
+            ),
         }))
     }
 

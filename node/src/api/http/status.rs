@@ -4,13 +4,13 @@ use quorumfs_proto::Member;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::authorization::{OPEN_WARNING, is_open_until_token};
 use quorumfs_consensus::Role;
 use quorumfs_metadata::Failure;
 use quorumfs_node_http::files::StatusClient;
 use quorumfs_node_http::files::dav::StatusCopy;
-use quorumfs_node_parts::node::{Node, Parts};
+use quorumfs_node_parts::node::{Node, OPEN_WARNING, Parts};
 use quorumfs_node_parts::observe::clock::ClockReport;
+use quorumfs_node_parts::observe::judgement::Judgement;
 use quorumfs_tasks::TaskReport;
 
 /// The identity and the addresses of a node.
@@ -114,6 +114,8 @@ pub struct StatusReport {
     leader: Option<StatusNode>,
     /// All members, voters and learners.
     members: Vec<StatusNode>,
+    /// How the cluster is.
+    judgement: Judgement,
     /// Whether writes can be acknowledged now, as far as this node knows.
     writable: bool,
     /// Why not, or a warning for the administrator.
@@ -167,6 +169,7 @@ pub struct StatusReport {
     responses((status = 200, description = "The node's status", body = StatusReport))
 )]
 pub fn status(node: &Node) -> StatusReport {
+    let judgement = node.judgement();
     let nothing = StatusReport {
         cluster_id: node.membership().map(|known| known.cluster.to_string()),
         version: env!("CARGO_PKG_VERSION"),
@@ -175,8 +178,9 @@ pub fn status(node: &Node) -> StatusReport {
         is_leader: false,
         leader: None,
         members: Vec::new(),
-        writable: false,
-        reason: None,
+        writable: judgement.is_writable(),
+        reason: judgement.why_stopped().or_else(|| node.warning()),
+        judgement,
         outdated_settings: None,
         term: None,
         applied_index: None,
@@ -191,44 +195,26 @@ pub fn status(node: &Node) -> StatusReport {
         sessions: None,
         clock: None,
         client: None,
-        open: is_open_until_token(node).then_some(OPEN_WARNING),
+        open: node.is_open_until_token().then_some(OPEN_WARNING),
         copies: Vec::new(),
         frees_directories: None,
         tasks: node.tasks().report(),
     };
     let Some(parts) = node.parts() else {
-        return StatusReport {
-            reason: Some(node.not_ready()),
-            ..nothing
-        };
+        return nothing;
     };
     let consensus = parts.consensus.status();
     let room = parts.space.own();
     let recovery = parts.recovery.status();
     let content = parts.content.flush_counts();
     let (capacity_bytes, available_bytes) = parts.space.cluster_bytes();
-    let full = consensus.writable && !parts.space.quorum_has_room();
-    let unreached = match consensus.writable {
-        true => Vec::new(),
-        false => parts.health.unreached(),
-    };
-    let reason = match &node.warning().or(consensus.reason) {
-        Some(reason) if unreached.is_empty() => Some(reason.clone()),
-        Some(reason) => Some(format!(
-            "{reason}; this node cannot reach {}",
-            unreached.join(" and ")
-        )),
-        None if full => Some("the disks of too many nodes are full: no quorum has free space".to_string()),
-        None => None,
-    };
     StatusReport {
         cluster_id: Some(parts.cluster.to_string()),
         role: consensus.role.into(),
         is_leader: consensus.role == Role::Leader,
         leader: parts.consensus.leader().as_ref().map(about),
         members: parts.consensus.members().iter().map(about).collect(),
-        writable: consensus.writable && !full,
-        reason,
+
         outdated_settings: parts.relocations.outdated_settings(),
         term: Some(consensus.term),
         applied_index: consensus.applied,

@@ -16,6 +16,7 @@ use quorumfs_node_http::files::ClientHandle;
 use quorumfs_node_http::files::error::{ApiError, ErrorBody};
 use quorumfs_node_parts::node::Node;
 use quorumfs_node_parts::observe::health::HealthReport;
+use quorumfs_node_parts::observe::judgement::Judgement;
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()
@@ -38,18 +39,29 @@ pub(super) struct Ready {
     ready: bool,
 }
 
+/// The response to `GET /health/status`.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(super) struct Health {
+    /// How the cluster is.
+    judgement: Judgement,
+    #[serde(flatten)]
+    probes: HealthReport,
+}
+
 /// Returns reachability, response times and clocks of the nodes, with a list of problems.
 #[utoipa::path(
     get,
     path = "/health/status",
     tag = "node",
     responses(
-        (status = 200, description = "The view of this node, and the combined view of all nodes", body = HealthReport),
+        (status = 200, description = "The view of this node, and the combined view of all nodes", body = Health),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]
-pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<HealthReport>, ApiError> {
-    Ok(Json(parts(&node)?.health.report()))
+pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>, ApiError> {
+    let (mut probes, judgement) = (parts(&node)?.health.report(), node.judgement());
+    probes.healthy &= judgement.is_writable();
+    Ok(Json(Health { judgement, probes }))
 }
 
 /// Returns whether the process serves requests.
@@ -83,19 +95,17 @@ pub(super) async fn ready(
     match readiness(&node, &client).await {
         Ok(()) => (StatusCode::OK, Json(Ready { ready: true })).into_response(),
         Err(reason) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason)
-            .hint("GET /health/status shows which nodes reach each other")
+            .hint("`quorumfs status` and the dashboard show how the cluster is")
             .into_response(),
     }
 }
 
 async fn readiness(node: &Node, client: &watch::Receiver<ClientHandle>) -> Result<(), String> {
-    let parts = node.parts().ok_or_else(|| node.not_ready())?;
-    parts.health.can_serve().await?;
-    if !parts.space.quorum_has_room() {
-        return Err(
-            "the disks of too many nodes are full: no quorum has free space, so nothing can be written"
-                .to_string(),
-        );
+    if let Some(parts) = node.parts() {
+        parts.survey.confirm_leader().await;
+    }
+    if let Some(reason) = node.judgement().why_stopped() {
+        return Err(reason);
     }
     match &*client.borrow() {
         ClientHandle::Ready(_) => Ok(()),

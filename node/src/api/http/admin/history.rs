@@ -13,7 +13,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new().route("/history", get(history))
 }
 
-/// Returns the rates of the last hour, and what happened since this node started.
+/// Returns the rates of the last hour, and the last events.
 ///
 /// Each node has its own history, of the whole cluster as far as it saw it.
 #[utoipa::path(

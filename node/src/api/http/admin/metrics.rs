@@ -103,7 +103,7 @@ pub(super) async fn metrics(
     let mut response = match format {
         Format::Json => Json(MetricsReport::gather(node.metrics(), sources)).into_response(),
         Format::Prometheus => {
-            let text = exposition::text(node.metrics(), sources, standing(parts(&node)?))
+            let text = exposition::text(node.metrics(), sources, standing(&node, parts(&node)?))
                 .map_err(|error| ApiError::internal(error.to_string()))?;
             ([(CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response()
         }
@@ -133,15 +133,20 @@ pub(super) async fn tradeoffs(State(node): State<Arc<Node>>) -> Result<Json<Trad
     Ok(Json(tradeoffs::analyse(&inputs(node.metrics(), parts))))
 }
 
-fn standing(parts: &Parts) -> Standing {
+fn standing(node: &Node, parts: &Parts) -> Standing {
     let recovery = parts.recovery.status();
     let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
     let offset_us = parts.health.clock().report().offset_us;
     let locked_files = parts.metadata.view().ok().map(|view| view.locked_files());
     let (leases, recalls) = parts.leases.counts();
     Standing {
-        writable: parts.is_writable(),
-        peers_away: parts.health.unreached().len(),
+        writable: node.judgement().is_writable(),
+        peers_away: parts
+            .survey
+            .members()
+            .iter()
+            .filter(|member| member.is_away())
+            .count(),
         missing_chunks: recovery.missing_chunks,
         missing_bytes: recovery.missing_bytes,
         lost_chunks: recovery.lost_chunks,

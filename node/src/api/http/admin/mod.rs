@@ -8,7 +8,7 @@ mod history;
 mod internal;
 mod membership;
 mod metrics;
-pub(crate) mod nodes;
+mod nodes;
 mod openapi;
 mod recovery;
 mod repair;

@@ -38,7 +38,7 @@ use quorumfs_node_http::files::error::ApiError;
 use quorumfs_node_http::files::path::{display, joined};
 use quorumfs_node_parts::incoming::Role;
 use quorumfs_node_parts::logging::RecentMessages;
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_parts::node::{Node, OPEN_WARNING};
 
 /// The cookie with the token of a browser.
 const COOKIE_NAME: &str = "quorumfs_token";
@@ -104,7 +104,7 @@ impl Authority {
 
     /// Whether nobody needs a token: see [`quorumfs_metadata::View::is_open_until_token`].
     fn is_open(&self) -> bool {
-        let is_open = is_open_until_token(&self.node);
+        let is_open = self.node.is_open_until_token();
         if is_open && self.said.lock().is_new(OPEN_WARNING) {
             warn!("{OPEN_WARNING}");
         }
@@ -142,16 +142,6 @@ impl Authority {
             directory: known.directory,
         })
     }
-}
-
-/// What an administrator should know of such a cluster.
-pub(in crate::api) const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster is older than tokens: \
-    everybody who reaches the port can read and change every file; the first `quorumfs token create` ends that";
-
-/// Whether the cluster is from before tokens, and has had none since.
-pub(in crate::api) fn is_open_until_token(node: &Node) -> bool {
-    let view = node.parts().map(|parts| parts.metadata.view());
-    matches!(view, Some(Ok(view)) if matches!(view.is_open_until_token(), Ok(true)))
 }
 
 fn unreadable(fault: &dyn std::fmt::Display) -> ApiError {

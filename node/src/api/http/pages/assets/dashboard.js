@@ -2,13 +2,13 @@
 
 import { html, useEffect, useRef, useState } from './preact.js';
 import { Dialog, Question } from './widgets.js';
-import { bytes, call, counted, duration, explained, get, micros, number, post, time } from './node.js';
+import { bytes, call, capitalized, duration, explained, get, micros, number, post, time } from './node.js';
 
 const REFRESH_MS = 2000, HIDDEN_REFRESH_MS = 10000, HISTORY_MS = 10000;
 /** A node that has not answered by then is stuck, or cut off. */
 const SILENCE_MS_MAX = 5000;
 const EVENTS_SHOWN = 8;
-const LEVELS = { good: 0, warn: 1, bad: 2 };
+const LEVELS = { well: 'good', attention: 'warn', stopped: 'bad' };
 
 /** Keeps the reports of the node fresh. `silentSince` is the time since which it does not answer. */
 function useReports() {
@@ -18,10 +18,10 @@ function useReports() {
     const ask = path => get(path, { signal: AbortSignal.timeout(SILENCE_MS_MAX) });
     const refresh = async () => {
       try {
-        // The status is known even if nothing else is.
-        const status = await ask('/status');
         const others = ['/nodes', '/health/status', '/recovery/status', '/repair/status'].map(path => ask(path).catch(() => null));
         const [nodes, health, recovery, repair] = await Promise.all(others);
+        // It is known even if nothing else is. Asked last, its judgement rests on the answers that the page shows.
+        const status = await ask('/status');
         if (Date.now() - historyAt > HISTORY_MS) {
           history = await ask('/history').catch(() => history);
           historyAt = Date.now();
@@ -42,38 +42,15 @@ function useReports() {
   return reports;
 }
 
-/** Whether a new incarnation is about to take the place of this node: the cluster counts the old one until then. */
-const isReplaced = (node, nodes) => !node.says && nodes.some(other => other.says && other.slot === node.slot);
-
-/** One sentence about the whole, how bad it is, and the reasons. */
-export function verdict({ status, nodes, health, recovery, repair, silentSince }) {
+/** The judgement of the node, or that it is silent. */
+function verdict({ status, repair, silentSince }) {
+  const others = status.members.filter(member => member.slot !== status.node.slot);
   if (silentSince) {
-    const others = (status?.members ?? []).filter(member => member.slot !== status.node.slot);
     return { level: 'bad', text: `This node has not answered for ${duration((Date.now() - silentSince) / 1000)}.`, reasons: ['What is below is the last that it said.'], others };
   }
-  const voters = nodes?.filter(node => node.voter) ?? [], answering = voters.filter(node => node.says).length;
-  const reasons = [], add = (level, text) => reasons.push({ level, text });
-  if (!status.writable) add('bad', status.reason || 'Writes are not possible now.');
-  else if (status.reason) add('warn', status.reason);
-  if (status.open) add('warn', status.open);
-  const present = nodes?.filter(node => !isReplaced(node, nodes)) ?? [];
-  for (const node of present) {
-    if (!node.voter) add('warn', `Node ${node.slot} is new, and counts when it has its content${node.says?.chunks_missing ? `: ${healing(node.says)}` : ''}.`);
-    else if (!node.says) add('warn', `Node ${node.slot} does not answer.`);
-    else if (node.says.chunks_missing) add('warn', `Node ${node.slot} lacks ${counted(node.says.chunks_missing, 'chunk')}, ${healing(node.says)}.`);
-    if (node.says?.outdated_settings) add('good', `Node ${node.slot}: ${node.says.outdated_settings}.`);
-    if (node.says && !node.says.has_room) add('warn', `The disk of node ${node.slot} is full.`);
-  }
-  for (const text of [...health?.partitions ?? [], ...health?.clock_problems ?? []]) add('warn', text);
-  const lost = Math.max(repair?.unrepairable_chunks ?? 0, recovery?.lost_chunks ?? 0);
-  if (lost) add('bad', `No node has an intact copy of ${counted(lost, 'chunk')}: ${(repair?.unrepairable_files ?? []).join(', ')}`);
-  const level = reasons.reduce((worst, { level }) => LEVELS[level] > LEVELS[worst] ? level : worst, 'good');
-  const spare = answering - (Math.floor(voters.length / 2) + 1);
-  const may = spare > 0 ? `${spare === 1 ? 'any one' : `any ${spare}`} may fail` : voters.length === 1 ? 'it must not fail' : 'none of them may fail';
-  const text = !nodes ? 'This node is starting.'
-    : !status.writable ? `${answering} of ${counted(voters.length, 'node')} ${answering === 1 ? 'answers' : 'answer'}, and nothing can be written.`
-    : `${answering === voters.length ? voters.length === 1 ? 'The only node answers' : `All ${voters.length} nodes answer` : `${answering} of ${voters.length} nodes ${present.length < nodes.length ? 'are whole' : 'answer'}`}; ${may}.`;
-  return { level, text, reasons: reasons.map(({ text }) => text) };
+  const { state, sentence, reasons, notices, removed } = status.judgement;
+  const lost = repair?.unrepairable_files.length ? [`damaged files: ${repair.unrepairable_files.join(', ')}`] : [];
+  return { level: LEVELS[state], text: sentence, reasons: [...reasons, ...lost, ...notices].map(text => `${capitalized(text)}.`), others: removed ? others : [] };
 }
 
 const healing = says => says.recovery_seconds_to_go == null ? `${bytes(says.bytes_missing)}` : `${bytes(says.bytes_missing)}; ${duration(says.recovery_seconds_to_go)} to go`;
@@ -90,18 +67,18 @@ const Bar = ({ share, title }) => html`<div class="bar" title=${title}><i style=
 
 function Node({ node, own, health, onRemove }) {
   const { says } = node, peer = health?.peers?.find(peer => peer.slot === node.slot);
-  const level = !says ? 'bad' : says.chunks_missing || !says.has_room || !node.voter ? 'warn' : 'good';
+  const level = !says ? 'bad' : says.aside || says.chunks_missing || !says.has_room || !node.voter ? 'warn' : 'good';
   const isOwn = node.slot === own, used = says ? 1 - says.available_bytes / says.capacity_bytes : 0;
   return html`<article class=${level}>
-    <h3>Node ${node.slot}${node.leader && html` <span class="tag lead">leader</span>`}${!node.voter && html` <span class="tag">joining</span>`}${isOwn && html` <span class="tag">this one</span>`}</h3>
+    <h3>Node ${node.slot}${node.leader && says && !says.aside && html` <span class="tag lead">leader</span>`}${!node.voter && html` <span class="tag">joining</span>`}${isOwn && html` <span class="tag">this one</span>`}</h3>
     <p class="soft">${isOwn ? node.http_address : html`<a href=${`${location.protocol}//${node.http_address}/`}>${node.http_address}</a>`}</p>
     ${says ? html`<${Facts} rows=${[
         ['Content', bytes(says.chunk_bytes_held)],
         says.chunks_missing > 0 && ['Missing', healing(says), true],
-        ['Free', `${bytes(says.available_bytes)} of ${bytes(says.capacity_bytes)}`, !says.has_room],
+        ['Free', bytes(says.available_bytes), !says.has_room],
         peer && ['Answers in', micros(peer.response.mean_us)],
         ['Version', says.version || 'unknown']]} />
-      <${Bar} share=${used} title=${`${Math.round(used * 100)} % of the disk is used`} />`
+      <${Bar} share=${used} title=${`${Math.round(used * 100)} % of ${bytes(says.capacity_bytes)} is used`} />`
     : html`<p class="bad">It does not answer: ${node.problem}</p>`}
     ${!isOwn && html`<button class="plain" onClick=${() => onRemove(node)}>Remove</button>`}</article>`;
 }
@@ -194,18 +171,20 @@ export function Dashboard() {
   const { status, nodes, health, recovery, repair, history, silentSince, problem } = reports;
   useEffect(() => { document.title = 'QuorumFS'; }, []);
   if (!status) return html`<main><section class=${`verdict ${problem && 'bad'}`} role="status">${problem || 'Loading …'}</section></main>`;
+  if (status.judgement.removed) return html`<main><${Verdict} ...${reports} />${history && html`<${Events} history=${history} />`}</main>`;
   const space = status.cluster_space, clock = health?.clock ?? status.clock;
-  const mounts = nodes?.find(node => node.leader)?.says?.mounts ?? [];
+  // Mounts report to the leader alone.
+  const leader = nodes?.find(node => node.leader)?.says, mounts = leader && !leader.aside ? leader.mounts : null;
   const used = space && 1 - space.available_bytes / space.capacity_bytes;
   return html`<main class=${silentSince && 'silent'}>
     <${Verdict} ...${reports} />
-    ${nodes && html`<section><h2>Nodes</h2><div class="nodes">${nodes.filter(node => !isReplaced(node, nodes)).map(node => html`<${Node} key=${node.slot} node=${node} own=${status.node.slot} health=${health} onRemove=${setRemoves} />`)}</div></section>`}
+    ${nodes && html`<section><h2>Nodes</h2><div class="nodes">${nodes.filter(node => !node.replaced).map(node => html`<${Node} key=${node.slot} node=${node} own=${status.node.slot} health=${health} onRemove=${setRemoves} />`)}</div></section>`}
     <div class="columns">
       <section><h2>Space for files</h2>
         ${space ? html`<p class="large">${bytes(space.capacity_bytes - space.available_bytes)} <span class="soft">used, ${bytes(space.available_bytes)} free</span></p><${Bar} share=${used} title=${`${Math.round(used * 100)} % is used`} />` : html`<p class="soft">Not known yet.</p>`}
         ${recovery && html`<${Facts} rows=${[['Files and folders', number(recovery.total_files)], ['Copies of each chunk', number(recovery.copies)]]} />`}</section>
       <section><h2>Mounts</h2>
-        ${mounts.length ? html`<ul class="mounts">${mounts.map(mount => html`<li>${mount.replace(/^mount on /, '')}</li>`)}</ul>` : html`<p class="soft">No machine has the files mounted.</p>`}</section>
+        ${mounts?.length ? html`<ul class="mounts">${mounts.map(mount => html`<li>${mount.replace(/^mount on /, '')}</li>`)}</ul>` : html`<p class="soft">${mounts ? 'No machine has the files mounted.' : 'Not known without a leader.'}</p>`}</section>
       <section><h2>Content of this node</h2>
         ${repair && recovery && html`<${Facts} rows=${[
           ['Held', `${number(recovery.held_chunks)} chunks`],

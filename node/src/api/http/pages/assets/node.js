@@ -23,10 +23,10 @@ export async function call(method, url, options = {}) {
 export const get = async (url, options) => (await call('GET', url, options)).json();
 export const post = async (url, body) => (await call('POST', url, { body: JSON.stringify(body ?? {}) })).json();
 
+export const capitalized = text => text.charAt(0).toUpperCase() + text.slice(1);
+
 /** What to tell a person about a failure. */
-export const explained = error => error instanceof Refusal
-  ? error.message.charAt(0).toUpperCase() + error.message.slice(1)
-  : 'This node does not answer.';
+export const explained = error => error instanceof Refusal ? capitalized(error.message) : 'This node does not answer.';
 
 /** A path for a URL: each name is encoded, the slashes are not. */
 export const encoded = path => path.split('/').map(encodeURIComponent).join('/');
@@ -41,7 +41,7 @@ export function bytes(count) {
   if (count == null) return '–';
   let unit = 0;
   for (; count >= 1024 && unit < UNITS.length - 1; unit++) count /= 1024;
-  return `${unit && count < 10 ? count.toFixed(1) : Math.round(count)} ${UNITS[unit]}`;
+  return `${unit ? count.toFixed(1) : Math.round(count)} ${UNITS[unit]}`;
 }
 export const number = count => count == null ? '–' : Math.round(count).toLocaleString('en');
 export const counted = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;

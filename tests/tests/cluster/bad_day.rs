@@ -1,0 +1,153 @@
+//! What an administrator is told, and is kept from, when nodes are lost, removed or mistyped.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use quorumfs_tests::damage::fingerprint;
+use quorumfs_tests::environment::{HANG, binary, wait_for};
+use quorumfs_tests::healing::ask;
+use quorumfs_tests::process::ManagedProcess;
+use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
+
+/// Waits until the command says `sentence` of a node, and looks whether all its endpoints say that nothing can be written.
+#[track_caller]
+fn assert_stopped(cluster: &Cluster<'_>, slot: usize, sentence: &str) {
+    assert_eq!(cluster.wait_status(slot, sentence).0, 2);
+    let (status, health) = (
+        ask(cluster, slot, "/status"),
+        ask(cluster, slot, "/health/status"),
+    );
+    for answer in [&status, &health] {
+        assert_eq!(answer["judgement"]["state"], "stopped", "{answer}");
+    }
+    assert!(status["writable"] == false && health["healthy"] == false);
+    cluster.http(slot).get("/readyz").expect(&[503]);
+    let metrics = cluster.http(slot).get("/metrics?format=prometheus").text();
+    assert!(metrics.contains("\nquorumfs_writable 0\n"), "{metrics}");
+}
+
+#[test]
+fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
+    let sandbox = Sandbox::heavy("one-judgement");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let cluster = Cluster::builder(&sandbox).nodes(5).for_faults().start();
+    let open = |slot: usize| browser.open(&format!("http://{}/", cluster.http(slot).address()));
+    cluster.wait_status(1, "5 of 5 nodes answer; 2 more may fail.");
+    // The follower that is left still hears its leader.
+    let followers = cluster.followers();
+    let (left, lost) = followers.split_first().expect("followers");
+    lost.iter().for_each(|slot| cluster.kill(*slot));
+    let too_few = "2 of 5 nodes answer: too few. Programs wait until a majority is back.";
+    cluster
+        .running()
+        .into_iter()
+        .for_each(|slot| assert_stopped(&cluster, slot, too_few));
+    open(*left);
+    browser.wait_text(too_few);
+    browser.wait_text("Not known without a leader.");
+    assert_eq!(
+        browser.script("return document.querySelector('.verdict').className"),
+        "verdict bad"
+    );
+    browser.picture("no-majority");
+
+    lost.iter().for_each(|slot| cluster.start_node(*slot));
+    browser.wait_text("5 of 5 nodes answer; 2 more may fail.");
+    cluster
+        .http(1)
+        .post("/membership/remove", r#"{"slots": [4, 5]}"#)
+        .expect(&[200, 202]);
+    cluster.wait_status(1, "3 of 3 nodes answer; one more may fail.");
+    let removed = "This node was removed from its cluster.";
+    assert_stopped(&cluster, 5, removed);
+    open(5);
+    browser.wait_text(removed);
+    assert!(!browser.text().contains("nodes answer"));
+    browser.picture("removed");
+}
+
+#[test]
+fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
+    let sandbox = Sandbox::light("mistyped-slot");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let members = cluster.membership(cluster.leader());
+    let (grpc, http) = (sandbox.address(), sandbox.address());
+    let start_new = |more: &[&str]| {
+        let mut command = Command::new(binary("quorumfs-node"));
+        command.args([
+            "--slot",
+            "3",
+            "--join",
+            &cluster.members(),
+            "--grpc",
+            &grpc,
+            "--http",
+            &http,
+            "--ntp",
+            "none",
+            "--data",
+        ]);
+        command.arg(sandbox.path("new")).args(more);
+        ManagedProcess::start("the new node", command, &sandbox.log_path("new"))
+    };
+    cluster.kill(3);
+    let mut new = start_new(&[]);
+    wait_for("both ways on are named", HANG, || {
+        new.log()
+            .lines()
+            .any(|line| line.contains("another slot") && line.contains("--replace"))
+    });
+    cluster.start_node(3);
+    cluster.wait_status(3, "3 of 3 nodes answer; one more may fail.");
+    assert_eq!(cluster.membership(cluster.leader()), members);
+
+    new.kill();
+    cluster.kill(3);
+    let _new = start_new(&["--replace"]);
+    let (_, shown) = cluster.wait_status(1, "3 of 3 nodes answer; one more may fail.");
+    assert!(shown.contains(&http), "{shown}");
+}
+
+#[test]
+fn recover_writes_nothing_without_consent_and_keeps_the_owner() {
+    const SERVICE_USER: u32 = 4711;
+    let sandbox = Sandbox::light("recover-owner");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    cluster.http(1).post("/upload/letter", "Dear all").expect(&[201]);
+    cluster.wait_at_rest();
+    cluster.kill_all();
+    let data = cluster.data_folder(1);
+    shell(&format!(
+        "chown -R {SERVICE_USER}:{SERVICE_USER} '{}'",
+        data.display()
+    ));
+    let recover = |more: &[&str]| {
+        let mut command = Command::new(binary("quorumfs-node"));
+        let output = command
+            .arg("recover")
+            .args(more)
+            .args(cluster.command(1).get_args())
+            .output();
+        let output = output.expect("run recover");
+        assert!(output.status.success(), "{output:?}");
+    };
+    let before = fingerprint(data);
+    recover(&[]);
+    assert_eq!(fingerprint(data), before);
+    recover(&["--accept-loss"]);
+    assert_eq!(shell(&format!("find '{}' -uid 0 -o -gid 0", data.display())), "");
+
+    // That user may not get to where the program was built.
+    let program = sandbox.path("quorumfs-node");
+    std::fs::copy(binary("quorumfs-node"), &program).expect("copy");
+    let mut service = cluster.command_of(&program, 1);
+    service.uid(SERVICE_USER).gid(SERVICE_USER);
+    cluster.start_node_by(1, service);
+    cluster.wait_ready();
+    assert_eq!(
+        cluster.http(1).get("/upload/letter").expect(&[200]).text(),
+        "Dear all"
+    );
+}
