@@ -12,10 +12,10 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use quorumfs_mount::daemon::{self, Readiness, Report, Side};
 use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
-use quorumfs_mount::options::{Effect, MountRequest, ProcessMode, TlsFiles, Usage, Verbosity};
+use quorumfs_mount::options::{Effect, MountRequest, ProcessMode, Usage, Verbosity};
 use quorumfs_mount::serve::{ServeError, serve};
 use quorumfs_mount::unmount::UnmountRequest;
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+use quorumfs_tls::Certificates;
 use tracing_subscriber::EnvFilter;
 
 const EXIT_USAGE: u8 = 1;
@@ -101,7 +101,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     if let Some(namespace) = &request.namespace {
         enter_mount_namespace(namespace)?;
     }
-    let tls = request.tls.as_ref().map(read_tls).transpose()?;
+    let tls = request.tls.as_ref().map(Certificates::read).transpose()?;
     let log = request.log_file.as_deref().map(open_log).transpose()?;
     let mount_point = MountPoint::find(&request.directory, request.stacking)?;
     if request.effect == Effect::Rehearse {
@@ -175,18 +175,6 @@ fn open_log(path: &Path) -> anyhow::Result<File> {
         .mode(0o600)
         .open(path)
         .with_context(|| format!("cannot open the log file {}", path.display()))
-}
-
-fn read_tls(files: &TlsFiles) -> anyhow::Result<ClientTlsConfig> {
-    let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
-    let config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(&files.authority)?));
-    Ok(match &files.identity {
-        Some(identity) => {
-            let identity = Identity::from_pem(read(&identity.certificate)?, read(&identity.key)?);
-            config.identity(identity)
-        }
-        None => config,
-    })
 }
 
 fn enter_mount_namespace(path: &Path) -> anyhow::Result<()> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Parser};
 use nix::mount::MsFlags;
+use quorumfs_tls::{IdentityFiles, TlsFiles};
 
 mod mount_options;
 mod spec;
@@ -68,24 +69,6 @@ pub struct DiskCacheOptions {
     pub folder: PathBuf,
     /// Most bytes in it.
     pub bytes_max: u64,
-}
-
-/// The PEM files of a mutual TLS connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The authority that signed the nodes' certificates.
-    pub authority: PathBuf,
-    /// This mount's certificate and key, if nodes require them.
-    pub identity: Option<TlsIdentityFiles>,
-}
-
-/// A certificate and its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsIdentityFiles {
-    /// Path of the certificate.
-    pub certificate: PathBuf,
-    /// Path of the private key.
-    pub key: PathBuf,
 }
 
 /// Where the mount process runs.
@@ -312,7 +295,7 @@ fn tls_files(
     key: Option<PathBuf>,
 ) -> Result<Option<TlsFiles>, Usage> {
     let identity = match (certificate, key) {
-        (Some(certificate), Some(key)) => Some(TlsIdentityFiles { certificate, key }),
+        (Some(certificate), Some(key)) => Some(IdentityFiles { certificate, key }),
         (None, None) => None,
         (Some(_), None) => return Err(Usage::Invalid("tls-cert needs tls-key".to_owned())),
         (None, Some(_)) => return Err(Usage::Invalid("tls-key needs tls-cert".to_owned())),

@@ -18,10 +18,10 @@ use nix::mount::MsFlags;
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_tasks::Tasks;
+use quorumfs_tls::Certificates;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use tonic::transport::ClientTlsConfig;
 
 use crate::daemon::{Readiness, Report};
 use crate::fuse::{FuseEdge, serve_kernel};
@@ -102,7 +102,7 @@ impl ServeError {
 pub fn serve(
     request: &MountRequest,
     mount_point: &MountPoint,
-    tls: Option<ClientTlsConfig>,
+    tls: Option<Arc<Certificates>>,
     readiness: &mut Readiness,
 ) -> Result<(), ServeError> {
     // SAFETY: prctl with these arguments touches no memory.
@@ -306,10 +306,13 @@ fn open_disk_cache(options: &DiskCacheOptions) -> Result<DiskCache, ServeError> 
 async fn start(
     request: &MountRequest,
     mount_point: &MountPoint,
-    tls: Option<ClientTlsConfig>,
+    tls: Option<Arc<Certificates>>,
     waits: mpsc::UnboundedSender<String>,
 ) -> Result<(Client, Service<HoldsNames<Leased<Client>>>), ServeError> {
     let tasks = Arc::new(Tasks::default());
+    if let Some(tls) = &tls {
+        tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
+    }
     let disk_cache = match &request.disk_cache {
         Some(options) => Some(Arc::new(open_disk_cache(options)?)),
         None => None,

@@ -61,8 +61,8 @@ use quorumfs_node_parts::replication::PeerChunks;
 use quorumfs_node_parts::replication::placement::Placement;
 use quorumfs_node_parts::replication::recovery::Recovery;
 use quorumfs_node_parts::replication::space::SpaceMonitor;
-use quorumfs_node_parts::tls::TlsFiles;
 use quorumfs_tasks::Tasks;
+use quorumfs_tls::Certificates;
 use quorumfs_transport::Transport;
 
 /// Most batches of applied entries that wait for recovery and sweeper; those that do not fit are found by their passes.
@@ -109,8 +109,10 @@ async fn serve_with(
     mut shutdown: BoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
     // Before the folder is converted: then the program of before could not use it any more.
-    if let Some(tls) = config.tls.as_ref().filter(|_| has_others(&config)) {
-        require_role_of_node(tls, &config.data)?;
+    let tls = config.tls.as_ref().map(Certificates::read).transpose()?;
+    let identity = config.tls.as_ref().and_then(|files| files.identity.as_ref());
+    if let Some(identity) = identity.filter(|_| has_others(&config)) {
+        require_role_of_node(identity, &config.data)?;
     }
     require_known_formats(&config.data)?;
     let folder = DataFolder::open(&config.data, config.slot)?;
@@ -133,8 +135,10 @@ async fn serve_with(
         tls = config.tls.is_some(),
         "node starts"
     );
-    let client_tls = config.tls.as_ref().map(TlsFiles::client_config).transpose()?;
-    let transport = Arc::new(Transport::new(client_tls.clone()));
+    if let Some(tls) = &tls {
+        tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
+    }
+    let transport = Arc::new(Transport::new(tls.clone()));
     let node = Arc::new(Node::new(own, folder, tasks));
 
     let summary_interval = Duration::from_secs(config.metrics_summary_s);
@@ -149,9 +153,10 @@ async fn serve_with(
     let (client, closing) = watch::channel(ClientHandle::Connecting {
         reason: "the node is starting".to_string(),
     });
-    let grpc_server = quorumfs_tasks::spawn(serve_grpc(config.clone(), node.clone(), grpc, stopped.clone()));
+    let grpc_server = quorumfs_tasks::spawn(serve_grpc(tls.clone(), node.clone(), grpc, stopped.clone()));
     let http_server = quorumfs_tasks::spawn(serve_http(
         config.clone(),
+        tls,
         node.clone(),
         http,
         closing.clone(),
@@ -159,7 +164,7 @@ async fn serve_with(
     ));
 
     let run = async {
-        match run_parts(&config, &node, &transport, client_tls, client).await {
+        match run_parts(&config, &node, &transport, client).await {
             Err(error) => Err(may_start_again(&config, &node, &transport, error).await),
             ended => ended,
         }
@@ -230,7 +235,6 @@ async fn run_parts(
     config: &Config,
     node: &Arc<Node>,
     transport: &Arc<Transport>,
-    client_tls: Option<tonic::transport::ClientTlsConfig>,
     client: watch::Sender<ClientHandle>,
 ) -> anyhow::Result<()> {
     let membership = find_membership(
@@ -433,7 +437,7 @@ async fn run_parts(
     tasks.supervise("applied-effects", told, |(applied, recovery, sweeper)| {
         hand_on_effects(applied, recovery, sweeper)
     });
-    start_client(tasks, config.clone(), client_tls, client);
+    start_client(tasks, config.clone(), transport.certificates(), client);
     let configured = config.founds.then(|| config.members.clone());
     let relocations = Relocations::new(node.own(), configured, &consensus, transport);
     let watched = (config.clone(), node.waiting_for().clone(), relocations.clone());
@@ -463,6 +467,7 @@ async fn run_parts(
         sessions,
         health,
         survey: survey.clone(),
+        certificates: transport.certificates(),
     };
     node.begin(parts);
     // It asks this node too, which answers from now on.

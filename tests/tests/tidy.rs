@@ -23,7 +23,6 @@ const PARTS_LAYERS: &[&str] = &[
     "call_stream",
     "incoming",
     "logging",
-    "tls",
     "private_files",
     "pace",
     "disk_reads",

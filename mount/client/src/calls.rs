@@ -270,6 +270,7 @@ impl LeaderLink<Calls> {
             call: codec::encode(call),
             statistics,
             answers_unlinked: true,
+            certificate_ends_unix_s: self.cluster().connector().certificate_ends_unix_s(),
             local_addresses: self.cluster().local_addresses(),
             ..CallRequest::default()
         };

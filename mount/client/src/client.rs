@@ -12,10 +12,10 @@ use quorumfs_proto::{
     Refusal, SessionId, SessionSecret, Timestamp, codec,
 };
 use quorumfs_tasks::Tasks;
+use quorumfs_tls::Certificates;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tonic::transport::ClientTlsConfig;
 
 use crate::calls::{QUERIES_MAX, describe_reply, invalid_call};
 use crate::chunk::FreshChunk;
@@ -37,6 +37,8 @@ use crate::time_limit::has_time_limit;
 const CONNECT_TIMEOUT_MS: u64 = 30_000;
 /// After this time somebody should know what is waited for.
 const NOTICE_AFTER_MS: u64 = 2_000;
+/// A cluster that works has answered by then, and is not asked whether it wants TLS.
+const ASK_FOR_TLS_AFTER_MS: u64 = 250;
 /// Time for which [`Client::close`] waits for the cluster. If it does not answer, the session expires by itself.
 const CLOSE_TIMEOUT_MS: u64 = 3_000;
 /// Default budget of bytes in flight, separate for puts and gets: enough to fill a fast connection, and an upper bound
@@ -57,7 +59,7 @@ pub struct ClientOptions {
     /// Gets once what [`Client::connect`] waits for, if it takes longer than 2 s.
     pub waits: Option<mpsc::UnboundedSender<String>>,
     /// Mutual TLS; `None` means plain text.
-    pub tls: Option<ClientTlsConfig>,
+    pub tls: Option<Arc<Certificates>>,
     /// Most bytes of chunks in flight in each direction, clamped to 32 KiB to 256 MiB; less than one chunk (1 MiB) is
     /// slow.
     pub bytes_in_flight_max: usize,
@@ -97,6 +99,11 @@ pub enum ConnectError {
         /// What is wrong with the address.
         reason: String,
     },
+    /// The cluster uses TLS, and this client does not.
+    #[error(
+        "{0} requires TLS: give -o tls-ca=FILE,tls-cert=FILE,tls-key=FILE (`quorumfs tls mount NAME` makes them)"
+    )]
+    NeedsTls(String),
     /// No leader was found in time.
     #[error("found no leader within {} s ({problems})", .waited.as_secs())]
     NoLeader {
@@ -187,18 +194,24 @@ impl Client {
             }
             std::future::pending().await
         };
+        let demands_tls = async {
+            tokio::time::sleep(Duration::from_millis(ASK_FOR_TLS_AFTER_MS)).await;
+            cluster
+                .connector()
+                .first_that_demands_tls(cluster.addresses())
+                .await
+        };
+        let refused = |reason: Option<String>| ConnectError::Refused {
+            reason: reason.unwrap_or_else(|| String::from("the client was closed")),
+        };
         let open = async {
             tokio::select! {
-                opened = Sessions::open(&calls, options.description) => opened,
+                opened = Sessions::open(&calls, options.description) => opened.map_err(refused),
+                address = demands_tls => Err(ConnectError::NeedsTls(address)),
                 never = notice => never,
             }
         };
-        let sessions = timeout(limit, open)
-            .await
-            .map_err(|_| no_leader())?
-            .map_err(|reason| ConnectError::Refused {
-                reason: reason.unwrap_or_else(|| String::from("the client was closed")),
-            })?;
+        let sessions = timeout(limit, open).await.map_err(|_| no_leader())??;
         let cluster_id = cluster.id().ok_or_else(no_leader)?;
         let mutator = Arc::new(Mutator {
             calls,

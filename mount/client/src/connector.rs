@@ -16,9 +16,13 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
+use quorumfs_tls::{Certificates, demands_tls};
 use quorumfs_wire::file_system_client::FileSystemClient;
-use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Error, Uri};
+use tokio_util::either::Either;
+use tonic::transport::{Channel, Endpoint, Error, Uri};
 
 /// Time to establish a connection; far below the 3 s that a failover may take.
 const CONNECT_TIMEOUT_MS: u64 = 1_000;
@@ -37,10 +41,6 @@ const LOCAL_ADDRESSES_MAX: usize = 8;
 const BACKOFF_MS_MIN: u64 = 10;
 const BACKOFF_MS_MAX: u64 = 250;
 
-/// Most time for the TLS handshake that follows: `connect_timeout` ends with the TCP connection, and a peer that hangs, or was
-/// switched off after it had accepted, never answers.
-const TLS_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The use of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -53,17 +53,36 @@ pub(crate) enum Purpose {
 /// Makes connections to the nodes of one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
-    tls: Option<ClientTlsConfig>,
+    tls: Option<Arc<Certificates>>,
     /// Local addresses of the newest [`LOCAL_ADDRESSES_MAX`] connections for calls.
     local: Arc<Mutex<VecDeque<SocketAddr>>>,
 }
 
 impl Connector {
-    pub(crate) fn new(tls: Option<ClientTlsConfig>) -> Connector {
+    pub(crate) fn new(tls: Option<Arc<Certificates>>) -> Connector {
         Connector {
             tls,
             local: Arc::default(),
         }
+    }
+
+    /// Returns when this client's certificate ends, in seconds since 1970, if it uses TLS.
+    pub(crate) fn certificate_ends_unix_s(&self) -> Option<i64> {
+        self.tls.as_ref().map(|tls| tls.ends_unix_s())
+    }
+
+    /// Returns the first of `addresses` that demands TLS while this client has none; does not return if there is none.
+    pub(crate) async fn first_that_demands_tls(&self, addresses: Vec<String>) -> String {
+        if self.tls.is_none() {
+            let asked = addresses
+                .into_iter()
+                .map(|address| async { demands_tls(&address).await.then_some(address) });
+            let mut demanding = FuturesUnordered::from_iter(asked).filter_map(std::future::ready);
+            if let Some(address) = demanding.next().await {
+                return address;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Returns the local addresses of the newest connections for calls.
@@ -75,11 +94,10 @@ impl Connector {
     /// the first request.
     ///
     /// # Errors
-    /// `address` is not a valid authority of a URI, or the TLS settings are invalid.
+    /// `address` is not a valid authority of a URI.
     pub(crate) fn client(&self, address: &str, purpose: Purpose) -> Result<FileSystemClient<Channel>, Error> {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?
-            .connect_timeout(Duration::from_millis(CONNECT_TIMEOUT_MS))
+        // With `https` tonic would do the handshake itself.
+        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .http2_keep_alive_interval(Duration::from_millis(KEEP_ALIVE_PING_INTERVAL_MS))
             .keep_alive_timeout(Duration::from_millis(KEEP_ALIVE_PING_TIMEOUT_MS))
             .keep_alive_while_idle(true);
@@ -89,20 +107,22 @@ impl Connector {
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .max_frame_size(FRAME_BYTES_MAX);
         }
-        if let Some(tls) = &self.tls {
-            endpoint = endpoint.tls_config(tls.clone().timeout(TLS_TIMEOUT))?;
-        }
-        let local = self.local.clone();
+        let connector = self.clone();
         let connect = move |uri: Uri| {
-            let local = local.clone();
+            let Connector { tls, local } = connector.clone();
             async move {
-                let stream = connect(&uri).await?;
+                let host = uri.host().unwrap_or_default();
+                let default_port = if tls.is_some() { 443 } else { 80 };
+                let stream = connect(host, uri.port_u16().unwrap_or(default_port)).await?;
                 if purpose == Purpose::Calls {
                     let mut local = local.lock();
                     local.push_front(stream.local_addr()?);
                     local.truncate(LOCAL_ADDRESSES_MAX);
                 }
-                std::io::Result::Ok(TokioIo::new(stream))
+                std::io::Result::Ok(TokioIo::new(match tls {
+                    Some(tls) => Either::Left(tls.connect(host, stream).await?),
+                    None => Either::Right(stream),
+                }))
             }
         };
         let channel = endpoint.connect_with_connector_lazy(tower::service_fn(connect));
@@ -112,17 +132,10 @@ impl Connector {
     }
 }
 
-/// Opens a TCP connection to the host and port of `uri`.
-async fn connect(uri: &Uri) -> std::io::Result<TcpStream> {
-    let authority = uri.authority().ok_or(std::io::ErrorKind::InvalidInput)?;
-    // The default port of the scheme, as in tonic's own connector.
-    let default_port = if uri.scheme_str() == Some("https") {
-        443
-    } else {
-        80
-    };
-    let host = authority.host().trim_start_matches('[').trim_end_matches(']');
-    let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(default_port))).await?;
+/// Opens a TCP connection.
+async fn connect(host: &str, port: u16) -> std::io::Result<TcpStream> {
+    let connecting = TcpStream::connect((host.trim_matches(['[', ']']), port));
+    let stream = tokio::time::timeout(Duration::from_millis(CONNECT_TIMEOUT_MS), connecting).await??;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -172,17 +185,5 @@ mod tests {
     fn an_address_that_cannot_be_one_is_refused() {
         let connector = Connector::new(None);
         assert!(connector.client("no address", Purpose::Calls).is_err());
-    }
-
-    #[tokio::test]
-    async fn a_node_that_is_silent_in_the_tls_handshake_is_given_up() {
-        // The kernel accepts, and nobody reads.
-        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = silent.local_addr().unwrap().to_string();
-        let connector = Connector::new(Some(ClientTlsConfig::new()));
-        let mut node = connector.client(&address, Purpose::Calls).unwrap();
-        let asked = node.discover(quorumfs_wire::DiscoverRequest::default());
-        let answer = tokio::time::timeout(Duration::from_secs(60), asked).await;
-        assert!(answer.expect("the handshake has an end").is_err());
     }
 }

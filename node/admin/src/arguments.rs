@@ -84,6 +84,9 @@ pub enum Command {
         action: TokenAction,
     },
     /// Make an authority for the cluster, and certificates for nodes, mounts and administrators.
+    ///
+    /// To renew a certificate, give its command again with --renew, and copy the new NAME.pem over the old one. The key stays.
+    /// Nodes and mounts read it within seconds, without a restart.
     Tls {
         /// The folder of the authority.
         #[arg(long, default_value = "quorumfs-tls", value_name = "FOLDER", global = true)]
@@ -91,6 +94,9 @@ pub enum Command {
         /// Days for which a certificate is valid.
         #[arg(long, default_value_t = 3650, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
         days: u32,
+        /// Replace a certificate that exists by one with the same key and names.
+        #[arg(long, global = true)]
+        renew: bool,
         /// What to make.
         #[command(subcommand)]
         action: TlsAction,

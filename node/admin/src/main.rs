@@ -58,7 +58,19 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Command::Members { action } => members::run(&node()?, action.as_ref(), arguments.json)?,
         Command::Quota { action } => quota::run(&node()?, action, arguments.json)?,
         Command::Token { action } => token::run(&node()?, action, arguments.json)?,
-        Command::Tls { dir, days, action } => tls::run(dir, *days, action)?,
+        Command::Tls {
+            dir,
+            days,
+            renew,
+            action,
+        } => tls::run(
+            &tls::Order {
+                folder: dir,
+                days: *days,
+                renews: *renew,
+            },
+            action,
+        )?,
         Command::Verify { path } => return verify::run(&node()?, path, arguments.json),
         Command::Ls { prefix, long } => files::list(&node()?, prefix, *long, arguments.json)?,
         Command::Get { path, file } => files::get(&node()?, path, file.as_deref())?,

@@ -7,12 +7,14 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, SanType, SubjectPublicKeyInfo,
 };
 use time::{Duration, OffsetDateTime};
+use x509_parser::extensions::GeneralName;
+use x509_parser::pem::Pem;
 
 use crate::arguments::TlsAction;
 
@@ -26,33 +28,43 @@ const AUTHORITY_KEY: &str = "ca-key.pem";
 /// Names a program that has no address: a mount, or an administrator.
 const NO_HOSTS: &[String] = &[];
 
+/// Where and how a certificate is made.
+pub struct Order<'a> {
+    /// The folder of the authority.
+    pub folder: &'a Path,
+    /// Days for which it is valid.
+    pub days: u32,
+    /// Whether it replaces one, whose key and names it keeps.
+    pub renews: bool,
+}
+
 /// Makes the authority, or a certificate.
-pub fn run(folder: &Path, days: u32, action: &TlsAction) -> anyhow::Result<()> {
+pub fn run(order: &Order<'_>, action: &TlsAction) -> anyhow::Result<()> {
+    let (name, role, hosts) = match action {
+        TlsAction::Init if order.renews => {
+            bail!("the authority that this command makes does not end, and is not renewed")
+        }
+        TlsAction::Init => return init(order.folder),
+        TlsAction::Node { hosts } => (&hosts[0], "quorumfs:node", &hosts[..]),
+        TlsAction::Mount { name } => (name, "quorumfs:mount", NO_HOSTS),
+        TlsAction::Admin { name } => (name, "quorumfs:admin", NO_HOSTS),
+    };
+    sign(order, name, role, hosts)?;
+    let copy = format!("Copy {AUTHORITY}, {name}.pem and {name}-key.pem to");
+    let flags = format!("--tls-ca {AUTHORITY} --tls-cert {name}.pem --tls-key {name}-key.pem");
     match action {
-        TlsAction::Init => init(folder),
-        TlsAction::Node { hosts } => {
-            sign(folder, days, &hosts[0], "quorumfs:node", hosts)?;
+        _ if order.renews => {
+            println!("Copy {name}.pem over the old one. Its key stays, and nothing needs a restart.")
+        }
+        TlsAction::Node { .. } => println!("{copy} the node, and start it with\n  {flags}"),
+        TlsAction::Mount { .. } => {
             println!(
-                "Copy {AUTHORITY}, {0}.pem and {0}-key.pem to the node, and start it with\n  \
-                 --tls-ca {AUTHORITY} --tls-cert {0}.pem --tls-key {0}-key.pem",
-                hosts[0]
+                "{copy} the machine, and mount with\n  -o tls-ca={AUTHORITY},tls-cert={name}.pem,tls-key={name}-key.pem"
             );
-            Ok(())
         }
-        TlsAction::Mount { name } => {
-            sign(folder, days, name, "quorumfs:mount", NO_HOSTS)?;
-            println!(
-                "Copy {AUTHORITY}, {name}.pem and {name}-key.pem to the machine, and mount with\n  \
-                 -o tls-ca={AUTHORITY},tls-cert={name}.pem,tls-key={name}-key.pem"
-            );
-            Ok(())
-        }
-        TlsAction::Admin { name } => {
-            sign(folder, days, name, "quorumfs:admin", NO_HOSTS)?;
-            println!("quorumfs --tls-ca {AUTHORITY} --tls-cert {name}.pem --tls-key {name}-key.pem status");
-            Ok(())
-        }
+        _ => println!("quorumfs {flags} status"),
     }
+    Ok(())
 }
 
 /// Makes the authority.
@@ -83,7 +95,8 @@ fn authority() -> anyhow::Result<CertificateParams> {
 }
 
 /// Makes a key and its certificate.
-fn sign(folder: &Path, days: u32, name: &str, role: &str, hosts: &[String]) -> anyhow::Result<()> {
+fn sign(order: &Order<'_>, name: &str, role: &str, hosts: &[String]) -> anyhow::Result<()> {
+    let Order { folder, days, renews } = *order;
     ensure!(
         !name.is_empty() && !name.starts_with('.') && !name.contains(['/', ',']),
         "{name:?} cannot be the name of a file"
@@ -117,10 +130,53 @@ fn sign(folder: &Path, days: u32, name: &str, role: &str, hosts: &[String]) -> a
     // The clocks of the machines may differ.
     certificate.not_before = now - Duration::days(1);
     certificate.not_after = now + Duration::days(days.into());
+    let (own, own_key) = (format!("{name}.pem"), format!("{name}-key.pem"));
+    let file = folder.join(&own);
+    if renews {
+        let renewed = renew(&file, certificate, role, &authority);
+        return renewed.with_context(|| format!("cannot renew {}", file.display()));
+    }
+    ensure!(!file.exists(), "{} exists; --renew replaces it", file.display());
     let key = KeyPair::generate()?;
     let certificate = certificate.signed_by(&key, &authority)?;
-    write(folder, &format!("{name}-key.pem"), &key.serialize_pem(), PRIVATE)?;
-    write(folder, &format!("{name}.pem"), &certificate.pem(), PUBLIC)
+    write(folder, &own_key, &key.serialize_pem(), PRIVATE)?;
+    write(folder, &own, &certificate.pem(), PUBLIC)
+}
+
+/// Replaces the certificate in `file` by `next`, with its public key and all its names. The private key need not be here.
+fn renew(
+    file: &Path,
+    mut next: CertificateParams,
+    role: &str,
+    authority: &Issuer<'_, KeyPair>,
+) -> anyhow::Result<()> {
+    let (pem, _) = Pem::read(std::io::Cursor::new(std::fs::read(file)?))?;
+    let old = pem.parse_x509()?;
+    for name in old
+        .subject_alternative_name()?
+        .iter()
+        .flat_map(|names| &names.value.general_names)
+    {
+        let kept = match *name {
+            GeneralName::DNSName(host) => SanType::DnsName(host.try_into()?),
+            GeneralName::IPAddress(&[a, b, c, d]) => SanType::IpAddress([a, b, c, d].into()),
+            GeneralName::IPAddress(octets) => SanType::IpAddress(<[u8; 16]>::try_from(octets)?.into()),
+            GeneralName::URI(other) if other != role && other.starts_with("quorumfs:") => {
+                bail!("its role is {other}, not {role}")
+            }
+            _ => continue,
+        };
+        if !next.subject_alt_names.contains(&kept) {
+            next.subject_alt_names.push(kept);
+        }
+    }
+    // By default it follows from the key, and browsers refuse two certificates with one number.
+    next.serial_number = Some(rand::random::<u64>().into());
+    let next = next.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, authority)?;
+    let beside = file.with_extension("new");
+    std::fs::write(&beside, next.pem())?;
+    std::fs::set_permissions(&beside, file.metadata()?.permissions())?;
+    Ok(std::fs::rename(&beside, file)?)
 }
 
 /// Writes a file. One that is there already stays as it is: it may be in use.

@@ -291,6 +291,6 @@ impl fmt::Display for ApplyResult {
 pub struct SessionKey {
     /// Digest of the secret that the client drew.
     pub secret: Sha256,
-    /// Digest of the client's certificate, if it showed one.
+    /// Digest of the client's certificate, which earlier programs noted. It is not compared: certificates are renewed.
     pub certificate: Option<Sha256>,
 }

@@ -1,7 +1,7 @@
 //! One stream of calls: for which sessions it may speak, and how its client is asked for a keep-alive.
 //!
-//! A session is proven by the secret with which it was opened, shown once on each stream (and by the certificate shown
-//! then, where there was one). The state keeps the secret's digest. Sessions of clients without a secret are known by
+//! A session is proven by the secret with which it was opened, shown once on each stream; not by a certificate,
+//! which is renewed while the session lasts. The state keeps the secret's digest. Sessions of clients without a secret are known by
 //! their number alone. One that was opened before all nodes knew of keys gets its key with a keep-alive on the stream that
 //! opened it; on any other nothing tells its client from one that has heard its number, and it stays without.
 
@@ -29,7 +29,6 @@ pub struct CallStream {
     claims: Mutex<Vec<Claim>>,
     /// The session that was proven last; 0: none.
     proven: AtomicU64,
-    certificate: Option<Sha256>,
     connection: Option<Connection>,
     /// Whether the connection ends at the client itself.
     is_direct: AtomicBool,
@@ -76,14 +75,13 @@ pub enum Standing {
 
 impl CallStream {
     /// A stream that has shown nothing yet, and what is to be sent on it.
-    pub fn new(certificate: Option<Sha256>, connection: Option<Connection>) -> (CallStream, Notices) {
+    pub fn new(connection: Option<Connection>) -> (CallStream, Notices) {
         // One that has not been sent yet is enough.
         let (nudges, nudged) = mpsc::channel(1);
         let (notices, noticed) = mpsc::channel(NOTICES_QUEUED_MAX);
         let stream = CallStream {
             claims: Mutex::new(Vec::new()),
             proven: AtomicU64::new(0),
-            certificate,
             connection,
             is_direct: AtomicBool::new(false),
             nudges,
@@ -107,7 +105,7 @@ impl CallStream {
         self.claim(session, secret);
         SessionKey {
             secret,
-            certificate: self.certificate,
+            certificate: None,
         }
     }
 
@@ -163,7 +161,7 @@ impl CallStream {
         let claim = claims.iter().find(|claim| claim.session == session)?;
         claim.has_opened.then_some(SessionKey {
             secret: claim.secret,
-            certificate: self.certificate,
+            certificate: None,
         })
     }
 
@@ -171,8 +169,7 @@ impl CallStream {
     pub fn shows(&self, session: SessionId, key: &SessionKey) -> bool {
         let claims = self.claims.lock();
         let claim = claims.iter().find(|claim| claim.session == session);
-        let is_secret = claim.is_some_and(|claim| claim.secret.0.ct_eq(&key.secret.0).into());
-        is_secret && (key.certificate.is_none() || key.certificate == self.certificate)
+        claim.is_some_and(|claim| claim.secret.0.ct_eq(&key.secret.0).into())
     }
 
     /// The client says which addresses its ends of connections have.
@@ -227,27 +224,27 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_shown_by_its_secret_and_its_certificate() {
+    fn a_session_is_shown_by_its_secret_whatever_its_certificate_was() {
         let certificate = Some(Sha256::of(b"certificate"));
-        let (opened, _) = CallStream::new(certificate, None);
+        let (opened, _) = CallStream::new(None);
         let key = opened.key_of_new(SESSION, &SECRET);
         assert!(opened.shows(SESSION, &key));
 
-        let (other, _) = CallStream::new(certificate, None);
+        let (other, _) = CallStream::new(None);
         assert!(!other.shows(SESSION, &key), "nothing was shown");
         other.hello(&hello(&[2; 32]));
         assert!(!other.shows(SESSION, &key), "another secret");
         other.hello(&hello(&SECRET.0));
         assert!(other.shows(SESSION, &key));
-
-        let (stolen, _) = CallStream::new(None, None);
-        stolen.hello(&hello(&SECRET.0));
-        assert!(!stolen.shows(SESSION, &key), "the certificate is missing");
+        assert!(
+            other.shows(SESSION, &SessionKey { certificate, ..key }),
+            "opened by an earlier program"
+        );
     }
 
     #[test]
     fn a_session_without_a_key_gets_one_only_on_the_stream_that_opened_it() {
-        let (opened, _) = CallStream::new(None, None);
+        let (opened, _) = CallStream::new(None);
         let key = opened.key_of_new(SESSION, &SECRET);
         assert_eq!(opened.key_of_opened(SESSION), None, "it was there before");
         opened.has_opened(SESSION);
@@ -255,7 +252,7 @@ mod tests {
         assert_eq!(opened.key_of_opened(SESSION), Some(key));
 
         // Whoever has heard its number.
-        let (other, _) = CallStream::new(None, None);
+        let (other, _) = CallStream::new(None);
         other.hello(&hello(&[2; 32]));
         assert_eq!(other.key_of_opened(SESSION), None);
         other.key_of_new(SESSION, &SessionSecret([2; 32]));
@@ -266,7 +263,7 @@ mod tests {
 
     #[test]
     fn claims_are_bounded_and_the_oldest_go() {
-        let (stream, _) = CallStream::new(None, None);
+        let (stream, _) = CallStream::new(None);
         let keys: Vec<SessionKey> = (1..=2 * CLAIMS_MAX as u64)
             .map(|session| stream.key_of_new(SessionId(session), &SECRET))
             .collect();

@@ -14,7 +14,7 @@ use std::str::FromStr;
 use clap::Parser;
 use serde::Deserialize;
 
-use crate::tls::TlsFiles;
+use quorumfs_tls::{IdentityFiles, TlsFiles};
 use quorumfs_transport::ClusterSecret;
 
 /// Highest slot number, and so the largest number of configured members.
@@ -364,8 +364,7 @@ impl Settings {
         let tls = match (self.tls_ca, self.tls_cert, self.tls_key) {
             (Some(authority), Some(certificate), Some(key)) => Some(TlsFiles {
                 authority,
-                certificate,
-                key,
+                identity: Some(IdentityFiles { certificate, key }),
             }),
             (None, None, None) => None,
             _ => {

@@ -16,11 +16,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use quorumfs_proto::Sha256;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::CertificateDer;
@@ -30,7 +28,7 @@ use tracing::warn;
 use webpki::EndEntityCert;
 
 use crate::logging::RecentMessages;
-use crate::tls::TlsFiles;
+use quorumfs_tls::{Certificates, IdentityFiles, Port};
 
 /// The URI in the certificate of a node.
 const NODE_URI: &str = "quorumfs:node";
@@ -70,7 +68,7 @@ pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
 ///
 /// # Errors
 /// What to do, if its certificate dates from before roles, or is that of a mount.
-pub fn require_role_of_node(tls: &TlsFiles, data: &Path) -> anyhow::Result<()> {
+pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<()> {
     let file = tls.certificate.display();
     let certificate = CertificateDer::from_pem_file(&tls.certificate)
         .map_err(|error| anyhow::anyhow!("cannot use the TLS file {file}: {error}"))?;
@@ -129,12 +127,6 @@ pub fn connection_of(extensions: &Extensions) -> Option<Connection> {
     plain.or_else(protected).cloned()
 }
 
-/// The digest of the certificate that was shown for a request; `None` without TLS.
-pub fn certificate_of(extensions: &Extensions) -> Option<Sha256> {
-    let certificates = extensions.get::<TlsConnectInfo<Connection>>()?.peer_certs()?;
-    Some(Sha256::of(certificates.first()?))
-}
-
 /// Refuses a request over TLS from whoever is no node.
 pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     let Some(tls) = request.extensions().get::<TlsConnectInfo<Connection>>() else {
@@ -170,11 +162,11 @@ pub fn incoming(listener: TcpListener) -> impl Stream<Item = io::Result<Incoming
 /// connection ended.
 pub fn protected(
     incoming: impl Stream<Item = io::Result<Incoming>>,
-    acceptor: TlsAcceptor,
+    certificates: Arc<Certificates>,
 ) -> impl Stream<Item = io::Result<TlsStream<Incoming>>> {
     let refused = Arc::new(Mutex::new(RecentMessages::default()));
     let accept = move |accepted: io::Result<Incoming>| {
-        let (acceptor, refused) = (acceptor.clone(), Arc::clone(&refused));
+        let (acceptor, refused) = (certificates.acceptor(Port::Grpc), Arc::clone(&refused));
         async move {
             let stream = match accepted {
                 Ok(stream) => stream,

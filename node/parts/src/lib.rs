@@ -10,7 +10,7 @@
 //! # Layers
 //!
 //! Modules import only downwards: [`node`], [`leader`], [`integrity`], [`membership`], [`observe`], [`replication`], [`config`],
-//! [`call_stream`], [`incoming`], [`logging`], [`tls`], [`private_files`], [`pace`],
+//! [`call_stream`], [`incoming`], [`logging`], [`private_files`], [`pace`],
 //! [`disk_reads`], [`wall_clock`].
 //!
 //! # Names in the log
@@ -32,5 +32,4 @@ pub mod observe;
 mod pace;
 pub mod private_files;
 pub mod replication;
-pub mod tls;
 pub mod wall_clock;

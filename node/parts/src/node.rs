@@ -33,6 +33,7 @@ use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::MetadataStore;
 use quorumfs_tasks::Tasks;
+use quorumfs_tls::{Certificates, ending};
 
 /// What an administrator should know of a cluster that [is open](Node::is_open_until_token).
 pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster is older than tokens: \
@@ -100,6 +101,8 @@ pub struct Parts {
     pub health: Arc<HealthMonitor>,
     /// Knows what the members say of themselves.
     pub survey: Arc<Survey>,
+    /// Its certificates, if it uses TLS.
+    pub certificates: Option<Arc<Certificates>>,
 }
 
 impl Node {
@@ -181,6 +184,22 @@ impl Node {
             .why_no_room()
             .filter(|_| parts.consensus.is_leader())
             .map(Obstacle::Full)
+    }
+
+    /// Returns a sentence for each certificate that is to be renewed: of this node, and of the mounts that it hears.
+    pub fn ending_certificates(&self) -> Vec<String> {
+        let own = self.parts().and_then(|parts| parts.certificates.as_ref());
+        let own = own.map(|own| (format!("node {}", self.own.id.slot), own.ends_unix_s()));
+        let mounts = self.metrics.mounts.rows().into_iter();
+        let mounts = mounts.filter_map(|mount| {
+            Some((
+                format!("the {}", mount.description),
+                mount.certificate_ends_unix_s?,
+            ))
+        });
+        let all = own.into_iter().chain(mounts);
+        all.filter_map(|(holder, ends)| Some(format!("the certificate of {holder} {}", ending(ends)?)))
+            .collect()
     }
 
     /// Whether the cluster is from before tokens, and has had none since.

@@ -12,7 +12,6 @@ use quorumfs_wire::file_system_server::FileSystemServer;
 use quorumfs_wire::peer_server::PeerServer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
@@ -28,7 +27,7 @@ use quorumfs_node_http::files::{self, ClientHandle, RestState};
 use quorumfs_node_parts::config::Config;
 use quorumfs_node_parts::incoming::{incoming, only_from_nodes, protected, role_of};
 use quorumfs_node_parts::node::Node;
-use quorumfs_node_parts::tls::{ClientCertificate, TlsFiles};
+use quorumfs_tls::Certificates;
 
 /// Flow-control windows of the service: with the defaults, 1 MiB messages reach half the throughput (measured). A
 /// client's stream of chunks may fill its window independently of other load, so it is no larger than necessary.
@@ -37,17 +36,11 @@ const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 
 /// Serves nodes and mounts until `stopped` is true.
 pub async fn serve_grpc(
-    config: Config,
+    tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
     listener: TcpListener,
     mut stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    let acceptor = match &config.tls {
-        Some(files) => Some(TlsAcceptor::from(
-            files.server_config(ClientCertificate::Required, &["h2"])?,
-        )),
-        None => None,
-    };
     let mut server = Server::builder()
         .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -67,10 +60,10 @@ pub async fn serve_grpc(
         let _ = stopped.wait_for(|stop| *stop).await;
     };
     let router = server.add_service(filesystem).add_service(peer);
-    match acceptor {
+    match tls {
         None => router.serve_with_incoming_shutdown(incoming, stop).await?,
-        Some(acceptor) => {
-            let incoming = protected(incoming, acceptor);
+        Some(tls) => {
+            let incoming = protected(incoming, tls);
             router.serve_with_incoming_shutdown(incoming, stop).await?;
         }
     }
@@ -80,12 +73,13 @@ pub async fn serve_grpc(
 /// Serves REST until `stopped` is true.
 pub async fn serve_http(
     config: Config,
+    tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
     listener: TcpListener,
     client: watch::Receiver<ClientHandle>,
     mut stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    let tls = config.tls.as_ref().map(https).transpose()?;
+    let tls = tls.map(https);
     let limits = Limits::default();
     let (for_status, for_level) = (node.clone(), node.clone());
     let state = RestState {
@@ -116,11 +110,10 @@ pub async fn serve_http(
 }
 
 /// Makes what HTTPS needs: requests carry the role of a client that shows a certificate.
-fn https(files: &TlsFiles) -> anyhow::Result<Tls> {
-    let config = files.server_config(ClientCertificate::Optional, &Tls::PROTOCOLS)?;
-    Ok(Tls::new(config, |certificate| {
+fn https(certificates: Arc<Certificates>) -> Tls {
+    Tls::new(certificates, |certificate| {
         let mut introduced = Extensions::new();
         introduced.insert(role_of(certificate));
         introduced
-    }))
+    })
 }

@@ -15,6 +15,7 @@ use quorumfs_node_parts::config::Config;
 use quorumfs_node_parts::membership::credential;
 use quorumfs_node_parts::observe::metrics::kinds::REST_DESCRIPTION;
 use quorumfs_tasks::Tasks;
+use quorumfs_tls::Certificates;
 
 /// Pause after a failed attempt to open the session.
 const CLIENT_RETRY_INTERVAL_MS: u64 = 500;
@@ -25,7 +26,7 @@ const CLOSE_TIMEOUT_MS: u64 = 2_500;
 pub fn start_client(
     tasks: &Arc<Tasks>,
     config: Config,
-    tls: Option<tonic::transport::ClientTlsConfig>,
+    tls: Option<Arc<Certificates>>,
     client: watch::Sender<ClientHandle>,
 ) {
     let session = (config, tls, client, tasks.clone());
@@ -37,7 +38,7 @@ pub fn start_client(
 /// Opens the session through which REST reads and writes, trying until there is a leader.
 async fn open_client(
     config: Config,
-    tls: Option<tonic::transport::ClientTlsConfig>,
+    tls: Option<Arc<Certificates>>,
     client: watch::Sender<ClientHandle>,
     tasks: Arc<Tasks>,
 ) {

@@ -3,10 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use quorumfs_tests::environment::binary;
+use quorumfs_tests::environment::{HANG, binary, wait_for};
+use quorumfs_tests::healing::ask;
 use quorumfs_tests::mount::{MountOptions, is_mounted};
 use quorumfs_tests::shell::shell_fails;
-use quorumfs_tests::{Cluster, Sandbox};
+use quorumfs_tests::{Cluster, Sandbox, shell};
 use quorumfs_wire::RaftMessage;
 use quorumfs_wire::peer_client::PeerClient;
 use rcgen::{
@@ -139,10 +140,10 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
     let place = sandbox.make_folder("stranger");
     for options in ["".to_string(), strangers.options(), pretender.options()] {
         let error = shell_fails(&format!(
-            "timeout 60 '{}' -o 'timeout=5{}' '{}' '{}'",
+            "timeout 60 '{}' -o 'mount-timeout=5{}' '{}' '{}'",
             binary("quorumfs-mount").display(),
             if options.is_empty() {
-                options
+                String::new()
             } else {
                 format!(",{options}")
             },
@@ -151,7 +152,54 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
         ));
         assert!(!is_mounted(&place), "a stranger has mounted: {error}");
         assert!(!error.is_empty() && !error.contains("panicked"), "{error}");
+        assert_eq!(error.contains("requires TLS"), options.is_empty(), "{error}");
         eprintln!("a stranger is told: {}", error.trim());
     }
+    mount.unmount();
+}
+
+#[test]
+fn certificates_and_their_authority_are_replaced_without_a_restart() {
+    let sandbox = Sandbox::light("renew");
+    let folder = sandbox.make_folder("papers");
+    let run = |script: &str| {
+        let tls = format!("tls() {{ '{}' tls \"$@\"; }}", binary("quorumfs").display());
+        shell(&format!("cd '{}'; {tls}; {script}", folder.display()))
+    };
+    run("tls init; tls node a 127.0.0.1 --days 1; tls mount desk --days 20; cp quorumfs-tls/*.pem .");
+    run(
+        "tls --dir next init; tls --dir next node a 127.0.0.1; tls --dir next mount desk; cat next/ca.pem >>ca.pem",
+    );
+    let papers = |name: &str| Papers {
+        authority: folder.join("ca.pem"),
+        certificate: folder.join(format!("{name}.pem")),
+        key: folder.join(format!("{name}-key.pem")),
+    };
+    let node = papers("a");
+    let cluster = Cluster::builder(&sandbox)
+        .for_faults()
+        .tls(&node.authority, &node.certificate, &node.key)
+        .start();
+    let mount = cluster.mount_with(MountOptions::options(&papers("desk").options()));
+    let judgement = || ask(&cluster, 1, "/status")["judgement"].clone();
+    wait_for("the status warns of both", HANG, || {
+        let reasons = judgement()["reasons"].to_string();
+        reasons.contains("node 3 ends within a day") && reasons.contains("ends within 20 days")
+    });
+    run("tls node a --renew; tls mount desk --renew; cp quorumfs-tls/a.pem quorumfs-tls/desk.pem .");
+    wait_for("all is well", HANG, || judgement()["state"] == "well");
+    // The address was not given again, and is kept.
+    run(&format!(
+        "curl -sf --cacert ca.pem https://{}/healthz",
+        cluster.http(1).address()
+    ));
+
+    // A node that starts now trusts the next authority alone, so whoever reaches it has read the files again.
+    run("cp next/*.pem .");
+    let first = cluster.leader();
+    cluster.restart(first);
+    cluster.kill(first % 3 + 1);
+    std::fs::write(mount.path("after"), vec![7; 100_000]).expect("write");
+    assert!(!mount.log().contains("the session was lost"), "{}", mount.log());
     mount.unmount();
 }

@@ -4,11 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use axum::http::Extensions;
-use rustls::ServerConfig;
+use quorumfs_tls::{Certificates, Port};
 use rustls::pki_types::CertificateDer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::activity::Metered;
@@ -28,18 +27,15 @@ pub type Introduce = fn(&CertificateDer<'_>) -> Extensions;
 /// Accepts TLS connections.
 #[derive(Clone)]
 pub struct Tls {
-    acceptor: TlsAcceptor,
+    certificates: Arc<Certificates>,
     introduce: Introduce,
 }
 
 impl Tls {
-    /// Protocols to offer in the configuration ([`ServerConfig::alpn_protocols`]).
-    pub const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
-
-    /// Makes an acceptor with this configuration. The certificate of a client is given to `introduce`.
-    pub fn new(config: Arc<ServerConfig>, introduce: Introduce) -> Tls {
+    /// Makes an acceptor with these certificates. The certificate of a client is given to `introduce`.
+    pub fn new(certificates: Arc<Certificates>, introduce: Introduce) -> Tls {
         Tls {
-            acceptor: TlsAcceptor::from(config),
+            certificates,
             introduce,
         }
     }
@@ -49,7 +45,7 @@ impl Tls {
     /// # Errors
     /// If the handshake fails.
     pub(super) async fn accept(&self, stream: Metered) -> io::Result<(TlsStream<Metered>, Extensions)> {
-        let stream = self.acceptor.accept(stream).await?;
+        let stream = self.certificates.acceptor(Port::Http).accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
         let shown = certificates.and_then(|shown| shown.first());
         let introduced = shown.map(self.introduce).unwrap_or_default();

@@ -14,9 +14,9 @@ use super::formats::{LOG_FOLDER, METADATA_FILE, require_known_formats};
 use super::identity::DataFolder;
 use crate::config::Config;
 use crate::private_files::become_owner_of;
-use crate::tls::TlsFiles;
 use quorumfs_consensus::{ConsensusOptions, Remains};
 use quorumfs_metadata::{MetadataStore, Position};
+use quorumfs_tls::Certificates;
 use quorumfs_transport::{Purpose, Transport};
 
 /// Most time for a member to answer about its state.
@@ -77,14 +77,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
              left. If none is, what this one has counts from then on, right or wrong."
         )?;
     }
-    let transport = Transport::new(
-        config
-            .tls
-            .as_ref()
-            .map(TlsFiles::client_config)
-            .transpose()
-            .context("cannot read the TLS files")?,
-    );
+    let transport = Transport::new(config.tls.as_ref().map(Certificates::read).transpose()?);
     let mut living = Vec::new();
     for other in remains.members.iter().filter(|other| other.id != own.id) {
         let said = ask(&transport, other, membership.cluster).await;

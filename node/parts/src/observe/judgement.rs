@@ -197,6 +197,7 @@ impl Facts {
                     "node {slot} is being rebuilt, and counts when it has its content"
                 ));
             }
+            reasons.extend(says.ending_certificates.iter().cloned());
             if !says.has_room {
                 reasons.push(format!("the disk of node {slot} is full"));
             }

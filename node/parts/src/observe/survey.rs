@@ -91,6 +91,8 @@ pub struct NodeSummary {
     pub outdated_settings: Option<String>,
     /// Why it takes no part in decisions although it answers; null if it does.
     pub aside: Option<String>,
+    /// A sentence for each certificate that is to be renewed: its own, and those of its mounts.
+    pub ending_certificates: Vec<String>,
     /// Since when it has lacked chunks in each report.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
@@ -282,6 +284,7 @@ impl Survey {
             commit_p50_us: status.commit_p50_us,
             commit_p99_us: status.commit_p99_us,
             mounts: status.mounts,
+            ending_certificates: status.ending_certificates,
             bytes_missing: status.bytes_missing,
             recovery_seconds_to_go: status.recovery_seconds_to_go,
             version: status.version,

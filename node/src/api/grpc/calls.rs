@@ -113,7 +113,7 @@ async fn execute_measured(
     );
     let began = Instant::now();
     let statistics = request.statistics.take();
-    let takes_leases = request.takes_leases;
+    let (takes_leases, certificate_ends) = (request.takes_leases, request.certificate_ends_unix_s);
     let answered = execute(node, stream, call, request).await;
     let answered = answered.unwrap_or_else(|refusal| ClientResponse::from(refusal).into());
     let reply = &answered.reply;
@@ -135,7 +135,9 @@ async fn execute_measured(
                 if !takes_leases {
                     description.push_str(OUTDATED_MOUNT);
                 }
-                metrics.mounts.heard(session, description, statistics.into());
+                metrics
+                    .mounts
+                    .heard(session, description, statistics.into(), certificate_ends);
             }
         }
     }

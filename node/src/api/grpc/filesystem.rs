@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::calls::{self, origin_of};
 use super::transfer_budget::TransferBudget;
 use quorumfs_node_parts::call_stream::{CallStream, Notice};
-use quorumfs_node_parts::incoming::{certificate_of, connection_of};
+use quorumfs_node_parts::incoming::connection_of;
 use quorumfs_node_parts::leader::write::PutError;
 use quorumfs_node_parts::node::{Node, NodeHandle};
 use quorumfs_node_parts::observe::metrics::kinds::OperationKind;
@@ -58,7 +58,7 @@ impl FileSystemService {
     ) -> AnswerStream<wire::CallResponse> {
         let node = self.node.clone();
         let extensions = request.extensions();
-        let (stream, notices) = CallStream::new(certificate_of(extensions), connection_of(extensions));
+        let (stream, notices) = CallStream::new(connection_of(extensions));
         let stream = Arc::new(stream);
         let answer = move |mut request: wire::CallRequest| {
             let (node, stream) = (node.clone(), stream.clone());

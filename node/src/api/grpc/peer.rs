@@ -494,6 +494,7 @@ impl Peer for PeerService {
             recovery_seconds_to_go: recovery.seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
+            ending_certificates: self.node.ending_certificates(),
             aside: Some(
                 self.node
                     .trouble()

@@ -23,6 +23,8 @@ pub struct MountRow {
     pub description: String,
     /// Age of the report, in milliseconds.
     pub age_ms: u64,
+    /// When its certificate ends, in seconds since 1970; null without TLS.
+    pub certificate_ends_unix_s: Option<i64>,
     /// The mount's statistics since it was mounted.
     pub statistics: ClientStatistics,
 }
@@ -30,6 +32,7 @@ pub struct MountRow {
 #[derive(Debug)]
 struct Heard {
     at: Instant,
+    certificate_ends_unix_s: Option<i64>,
     description: String,
     statistics: ClientStatistics,
 }
@@ -42,7 +45,13 @@ pub struct Mounts {
 
 impl Mounts {
     /// Records the report of a mount.
-    pub fn heard(&self, session: SessionId, description: String, statistics: ClientStatistics) {
+    pub fn heard(
+        &self,
+        session: SessionId,
+        description: String,
+        statistics: ClientStatistics,
+        certificate_ends_unix_s: Option<i64>,
+    ) {
         let mut heard = self.heard.lock();
         if heard.len() >= MOUNTS_MAX && !heard.contains_key(&session) {
             heard.retain(|_, row| is_fresh(row));
@@ -52,6 +61,7 @@ impl Mounts {
         }
         let row = Heard {
             at: Instant::now(),
+            certificate_ends_unix_s,
             description,
             statistics,
         };
@@ -71,6 +81,7 @@ impl Mounts {
             session: format!("{:016x}", session.0),
             description: row.description.clone(),
             age_ms: row.at.elapsed().as_millis() as u64,
+            certificate_ends_unix_s: row.certificate_ends_unix_s,
             statistics: row.statistics.clone(),
         };
         let mut rows: Vec<MountRow> = heard.iter().map(row).collect();
@@ -100,12 +111,17 @@ mod tests {
                 uptime_s,
                 ..ClientStatistics::default()
             };
-            mounts.heard(SessionId(1), String::from("a"), statistics);
+            mounts.heard(SessionId(1), String::from("a"), statistics, None);
         }
         assert_eq!(mounts.rows().len(), 1);
         assert_eq!(mounts.rows()[0].statistics.uptime_s, 2);
         for session in 0..2 * MOUNTS_MAX as u64 {
-            mounts.heard(SessionId(session), String::new(), ClientStatistics::default());
+            mounts.heard(
+                SessionId(session),
+                String::new(),
+                ClientStatistics::default(),
+                None,
+            );
         }
         assert_eq!(mounts.rows().len(), MOUNTS_MAX);
         mounts.closed(SessionId(1));
