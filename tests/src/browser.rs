@@ -167,12 +167,12 @@ impl Browser {
         self.element(&format!("//li[contains(., \"{text}\")]"));
     }
 
-    /// Clicks a button or a link with this text or label, as a person can: fails if something lies over it.
+    /// Clicks a button, a link or a box with this text or label, as a person can: fails if something lies over it.
     #[track_caller]
     pub fn click(&self, name: &str) {
         let is_named = format!("normalize-space()=\"{name}\" or @aria-label=\"{name}\"");
         // The last one: a dialog comes after what it covers.
-        let path = format!("(//*[self::button or self::a][{is_named}])[last()]");
+        let path = format!("(//*[self::button or self::a or self::input][{is_named}])[last()]");
         self.command(&format!("{}/click", self.element(&path)), &json!({}));
     }
 
@@ -182,7 +182,7 @@ impl Browser {
         let path =
             format!("(//input[@aria-label=\"{field}\" or @name=\"{field}\" or @type=\"{field}\"])[last()]");
         let element = self.element(&path);
-        if field != "file" {
+        if !["file", "folder"].contains(&field) {
             self.command(&format!("{element}/clear"), &json!({}));
         }
         self.command(&format!("{element}/value"), &json!({"text": text}));

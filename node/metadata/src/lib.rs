@@ -51,6 +51,7 @@ mod summary;
 mod tables;
 mod tokens;
 mod unlinked;
+mod usage;
 mod view;
 
 #[cfg(test)]
@@ -72,6 +73,7 @@ pub use summary::{NamedChange, Position};
 pub use tables::{ChunkRecord, Replicas, SessionRecord};
 pub use tokens::{Token, TokenId, TokenScope};
 pub use unlinked::{Freeing, UnlinkedPage};
+pub use usage::{CountedTrees, Usage};
 pub use view::View;
 
 #[doc = include_str!("../FORMAT.md")]

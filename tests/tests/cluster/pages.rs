@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use quorumfs_tests::environment::wait_for;
-use quorumfs_tests::{Browser, Cluster, Sandbox};
+use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -164,5 +164,92 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.picture("files-phone");
     browser.open(&format!("http://{address}/browse/nowhere/"));
     browser.wait_text("There is no directory 'nowhere'");
+    browser.assert_no_errors();
+}
+
+#[test]
+fn folders_are_handled_whole_with_a_token_for_one_of_them() {
+    let sandbox = Sandbox::light("browser-folders");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let wanted = r#"{"name": "anna", "scope": "write", "directory": "home/anna b"}"#;
+    http.post("/tokens", wanted).expect(&[404]);
+    let home = mount.path("home/anna b");
+    fs::create_dir_all(home.join("old")).expect("mkdir");
+    let token: serde_json::Value = http.post("/tokens", wanted).expect(&[201]).json();
+    let token = token["token"].as_str().expect("a token");
+    browser.open(&format!("http://{}/", http.address()));
+    browser.fill("token", token);
+    browser.click("Log in");
+    browser.wait_text("Files / home / anna b");
+    let get = |path: &str| {
+        http.clone()
+            .without_token()
+            .get_with(path, ("Authorization", &format!("Bearer {token}")))
+    };
+    for path in ["/archive/home", "/usage/", "/copies/home"] {
+        get(path).expect(&[403]);
+    }
+    get("/archive/home/anna%20b?only=..%2F..").expect(&[400]);
+
+    let local = sandbox.make_folder("trip");
+    shell(&format!(
+        "cd '{}'; mkdir day; echo 1 >a.txt; echo 2 >'b+c.txt'
+        python3 -c \"import wave; w = wave.open('day/Song.WAV', 'w'); w.setparams((1, 1, 8000, 0, 'NONE', '')); w.writeframes(bytes(1 << 20))\"",
+        local.display()
+    ));
+    browser.fill("folder", &local.display().to_string());
+    browser.wait_text("3 of 3 files stored");
+    browser.click("Clear");
+    browser.wait_text("1.0 MiB in 3 files and 3 folders");
+    browser.fill("search", "*.wav");
+    browser.click("Search");
+    browser.click("trip/day/Song.WAV");
+    wait_for("the player has sought", PATIENCE, || {
+        let seek = "const player = document.querySelector('audio');
+            if (player?.readyState && !player.currentTime) player.currentTime = 100;
+            return player?.currentTime === 100 && player.readyState > 1 && !player.seeking";
+        browser.script(seek) == true
+    });
+    browser.click("Close");
+    browser.click("Show the folder");
+
+    for step in ["Actions for trip", "Copy", "Copy here"] {
+        browser.click(step);
+    }
+    browser.wait_text("trip is copied.");
+    shell(&format!(
+        "diff -r '{}' '{}/Copy of trip'",
+        local.display(),
+        home.display()
+    ));
+    for step in ["trip", "Select b+c.txt", "Select day"] {
+        browser.click(step);
+    }
+    browser.wait_text("2 selected");
+    let link = browser.script("return document.querySelector('.chosen a').getAttribute('href')");
+    let archive = sandbox.path("chosen.tar");
+    fs::write(&archive, get(link.as_str().expect("a link")).expect(&[200]).body).expect("write");
+    assert_eq!(
+        shell(&format!("tar tf '{}'", archive.display())),
+        "trip/b+c.txt\ntrip/day\ntrip/day/Song.WAV\n"
+    );
+    for step in ["Move", "↑ Up", "Into old", "Move here"] {
+        browser.click(step);
+    }
+    browser.wait_text("2 entries are moved.");
+    assert!(home.join("old/day/Song.WAV").exists() && !home.join("trip/b+c.txt").exists());
+
+    browser.click("anna b");
+    browser.wait_text("in 6 files");
+    browser.click("Select all");
+    browser.click("Delete");
+    browser.wait_item("Copy of trip (3 files, 1.0 MiB)");
+    browser.click("Delete");
+    browser.wait_text("3 entries are deleted.");
+    assert_eq!(fs::read_dir(&home).expect("list").count(), 0);
     browser.assert_no_errors();
 }

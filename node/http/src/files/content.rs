@@ -6,6 +6,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 use async_stream::try_stream;
 use bytes::Bytes;
@@ -29,7 +30,7 @@ pub(super) struct Content {
     pub(super) version: u64,
     pub(super) range: Range<u64>,
     /// The permit of the download, held until the stream ends.
-    pub(super) permit: RequestPermit,
+    pub(super) permit: Arc<RequestPermit>,
 }
 
 /// Why a read failed.

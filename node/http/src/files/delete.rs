@@ -13,7 +13,7 @@ use super::access::verdict;
 use super::error::{ApiError, ErrorBody};
 use super::guard::{Entry, Guard};
 use super::locate::{self, display_names};
-use super::path::{FilePath, encode_path};
+use super::path::FilePath;
 
 /// Attempts if the kind of the inode at the path changes meanwhile.
 const ATTEMPTS_MAX: usize = 8;
@@ -74,9 +74,7 @@ pub(super) async fn delete(
 }
 
 fn not_empty(path: &FilePath) -> ApiError {
-    let prefix = encode_path(&path.to_bytes());
     let message = format!("the directory '{}' is not empty", display_names(path.names()));
-    ApiError::conflict("directory_not_empty", message).hint(format!(
-        "only an empty directory can be deleted; GET /files?prefix={prefix}/&kind=all lists its entries"
-    ))
+    ApiError::conflict("directory_not_empty", message)
+        .hint("`quorumfs rm -r` deletes it with all that it has, and so does WebDAV")
 }

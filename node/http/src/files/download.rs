@@ -12,7 +12,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
 use quorumfs_fs::OpenFlags;
-use quorumfs_proto::{Attributes, FsError};
+use quorumfs_proto::{Attributes, FsError, InodeNumber};
 
 use super::access::{Access, OpenFile, verdict};
 use super::conditional::{self, Verdict};
@@ -26,7 +26,7 @@ use super::{SMALL_BYTES_MAX, Service};
 use crate::connections::{ClientProgress, monitored_body};
 
 /// Attempts if a file changes or disappears between two calls about it.
-const ATTEMPTS_MAX: usize = 20;
+pub(super) const ATTEMPTS_MAX: usize = 20;
 const ATTEMPT_PAUSE_MS: u64 = 5;
 
 /// Returns a file, or a part of it.
@@ -107,7 +107,7 @@ pub(super) async fn download_from(
                 file,
                 version: attributes.content_version,
                 range: start..end,
-                permit,
+                permit: Arc::new(permit),
             };
             if is_small {
                 // Read before the response begins, so that the permit does not depend on the client.
@@ -138,10 +138,16 @@ async fn open(access: &Access, path: &FilePath) -> Result<Option<(OpenFile, Attr
     if let Some(refusal) = locate::refuse_unless_file(access, path.names(), &found).await {
         return Err(refusal);
     }
+    open_inode(access, found.inode).await
+}
+
+/// Opens a file to read it; `None` if it is gone.
+pub(super) async fn open_inode(
+    access: &Access,
+    inode: InodeNumber,
+) -> Result<Option<(OpenFile, Attributes)>, ApiError> {
     let opened = access.call(|filesystem| async move {
-        let opened = filesystem
-            .open(found.inode, OpenFlags::from(libc::O_RDONLY))
-            .await?;
+        let opened = filesystem.open(inode, OpenFlags::from(libc::O_RDONLY)).await?;
         Ok(OpenFile::new(filesystem, opened.handle))
     });
     match verdict(opened.await)? {

@@ -15,7 +15,8 @@ use utoipa::ToSchema;
 const RETRY_AFTER_S: u64 = 2;
 
 /// Why a request failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct ApiError {
     /// The status of the response.
     pub status: StatusCode,
@@ -53,7 +54,7 @@ impl ApiError {
     /// Creates a 503: no decision is possible now, because of `reason`.
     pub fn unavailable(reason: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
-            .hint("try again later; GET /status of this node shows whether it can write and why not")
+            .hint("try again later; the status of this node shows whether it can write and why not")
             .header(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S))
     }
 
@@ -146,7 +147,7 @@ impl From<FsError> for ApiError {
                     "quota_exceeded",
                     error.to_string(),
                 )
-                .hint("GET /quota/PATH of the directory, or of one above it, shows what is permitted");
+                .hint("`quorumfs quota get` of the directory, or of one above it, shows what is permitted");
             }
             FsError::CrossesQuota => (StatusCode::CONFLICT, "crosses_quota"),
             FsError::NotSupported => (StatusCode::NOT_IMPLEMENTED, "not_supported"),
@@ -189,7 +190,7 @@ mod tests {
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(body["code"], "unavailable");
         assert_eq!(body["message"], "no leader since 12 s");
-        assert!(body["hint"].as_str().unwrap().contains("/status"));
+        assert!(body["hint"].as_str().unwrap().contains("status"));
     }
 
     #[test]

@@ -114,5 +114,5 @@ impl Guard {
 pub(super) fn needs_newer_nodes(what: &str) -> ApiError {
     let message = format!("{what}: this needs the present program on all nodes, and some run an earlier one");
     ApiError::new(StatusCode::NOT_IMPLEMENTED, "not_supported", message)
-        .hint("finish the upgrade; GET /status of each node shows its version")
+        .hint("finish the upgrade; `quorumfs status` shows the version of each node")
 }

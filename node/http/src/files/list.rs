@@ -23,7 +23,7 @@ use super::access::{Access, verdict};
 use super::conditional::etag;
 use super::error::{ApiError, ErrorBody};
 use super::locate::kind_name;
-use super::path::{ListPrefix, display, encode_path, joined};
+use super::path::{display, encode_path, joined};
 use super::times::rfc3339;
 use super::walk::{Step, Walk, WalkEntry};
 use crate::connections::ClientProgress;
@@ -101,9 +101,9 @@ pub(super) async fn list(
     drop(request);
     let access = service.access().await?;
     let permit = service.permit(&service.lists, &progress).await?;
-    let Some(directory) = find_directory(&access, &parameters.prefix).await? else {
+    let Some(directory) = find_directory(&access, &parameters.prefix.directory).await? else {
         return match parameters.must_exist {
-            true => Err(no_directory(&parameters.prefix)),
+            true => Err(no_directory(&parameters.prefix.directory)),
             false => Ok(Json(json!([])).into_response()),
         };
     };
@@ -183,8 +183,9 @@ async fn walked_page(
     Ok((page, next))
 }
 
-fn no_directory(prefix: &ListPrefix) -> ApiError {
-    let path = display(&joined(&prefix.directory));
+/// Creates the 404 for a path that names no directory.
+pub fn no_directory(path: &[Name]) -> ApiError {
+    let path = display(&joined(path));
     ApiError::new(
         StatusCode::NOT_FOUND,
         "not_found",
@@ -192,10 +193,9 @@ fn no_directory(prefix: &ListPrefix) -> ApiError {
     )
 }
 
-/// Returns the directory of the complete components of a prefix; `None` if it does not exist, so no path has the
-/// prefix.
-async fn find_directory(access: &Access, prefix: &ListPrefix) -> Result<Option<InodeNumber>, ApiError> {
-    match verdict(access.resolve(&prefix.directory).await)? {
+/// Returns the directory at `path`; `None` if there is none.
+pub(super) async fn find_directory(access: &Access, path: &[Name]) -> Result<Option<InodeNumber>, ApiError> {
+    match verdict(access.resolve(path).await)? {
         Ok(found) if found.kind == FileKind::Directory => Ok(Some(found.inode)),
         Ok(_) | Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => Ok(None),
         Err(other) => Err(other.into()),

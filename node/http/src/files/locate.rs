@@ -8,7 +8,7 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use super::access::{Access, verdict};
 use super::error::ApiError;
-use super::path::{FilePath, display, encode_path, joined};
+use super::path::{FilePath, display, joined};
 
 /// The result of resolving the path of a directory.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attri
     };
     let message = format!("'{}' does not exist: {why}", display_names(path.names()));
     Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", message)
-        .hint("GET /files?prefix=… lists existing files"))
+        .hint("paths begin at the root of the filesystem, and capitals matter"))
 }
 
 /// Creates a 409: the path `names` is a symbolic link.
@@ -107,7 +107,7 @@ pub(super) fn no_directory(names: &[Name]) -> ApiError {
 pub(super) fn is_directory(names: &[Name]) -> ApiError {
     let path = joined(names);
     ApiError::conflict("is_a_directory", format!("'{}' is a directory", display(&path)))
-        .hint(format!("GET /files?prefix={}/ lists it", encode_path(&path)))
+        .hint("name a file in it")
 }
 
 /// Returns a 409 if the inode has no content to transfer; `None` for a regular file.

@@ -4,17 +4,6 @@
 //! and files written over REST are visible in the mounts and vice versa. This module knows HTTP and paths; it does not
 //! know commands, chunks, consensus or peers.
 //!
-//! | request | effect |
-//! |---|---|
-//! | `POST`, `PUT /upload/{path}` | stores the body as a file: 201 |
-//! | `GET`, `HEAD /download/{path}`, `/upload/{path}` | returns the file: 200, a part of it: 206, not modified: 304 |
-//! | `DELETE /upload/{path}` | removes a file, a link or an empty directory: 204 |
-//! | `GET /files` | lists files: 200 and a JSON array |
-//! | `GET`, `PUT`, `DELETE /quota/{path}` | the limits of a directory, or without a path of all |
-//! | `GET /recovery/status` | missing content of this node: 200 and a JSON object |
-//! | `GET /health/status`, `/healthz`, `/readyz` | reachability of nodes; liveness; readiness: 200 or 503 |
-//! | `GET /status` | status of this node, with or without a quorum: 200 and a JSON object |
-//!
 //! Guarantees:
 //!
 //! - **Paths** are bytes between slashes, percent-decoded and not normalised. An empty component, `.`, `..`, NUL, an
@@ -46,6 +35,7 @@
 //!   Files and uploads of at most 64 KiB have separate permits, which they hold only while the node processes them.
 
 mod access;
+mod archive;
 mod conditional;
 mod content;
 pub mod dav;
@@ -92,7 +82,7 @@ use utoipa::ToSchema;
 
 use access::Access;
 use dav::{Copies, StatusCopy};
-use error::ApiError;
+use error::{ApiError, ErrorBody};
 use idempotency::IdempotencyCache;
 use limiter::{RequestLimiter, RequestPermit};
 use path::FilePath;
@@ -119,6 +109,8 @@ const SMALL_MAX: usize = 128;
 const JSON_BYTES_MAX: usize = 4 << 10;
 /// Most concurrent listings; each holds up to 20 MiB of entries and its page.
 const LISTINGS_MAX: usize = 4;
+/// Most concurrent archives; each holds as much as a listing, and is a download.
+const ARCHIVES_MAX: usize = 4;
 
 /// Returns the status of the node as a JSON object.
 pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
@@ -175,6 +167,7 @@ pub fn router(state: RestState) -> Router {
         downloads: RequestLimiter::new("downloads", DOWNLOADS_MAX),
         small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
         lists: RequestLimiter::new("listings", LISTINGS_MAX),
+        archives: RequestLimiter::new("archives", ARCHIVES_MAX),
         copies: Copies::default(),
     });
     // `get` also answers HEAD. For files the routes without a path report that it is missing instead of 404.
@@ -199,6 +192,10 @@ pub fn router(state: RestState) -> Router {
         .route("/dav", any(dav::serve))
         .route("/dav/", any(dav::serve))
         .route("/dav/{*path}", any(dav::serve))
+        .route("/archive/", get(archive::archive))
+        .route("/archive/{*path}", get(archive::archive))
+        .route("/copies/", get(copies))
+        .route("/copies/{*path}", get(copies))
         .route("/files", get(list::list))
         .route("/quota", quota.clone())
         .route("/quota/", quota.clone())
@@ -226,6 +223,7 @@ struct Service {
     downloads: Arc<RequestLimiter>,
     small_downloads: Arc<RequestLimiter>,
     lists: Arc<RequestLimiter>,
+    archives: Arc<RequestLimiter>,
     copies: Copies,
 }
 
@@ -307,9 +305,24 @@ async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
         ClientHandle::Ready(_) => None,
     };
     status["client"] = json!(StatusClient::new(obstacle));
-    let copies: Vec<StatusCopy> = service.copies.running();
+    let copies: Vec<StatusCopy> = service.copies.running(&[]);
     status["copies"] = json!(copies);
     Json(status)
+}
+
+/// Returns how far the copies are that this node makes within a directory.
+#[utoipa::path(
+    get,
+    path = "/copies/{path}",
+    tag = "files",
+    params(("path" = String, Path, description = "The directory; empty for the root")),
+    responses(
+        (status = 200, description = "The copies that are not complete", body = Vec<StatusCopy>),
+        (status = 400, description = "The path is invalid", body = ErrorBody),
+    )
+)]
+async fn copies(State(service): State<Arc<Service>>, uri: Uri) -> Result<Json<Vec<StatusCopy>>, ApiError> {
+    Ok(Json(service.copies.running(&names_of(&uri)?)))
 }
 
 async fn not_found(uri: Uri) -> ApiError {

@@ -9,6 +9,8 @@ use utoipa::OpenApi;
     super::download::download,
     super::delete::delete,
     super::list::list,
+    super::archive::archive,
+    super::copies,
     super::quota::show,
     super::quota::set,
     super::quota::remove,

@@ -20,12 +20,15 @@ use quorumfs_node_http::files::error::ApiError;
 
 /// The page loads and runs nothing that is not in the program or in a file that it shows, even if a file name contains markup.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; \
-                      img-src 'self' data:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
+                      img-src 'self' data:; media-src 'self'; frame-src 'self'; \
+                      form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
 const PAGE: &str = include_str!("pages/assets/page.html");
 
 /// The files below `/assets/`, with their types.
-const ASSETS: [(&str, &str, &str); 11] = [
+const ASSETS: [(&str, &str, &str); 13] = [
+    ("changes.js", JAVASCRIPT, include_str!("pages/assets/changes.js")),
+    ("preview.js", JAVASCRIPT, include_str!("pages/assets/preview.js")),
     ("app.js", JAVASCRIPT, include_str!("pages/assets/app.js")),
     ("browser.js", JAVASCRIPT, include_str!("pages/assets/browser.js")),
     (

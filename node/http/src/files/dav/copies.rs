@@ -49,8 +49,8 @@ pub(in super::super) struct Copies {
 
 #[derive(Debug)]
 struct Progress {
-    from: String,
-    to: String,
+    from: Vec<Name>,
+    to: Vec<Name>,
     began: Instant,
     entries: AtomicU64,
     bytes: AtomicU64,
@@ -72,17 +72,21 @@ pub struct StatusCopy {
 }
 
 impl Copies {
-    /// Returns what is in progress.
-    pub(in super::super) fn running(&self) -> Vec<StatusCopy> {
+    /// Returns what is in progress within `directory`.
+    pub(in super::super) fn running(&self, directory: &[Name]) -> Vec<StatusCopy> {
         let running = self.running.lock();
         let status = |progress: &Arc<Progress>| StatusCopy {
-            from: progress.from.clone(),
-            to: progress.to.clone(),
+            from: display_names(&progress.from),
+            to: display_names(&progress.to),
             entries: progress.entries.load(Ordering::Relaxed),
             bytes: progress.bytes.load(Ordering::Relaxed),
             seconds: progress.began.elapsed().as_secs(),
         };
-        running.values().map(status).collect()
+        running
+            .values()
+            .filter(|copy| copy.from.starts_with(directory) && copy.to.starts_with(directory))
+            .map(status)
+            .collect()
     }
 }
 
@@ -117,8 +121,8 @@ impl Call {
     pub(super) async fn copy(self: Arc<Self>, places: Places, depth: Depth) -> Result<bool, ApiError> {
         let copies = &self.service.copies;
         let progress = Arc::new(Progress {
-            from: display_names(&places.from.names),
-            to: display_names(&places.to.names),
+            from: places.from.names.clone(),
+            to: places.to.names.clone(),
             began: Instant::now(),
             entries: AtomicU64::new(0),
             bytes: AtomicU64::new(0),

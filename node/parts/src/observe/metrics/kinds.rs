@@ -215,7 +215,7 @@ impl Endpoint {
         match (first, method) {
             ("upload", "POST" | "PUT") | ("dav", "PUT") => Endpoint::Upload,
             ("upload" | "dav", "DELETE") => Endpoint::Delete,
-            ("upload" | "download" | "dav", "GET" | "HEAD") => Endpoint::Download,
+            ("upload" | "download" | "archive" | "dav", "GET" | "HEAD") => Endpoint::Download,
             ("files", _) | ("dav", "PROPFIND") => Endpoint::List,
             ("status", _) => Endpoint::Status,
             ("metrics", _) => Endpoint::Metrics,

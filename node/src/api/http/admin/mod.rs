@@ -13,6 +13,7 @@ mod openapi;
 mod recovery;
 mod repair;
 mod tokens;
+mod usage;
 
 use std::sync::Arc;
 
@@ -20,9 +21,12 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
+use quorumfs_metadata::{Failure, View};
 use quorumfs_node_http::connections::ClientTimeouts;
 use quorumfs_node_http::files::error::ApiError;
+use quorumfs_node_http::files::list::no_directory;
 use quorumfs_node_parts::node::{Node, Parts};
+use quorumfs_proto::{FileKind, InodeNumber, Name};
 use quorumfs_transport::ClusterSecret;
 
 /// Default limit of a request body: a path of 4,096 bytes with every byte escaped, and more. Routes with other limits
@@ -42,6 +46,7 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .merge(recovery::routes())
         .merge(repair::routes())
         .merge(tokens::routes())
+        .merge(usage::routes())
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(RequestBodyTimeoutLayer::new(
             ClientTimeouts::default().close_after,
@@ -53,4 +58,26 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
 fn parts(node: &Node) -> Result<&Parts, ApiError> {
     node.parts()
         .ok_or_else(|| ApiError::unavailable(node.not_ready()))
+}
+
+/// Returns a view with all that was acknowledged so far, and the directory at `path` in it; 404 if there is none.
+async fn existing_directory(parts: &Parts, path: &[Name]) -> Result<(View, InodeNumber), ApiError> {
+    parts
+        .repair
+        .come_up_to_date()
+        .await
+        .map_err(ApiError::unavailable)?;
+    let view = parts.metadata.view().map_err(|fault| refusal(fault.into()))?;
+    match view.resolve(InodeNumber::ROOT, path) {
+        Ok(found) if found.kind == FileKind::Directory => Ok((view, found.inode)),
+        Ok(_) | Err(Failure::Verdict(_)) => Err(no_directory(path)),
+        Err(fault) => Err(refusal(fault)),
+    }
+}
+
+fn refusal(failure: Failure) -> ApiError {
+    match failure {
+        Failure::Verdict(verdict) => verdict.into(),
+        Failure::Fault(fault) => ApiError::unavailable(fault.to_string()),
+    }
 }

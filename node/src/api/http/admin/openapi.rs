@@ -48,6 +48,8 @@ use quorumfs_node_parts::node::Node;
         super::tokens::create,
         super::tokens::list,
         super::tokens::revoke,
+        super::usage::usage,
+        login::permission,
         login::login,
         login::logout,
         pages::page,
@@ -138,7 +140,7 @@ mod tests {
 
     /// Routes without a path, which report that it is missing, or stand for the root; WebDAV, which has a description of its
     /// own (RFC 4918); and what only the dashboard asks for.
-    const BARE: [&str; 13] = [
+    const BARE: [&str; 17] = [
         "/assets/{name}",
         "/browse",
         "/browse/",
@@ -152,6 +154,10 @@ mod tests {
         "/download/",
         "/quota",
         "/quota/",
+        "/usage",
+        "/usage/",
+        "/archive/",
+        "/copies/",
     ];
 
     /// The literal first arguments of `.route(` in the sources below `folder`, tests left out.

@@ -15,7 +15,7 @@ use quorumfs_wire as wire;
 use serde::{Deserialize, Serialize};
 
 use super::membership::call_leader;
-use super::parts;
+use super::{existing_directory, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::http::authorization::token_text::TokenText;
 use quorumfs_node_http::files::error::{ApiError, ErrorBody};
@@ -146,6 +146,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
     responses(
         (status = 201, description = "The token is valid on every node", body = NewToken),
         (status = 400, description = "The body is invalid", body = ErrorBody),
+        (status = 404, description = "The directory does not exist", body = ErrorBody),
         (status = 409, description = "There are too many tokens", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
@@ -179,6 +180,15 @@ pub(super) async fn create(
             .days
             .map(|days| now.plus(Duration::from_secs(u64::from(days) * 86_400))),
     };
+    if !token.directory.is_empty() {
+        let found = existing_directory(parts(&node)?, &token.directory).await;
+        found.map_err(|refused| match refused.status {
+            StatusCode::NOT_FOUND => refused.hint(
+                "make the directory first; its path begins at the root of the filesystem, not of a machine",
+            ),
+            _ => refused,
+        })?;
+    }
     set(&node, text.id, Some(&token)).await?;
     let view = TokenView::new(text.id, &token);
     Ok((
@@ -219,7 +229,7 @@ pub(super) async fn revoke(
     let (Some(parsed), Some(true)) = (parsed, known) else {
         let message = format!("there is no token '{id}'");
         return Err(ApiError::new(StatusCode::NOT_FOUND, "no_such_token", message)
-            .hint("GET /tokens shows their ids"));
+            .hint("`quorumfs token list` shows their ids"));
     };
     set(&node, parsed, None).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
-use axum::http::header::{HeaderValue, SET_COOKIE};
+use axum::http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use axum::middleware::from_fn;
 use axum::response::IntoResponse;
 use axum::routing::post;
+use axum::{Json, Router};
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Authority, COOKIE_NAME, refused};
+use super::{Authority, COOKIE_NAME, refused, scope_name, shown_token};
 use quorumfs_node_http::files::error::{ApiError, ErrorBody};
 use quorumfs_node_http::files::json_body::json_body;
 use quorumfs_node_http::files::origin::reject_cross_site;
+use quorumfs_node_http::files::path::{display, joined};
 
 /// Time after which a browser forgets the token, in seconds: a month.
 const AGE_S_MAX: u32 = 30 * 86_400;
@@ -33,7 +34,7 @@ pub(in crate::api) struct LoginRequest {
 
 pub(super) fn routes(authority: Arc<Authority>) -> Router {
     Router::new()
-        .route("/login", post(login).delete(logout))
+        .route("/login", post(login).get(permission).delete(logout))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn(reject_cross_site))
         .with_state(authority)
@@ -63,6 +64,38 @@ pub(in crate::api) async fn login(
         .map_err(|_| refused("this is not a token").hint("a token begins with qfs_"))?;
     authority.permission(&token)?;
     Ok(cookie(&authority, &token.to_string(), AGE_S_MAX))
+}
+
+/// What a token permits.
+#[derive(Serialize, ToSchema)]
+pub(in crate::api) struct Permitted {
+    /// `read`, `write` or `admin`.
+    scope: &'static str,
+    /// The only directory; empty for all.
+    directory: String,
+}
+
+/// Returns what the token of this request permits.
+#[utoipa::path(
+    get,
+    path = "/login",
+    tag = "tokens",
+    responses(
+        (status = 200, description = "Its scope and its directory", body = Permitted),
+        (status = 401, description = "No valid token is shown", body = ErrorBody),
+        (status = 503, description = "The node is still starting", body = ErrorBody),
+    )
+)]
+pub(in crate::api) async fn permission(
+    State(authority): State<Arc<Authority>>,
+    headers: HeaderMap,
+) -> Result<Json<Permitted>, ApiError> {
+    let token = shown_token(&headers)?.ok_or_else(|| refused("no token is shown"))?;
+    let permission = authority.permission(&token)?;
+    Ok(Json(Permitted {
+        scope: scope_name(permission.scope),
+        directory: display(&joined(&permission.directory)),
+    }))
 }
 
 /// Lets the browser forget its token.

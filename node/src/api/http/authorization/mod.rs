@@ -226,7 +226,7 @@ fn not_permitted(permission: &Permission, requirement: &Requirement) -> ApiError
         false => {
             let directory = display(&joined(&permission.directory));
             error.hint(format!(
-                "the token is for /{directory}/ only; a listing needs prefix={directory}/"
+                "the token is for /{directory}/ only: paths and listings must begin with it"
             ))
         }
     }

@@ -65,6 +65,7 @@ pub(super) fn requirement_of(
             }
             _ => Requirement::FilesInAnyForm(TokenScope::Write, names_of(uri)?),
         },
+        "archive" | "copies" | "usage" => Requirement::Files(TokenScope::Read, names_of(uri)?),
         "quota" => Requirement::Files(scope(TokenScope::Admin), names_of(uri)?),
         "files" => Requirement::Files(
             TokenScope::Read,

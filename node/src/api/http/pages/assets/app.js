@@ -3,9 +3,10 @@
 import { html, render, useEffect, useState } from './preact.js';
 import { Dashboard } from './dashboard.js';
 import { Browser } from './browser.js';
+import { asked } from './listing.js';
 import { UploadList, uploads } from './uploads.js';
 import { Dialog, Link } from './widgets.js';
-import { call, explained, whenLoginIsNeeded } from './node.js';
+import { call, explained, learnWhatIsPermitted, permitted, whenLoginIsNeeded } from './node.js';
 
 function Login({ onClose }) {
   const [problem, setProblem] = useState('');
@@ -13,8 +14,6 @@ function Login({ onClose }) {
     event.preventDefault();
     try {
       await call('POST', '/login', { body: JSON.stringify({ token: event.target.token.value.trim() }) });
-      // The token is in a cookie that scripts cannot read; the note only shows the button that removes it.
-      localStorage.setItem('logged-in', 'yes');
       location.reload();
     } catch (error) { setProblem(explained(error)); }
   };
@@ -40,18 +39,19 @@ function App() {
   const browses = location.pathname.startsWith('/browse');
   const logOut = async () => {
     await call('DELETE', '/login');
-    localStorage.removeItem('logged-in');
     location.reload();
   };
   return html`
     <header><h1>QuorumFS</h1>
-      <nav><${Link} href="/" aria-current=${browses ? null : 'page'}>Cluster</${Link}
-        ><${Link} href="/browse/" aria-current=${browses ? 'page' : null}>Files</${Link}></nav>
-      ${localStorage.getItem('logged-in') && html`<button class="plain" onClick=${logOut}>Log out</button>`}
+      <nav>${!permitted.home && html`<${Link} href="/" aria-current=${browses ? null : 'page'}>Cluster</${Link}>`}
+        <${Link} href=${`/browse/${permitted.home}`} aria-current=${browses ? 'page' : null}>Files</${Link}></nav>
+      ${permitted.hasToken && html`<button class="plain" onClick=${logOut}>Log out</button>`}
     </header>
     ${browses ? html`<${Browser} />` : html`<${Dashboard} />`}
     <${UploadList} />
     ${needsLogin && html`<${Login} onClose=${() => setNeedsLogin(false)} />`}`;
 }
 
+await learnWhatIsPermitted();
+if (!asked().folder.startsWith(permitted.home)) history.replaceState(null, '', `/browse/${permitted.home}`);
 render(html`<${App} />`, document.getElementById('app'));

@@ -1,78 +1,51 @@
 // The file browser. Its URL is that of the folder: /browse/FOLDER/?sort=-size&page=3&find=TEXT.
 
 import { html, useEffect, useRef, useState } from './preact.js';
-import { Dialog, Link, Question, go } from './widgets.js';
-import { PAGE_LENGTH, PAGES_MAX, asked, changedUrl, useListing } from './listing.js';
+import { Dialog, Link, go } from './widgets.js';
+import { Copies, Copy, Delete, Move, NewFolder, Rename } from './changes.js';
+import { PAGE_LENGTH, PAGES_MAX, asked, changedUrl, useListing, useUsage } from './listing.js';
+import { Preview } from './preview.js';
 import { uploads } from './uploads.js';
-import { bytes, call, counted, decoded, explained, number, time } from './node.js';
+import { bytes, counted, decoded, number, permitted, time } from './node.js';
 
-const PICTURES = /\.(avif|bmp|gif|ico|jpe?g|png|svg|webp)$/i;
-/** Most bytes of a text that a preview shows. */
-const TEXT_BYTES_MAX = 64 << 10;
-
-function Preview({ entry, name, onClose }) {
-  const url = `/download/${entry.url}`, [text, setText] = useState(null);
-  useEffect(() => {
-    if (PICTURES.test(name) || !entry.size) return;
-    call('GET', url, { headers: { Range: `bytes=0-${TEXT_BYTES_MAX - 1}` } })
-      .then(answer => answer.arrayBuffer())
-      .then(content => setText(new TextDecoder().decode(content)), error => setText({ problem: explained(error) }));
-  }, []);
-  const isBinary = typeof text === 'string' && text.includes('\0');
-  const content = PICTURES.test(name) ? html`<img src=${url} alt=${name} />`
-    : !entry.size ? html`<p class="soft">This file is empty.</p>`
-    : text === null ? html`<p class="soft">Loading …</p>`
-    : text.problem ? html`<p class="bad" role="alert">${text.problem}</p>`
-    : isBinary ? html`<p class="soft">This file is not text.</p>`
-    : html`<pre tabindex="0">${text}</pre>${entry.size > TEXT_BYTES_MAX && html`<p class="soft">Only the beginning is shown.</p>`}`;
-  return html`<${Dialog} title=${name} onClose=${onClose} wide>${content}
-    <div class="row end"><span class="soft">${bytes(entry.size)}, ${time(entry.mtime)}</span>
-      <button onClick=${onClose}>Close</button><a class="button primary" href=${url} download=${name}>Download</a></div></${Dialog}>`;
+/** A file comes as it is, anything else as a tar archive. */
+function downloadUrl(entries) {
+  const [first] = entries, { folder, names } = asked();
+  if (entries.length === 1 && first.kind === 'file') return `/download/${first.url}`;
+  if (entries.length === 1 && first.isFolder) return `/archive/${first.url}`;
+  return `/archive/${folder}?${entries.map(entry => `only=${entry.url.split('/').slice(names.length).join('/')}`).join('&')}`;
 }
 
-/** What can be done with an entry; each changes the folder. */
-function Actions({ entry, name, isFolder, onClose, onChanged }) {
-  const [asks, setAsks] = useState(null);
-  const [parent] = entry.url.match(/^.*\//) || [''];
-  const dav = `/dav/${entry.url}${isFolder ? '/' : ''}`;
-  const rename = async form => {
-    const target = `/dav/${parent}${encodeURIComponent(form.get('name'))}${isFolder ? '/' : ''}`;
-    try {
-      await call('MOVE', dav, { headers: { Destination: location.origin + target, Overwrite: 'F' } });
-    } catch (error) {
-      if (error.status === 412) error.message = `There is already something named ${form.get('name')}.`;
-      throw error;
-    }
-    onChanged(`${name} is now ${form.get('name')}.`);
-  };
-  const remove = async () => {
-    await call('DELETE', isFolder ? dav : `/upload/${entry.url}`);
-    onChanged(`${name} is deleted.`);
-  };
-  if (asks === 'rename') return html`<${Question} title=${`Rename ${name}`} verb="Rename" action=${rename} onClose=${onClose}>
-    <input name="name" aria-label="New name" defaultValue=${name} required autofocus pattern="[^\\/]+" title="A name without a slash" /></${Question}>`;
-  if (asks === 'remove') return html`<${Question} title=${`Delete ${name}?`} verb="Delete" danger action=${remove} onClose=${onClose}>
-    <p>${isFolder ? 'The folder and everything in it will be gone.' : 'The file will be gone.'} This cannot be undone.</p></${Question}>`;
-  return html`<${Dialog} title=${name} onClose=${onClose}><div class="menu">
-    ${!isFolder && html`<a class="button" href=${`/download/${entry.url}`} download=${name}>Download</a>`}
-    <button onClick=${() => setAsks('rename')}>Rename</button>
-    <button class="danger" onClick=${() => setAsks('remove')}>Delete</button></div></${Dialog}>`;
+/** What can be done with entries; `show` opens a dialog about them. */
+function Actions({ entries, show }) {
+  return html`<a class="button" href=${downloadUrl(entries)} download="">Download</a>
+    ${permitted.mayWrite && html`
+      ${entries.length === 1 && html`<button onClick=${() => show(Rename, entries)}>Rename</button>`}
+      <button onClick=${() => show(Move, entries)}>Move</button>
+      <button onClick=${() => show(Copy, entries)}>Copy</button>
+      <button class="danger" onClick=${() => show(Delete, entries)}>Delete</button>`}`;
 }
 
-function Entry({ entry, depth, isFound, onChanged }) {
-  const [shown, setShown] = useState(null);
-  const isFolder = entry.kind === 'directory', path = entry.path.split('/').slice(depth).join('/');
-  const name = path.split('/').pop(), close = () => setShown(null);
-  const title = isFound ? path : name;
-  const opened = isFolder ? html`<${Link} class="folder" href=${`/browse/${entry.url}/`}>${title}</${Link}>`
-    : entry.kind === 'file' ? html`<button class="link" onClick=${() => setShown('preview')}>${title}</button>`
+const Menu = ({ entries, show, onClose }) => html`<${Dialog} title=${entries[0].name} onClose=${onClose}>
+  <div class="menu"><${Actions} entries=${entries} show=${show} /></div></${Dialog}>`;
+
+function Entry({ entry, depth, below, isChosen, onChoice, show }) {
+  const title = entry.path.split('/').slice(depth).join('/');
+  const opened = entry.isFolder ? html`<${Link} class="folder" href=${`/browse/${entry.url}/`}>${title}</${Link}>`
+    : entry.kind === 'file' ? html`<button class="link" onClick=${() => show(Preview, [entry])}>${title}</button>`
     : html`${title} <span class="soft">(${entry.kind.replace('_', ' ')})</span>`;
-  return html`<tr><td class="name">${opened}</td>
-    <td class="number">${isFolder ? '' : bytes(entry.size)}</td>
+  return html`<tr><td><input type="checkbox" aria-label=${`Select ${entry.name}`} checked=${isChosen} onChange=${onChoice} /></td>
+    <td class="name">${opened}</td>
+    <td class="number" title=${below && counted(below.files, 'file')}>${entry.isFolder ? below && bytes(below.bytes) : bytes(entry.size)}</td>
     <td class="number when">${time(entry.mtime)}</td>
-    <td class="number"><button class="plain" aria-label=${`Actions for ${name}`} onClick=${() => setShown('actions')}>⋯</button>
-      ${shown === 'preview' && html`<${Preview} entry=${entry} name=${name} onClose=${close} />`}
-      ${shown === 'actions' && html`<${Actions} entry=${entry} name=${name} isFolder=${isFolder} onClose=${close} onChanged=${onChanged} />`}</td></tr>`;
+    <td class="number"><button class="plain" aria-label=${`Actions for ${entry.name}`} onClick=${() => show(Menu, [entry])}>⋯</button></td></tr>`;
+}
+
+/** The node sorts folders by their number of entries; those of a page are put in the order of the sizes shown. */
+function inOrder(entries, sort, usage) {
+  const sign = { size: 1, '-size': -1 }[sort], size = entry => usage.of(entry)?.bytes ?? 0;
+  if (!sign) return entries;
+  return [...entries.filter(entry => entry.isFolder).sort((one, other) => sign * (size(one) - size(other))), ...entries.filter(entry => !entry.isFolder)];
 }
 
 function Column({ name, title, sort, ...rest }) {
@@ -83,14 +56,16 @@ function Column({ name, title, sort, ...rest }) {
 }
 
 function Crumbs({ names }) {
-  const last = names.length - 1;
-  return html`<nav class="crumbs" aria-label="Folder"><${Link} href="/browse/">Files</${Link}>
-    ${names.map((name, at) => html` / <${Link} href=${`/browse/${names.slice(0, at + 1).join('/')}/`} aria-current=${at === last ? 'page' : null}>${decoded(name)}</${Link}>`)}</nav>`;
+  const crumb = (title, depth) => {
+    const folder = names.slice(0, depth).map(name => `${name}/`).join('');
+    return folder.startsWith(permitted.home) ? html`<${Link} href=${`/browse/${folder}`} aria-current=${depth === names.length ? 'page' : null}>${title}</${Link}>` : title;
+  };
+  return html`<nav class="crumbs" aria-label="Folder">${crumb('Files', 0)}${names.map((name, at) => html` / ${crumb(decoded(name), at + 1)}`)}</nav>`;
 }
 
 function Pages({ page, total }) {
   const last = Math.min(Math.ceil(total / PAGE_LENGTH), PAGES_MAX), first = (page - 1) * PAGE_LENGTH + 1;
-  if (last <= 1) return html`<p class="soft">${counted(total, 'entry', 'entries')}</p>`;
+  if (last <= 1) return null;
   const to = (target, title) => target >= 1 && target <= last
     ? html`<${Link} class="button" href=${changedUrl({ page: target > 1 ? target : '' })}>${title}</${Link}>` : html`<button disabled>${title}</button>`;
   return html`<div class="row pages">${to(page - 1, 'Previous')}
@@ -98,53 +73,56 @@ function Pages({ page, total }) {
 }
 
 export function Browser() {
-  const [note, setNote] = useState(''), [makesFolder, setMakesFolder] = useState(false);
-  const [isTarget, setIsTarget] = useState(false), chosen = useRef();
+  const [note, setNote] = useState(''), [dialog, setDialog] = useState(null), [chosenUrls, setChosenUrls] = useState([]);
+  const [isTarget, setIsTarget] = useState(false), files = useRef(), folders = useRef();
   const { folder, names, find, sort, page, url } = asked();
-  const [{ entries, total, problem, hint, isPartial }, load] = useListing(url);
-  useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); }, [url]);
+  const [{ entries, total, problem, hint, isPartial }, load] = useListing(url), usage = useUsage(folder, entries);
+  useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); setChosenUrls([]); setDialog(null); }, [url]);
 
-  const changed = text => { setNote(text); load(); };
-  const upload = files => { if (files.length) uploads.add(folder, files); };
+  const chosen = entries?.filter(entry => chosenUrls.includes(entry.url)) ?? [];
+  // A search may find a folder and what is in it.
+  const outermost = chosen.filter(entry => !chosen.some(other => other.isFolder && entry.url.startsWith(`${other.url}/`)));
+  const choose = ({ url }) => setChosenUrls(urls => urls.includes(url) ? urls.filter(other => other !== url) : [...urls, url]);
+  const chooseAll = event => setChosenUrls(event.target.checked ? entries.map(entry => entry.url) : []);
+  const show = (Shown, entries) => setDialog({ Shown, entries });
+  const changed = text => { setNote(text); setChosenUrls([]); load(); };
+  const upload = event => { uploads.add(folder, [...event.target.files].map(file => ({ file, name: file.webkitRelativePath || file.name }))); event.target.value = ''; };
   const drop = event => {
     event.preventDefault();
     setIsTarget(false);
-    const items = [...event.dataTransfer.items], files = items.filter(item => item.webkitGetAsEntry?.()?.isFile);
-    if (files.length < items.length) setNote('Only files can be dropped here, not folders.');
-    upload(files.map(item => item.getAsFile()));
-  };
-  const makeFolder = async form => {
-    try {
-      await call('MKCOL', `/dav/${folder}${encodeURIComponent(form.get('name'))}/`);
-    } catch (error) {
-      if (error.status === 405) error.message = `There is already something named ${form.get('name')}.`;
-      throw error;
-    }
-    changed(`${form.get('name')} is made.`);
+    const dropped = [...event.dataTransfer.items].map(item => item.webkitGetAsEntry()).filter(Boolean);
+    uploads.addDropped(folder, dropped).then(load, error => setNote(`Not all of it is uploaded: ${error.message}`));
   };
   const lookFor = event => { event.preventDefault(); go(changedUrl({ find: event.target.find.value.trim(), page: '' })); };
 
   return html`<main class=${`files${isTarget ? ' target' : ''}`} onDragOver=${event => { event.preventDefault(); setIsTarget(true); }} onDragLeave=${() => setIsTarget(false)} onDrop=${drop}>
     <${Crumbs} names=${names} />
     <div class="row tools">
-      <button class="primary" onClick=${() => chosen.current.click()}>Upload</button>
-      <button onClick=${() => setMakesFolder(true)}>New folder</button>
-      <input type="file" multiple hidden ref=${chosen} onChange=${event => { upload(event.target.files); event.target.value = ''; }} />
-      <form role="search" class="row" onSubmit=${lookFor}><input type="search" name="find" key=${url} defaultValue=${find} placeholder="Search in this folder" aria-label="Search in this folder" /><button>Search</button></form>
+      ${permitted.mayWrite && html`
+        <button class="primary" onClick=${() => files.current.click()}>Upload</button>
+        <button onClick=${() => folders.current.click()}>Upload a folder</button>
+        <button onClick=${() => show(NewFolder)}>New folder</button>
+        <input type="file" name="folder" webkitdirectory hidden ref=${folders} onChange=${upload} />
+        <input type="file" multiple hidden ref=${files} onChange=${upload} />`}
+      <form role="search" class="row" onSubmit=${lookFor}><input type="search" name="find" key=${url} defaultValue=${find} placeholder="Search here and below: report, *.mp4" aria-label="Search in this folder" /><button>Search</button></form>
     </div>
     <p role="status" class="note">${note}</p>
+    <${Copies} key=${url} onEnd=${load} />
     ${problem && html`<p class="bad" role="alert">${problem} <button onClick=${load}>Try again</button>${hint && html`<br /><small>${hint}</small>`}</p>`}
     ${!entries && !problem && html`<p class="soft">Loading …</p>`}
     ${entries && html`
-      ${find && html`<p>${isPartial ? 'The first ' : ''}${counted(total, 'name contains', 'names contain')} “${find}”. <${Link} href=${changedUrl({ find: '' })}>Show the folder</${Link}></p>`}
+      ${find && html`<p>${isPartial ? 'The first ' : ''}${counted(total, 'name matches', 'names match')} “${find}”. <${Link} href=${changedUrl({ find: '' })}>Show the folder</${Link}></p>`}
       ${entries.length > 0 && html`<table><thead><tr>
+        <th><input type="checkbox" aria-label="Select all" checked=${chosen.length === entries.length} onChange=${chooseAll} /></th>
         ${find ? html`<th>Name</th><th class="number">Size</th><th class="number when">Changed</th>` : html`
           <${Column} name="name" title="Name" sort=${sort} /><${Column} name="size" title="Size" sort=${sort} class="number" />
           <${Column} name="mtime" title="Changed" sort=${sort} class="number when" />`}<th></th></tr></thead>
-        <tbody>${entries.map(entry => html`<${Entry} key=${entry.url} entry=${entry} depth=${names.length} isFound=${find} onChanged=${changed} />`)}</tbody></table>`}
-      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Show the first</${Link}>` : 'This folder is empty. Drop files here, or upload some.'}</p>`}
-      ${!find && entries.length > 0 && html`<${Pages} page=${page} total=${total} />`}`}
-    ${makesFolder && html`<${Question} title="New folder" verb="Make" action=${makeFolder} onClose=${() => setMakesFolder(false)}>
-      <input name="name" aria-label="Name" placeholder="Name" required autofocus pattern="[^\\/]+" title="A name without a slash" /></${Question}>`}
+        <tbody>${inOrder(entries, sort, usage).map(entry => html`<${Entry} key=${entry.url} entry=${entry} depth=${names.length} below=${usage.of(entry)}
+          isChosen=${chosen.includes(entry)} onChoice=${() => choose(entry)} show=${show} />`)}</tbody></table>`}
+      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Show the first</${Link}>` : `This folder is empty.${permitted.mayWrite ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
+      ${!find && entries.length > 0 && html`<${Pages} page=${page} total=${total} />
+        ${usage.total && html`<p class="soft">${bytes(usage.total.bytes)} in ${counted(usage.total.files, 'file')} and ${counted(usage.total.directories, 'folder')}, with all below</p>`}`}`}
+    ${chosen.length > 0 && html`<div class="row chosen"><b>${number(chosen.length)} selected</b><${Actions} entries=${outermost} show=${show} /></div>`}
+    ${dialog && html`<${dialog.Shown} entries=${dialog.entries} usage=${usage} show=${show} onChanged=${changed} onClose=${() => setDialog(null)} />`}
   </main>`;
 }

@@ -2,7 +2,7 @@
 
 import { useEffect, useRef, useState } from './preact.js';
 import { uploads } from './uploads.js';
-import { call, encoded, explained } from './node.js';
+import { call, decoded, encoded, explained, get } from './node.js';
 
 export const PAGE_LENGTH = 500;
 /** The node sorts no more than 100,000 entries. */
@@ -33,6 +33,10 @@ export function changedUrl(changes) {
   return `${location.pathname}${query.size ? `?${query}` : ''}`;
 }
 
+/** Adds to the entries of a listing what the page calls them by. */
+export const withNames = entries => entries.map(entry => (
+  { ...entry, url: entry.path_encoded || encoded(entry.path), name: entry.path.split('/').pop(), isFolder: entry.kind === 'directory' }));
+
 /** Returns the entries of a page, and the number of all. */
 async function list({ folder, sort, page }, signal) {
   const offset = (page - 1) * PAGE_LENGTH;
@@ -42,7 +46,9 @@ async function list({ folder, sort, page }, signal) {
 
 /** Looks for names below a folder, until there are enough or it took too long. */
 async function search({ folder, find }, signal) {
-  const end = Date.now() + SEARCH_S_MAX * 1000, entries = [], glob = `*${find.replace(/[*?[\]{}!\\]/g, '\\$&')}*`;
+  const end = Date.now() + SEARCH_S_MAX * 1000, entries = [], pattern = find.replace(/[[\]{}!\\]/g, '\\$&');
+  // With `*` or `?` it is a pattern for the whole name, else a part of it.
+  const glob = /[*?]/.test(find) ? pattern : `*${pattern}*`;
   let next = `/files?prefix=${folder}&${new URLSearchParams({ glob, ignore_case: true, kind: 'all', limit: FOUND_MAX })}`;
   while (next && entries.length < FOUND_MAX && Date.now() < end) {
     const answer = await call('GET', next, { signal });
@@ -61,7 +67,7 @@ export function useListing(url) {
     let result;
     try {
       result = question.find ? await search(question, signal) : await list(question, signal);
-      for (const entry of result.entries) entry.url = entry.path_encoded || encoded(entry.path);
+      result.entries = withNames(result.entries);
     } catch (error) { result = { problem: explained(error), hint: error.hint }; }
     if (!signal.aborted) setKnown({ url: question.url, ...result });
   };
@@ -69,7 +75,7 @@ export function useListing(url) {
   useEffect(() => {
     let timer;
     const stored = event => {
-      if (event.detail !== asked().folder) return;
+      if (!event.detail.startsWith(asked().folder)) return;
       clearTimeout(timer);
       timer = setTimeout(load, STORED_MS);
     };
@@ -77,4 +83,19 @@ export function useListing(url) {
     return () => { uploads.removeEventListener('stored', stored); clearTimeout(timer); running.current?.abort(); };
   }, []);
   return [known.url === url ? known : {}, load];
+}
+
+/** How much is below a folder (`total`) and below its sub-folders (`of`). It is asked after each listing, which does not wait for it. */
+export function useUsage(folder, entries) {
+  const [known, setKnown] = useState({});
+  useEffect(() => {
+    if (!entries) return;
+    const asking = new AbortController(), path = decoded(folder);
+    get(`/usage/${folder}`, { signal: asking.signal }).then(
+      ({ total, largest }) => setKnown({ folder, total, byPath: new Map(largest.map(one => [path + one.name, one])) }),
+      () => { /* The listing does without sizes. */ });
+    return () => asking.abort();
+  }, [entries]);
+  const { total, byPath } = known.folder === folder ? known : {};
+  return { total, of: entry => byPath?.get(entry.path) };
 }

@@ -62,3 +62,11 @@ export function time(moment) {
   const date = new Date(moment), isToday = date.toDateString() === new Date().toDateString();
   return isToday ? date.toLocaleTimeString() : date.toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'short' });
 }
+
+/** What the token of this browser permits. `home` is its only folder, percent-encoded and with a slash at its end, or empty. */
+export const permitted = { home: '', mayWrite: true, hasToken: false };
+export async function learnWhatIsPermitted() {
+  // Without a token the answer is a refusal, which says nothing: the node may be open, or know a certificate.
+  const token = await fetch('/login', { cache: 'no-store' }).then(answer => answer.ok && answer.json(), () => null);
+  if (token) Object.assign(permitted, { home: token.directory && `${encoded(token.directory)}/`, mayWrite: token.scope !== 'read', hasToken: true });
+}

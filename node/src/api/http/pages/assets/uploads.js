@@ -1,32 +1,52 @@
 // Uploads: some at once, each into the folder that was open when it began, with progress and cancel.
 
 import { html, useEffect, useState } from './preact.js';
-import { bytes, call, counted, decoded, explained, Refusal } from './node.js';
+import { bytes, call, counted, decoded, encoded, explained, number, Refusal } from './node.js';
 
 const RUNNING_MAX = 3;
+/** A folder may have thousands of files: those that need a person or are under way are shown first. */
+const ROWS_MAX = 50, STATES = ['failed', 'running', 'blocked', 'waiting', 'done', 'cancelled'];
+const REDRAW_MS = 100;
 
 /** All uploads since the page was loaded. An item is waiting, running, blocked (the name is taken), done, failed or cancelled. */
 class Uploads extends EventTarget {
   items = [];
 
-  /** `folder` is percent-encoded, and ends in a slash or is empty. */
+  /** `folder` is percent-encoded, and ends in a slash or is empty. The `name` of a file is its path below that. */
   add(folder, files) {
-    for (const file of files) this.items.push({ file, folder, path: folder + encodeURIComponent(file.name), state: 'waiting', sent: 0 });
+    for (const { file, name } of files) this.items.push({ file, name, folder, path: folder + encoded(name), state: 'waiting', sent: 0 });
     this.#startNext();
   }
 
-  areRunning() { return this.items.some(item => ['waiting', 'running'].includes(item.state)); }
-
-  cancel(item) {
-    item.request?.abort();
-    this.#change(item, { state: 'cancelled' });
+  /** Adds what was dropped: files, and folders with all below them, empty ones too. */
+  async addDropped(folder, entries) {
+    const read = async entry => ({ file: await new Promise((...ends) => entry.file(...ends)), name: entry.fullPath.slice(1) });
+    this.add(folder, await Promise.all(entries.filter(entry => entry.isFile).map(read)));
+    for (const entry of entries.filter(entry => entry.isDirectory)) {
+      await call('MKCOL', `/dav/${folder}${encoded(entry.fullPath.slice(1))}/`).catch(error => { if (error.status !== 405) throw error; });
+      const reader = entry.createReader();
+      // A reader gives some at a time, and none at the end.
+      for (let some; (some = await new Promise((...ends) => reader.readEntries(...ends))).length;) await this.addDropped(folder, some);
+    }
   }
 
-  /** Replaces what has the name of the upload. */
-  replace(item) { this.#change(item, { state: 'waiting', replaces: true }); }
+  inState(...states) { return this.items.filter(item => states.includes(item.state)); }
+
+  areRunning() { return this.items.some(item => ['waiting', 'running'].includes(item.state)); }
+
+  cancel(items) {
+    for (const item of items) Object.assign(item, { state: 'cancelled' }).request?.abort();
+    this.#startNext();
+  }
+
+  /** Replaces what has the names of the uploads. */
+  replace(items) {
+    for (const item of items) Object.assign(item, { state: 'waiting', replaces: true });
+    this.#startNext();
+  }
 
   forgetEnded() {
-    this.items = this.items.filter(item => ['waiting', 'running', 'blocked'].includes(item.state));
+    this.items = this.inState('waiting', 'running', 'blocked');
     this.#tell();
   }
 
@@ -38,8 +58,8 @@ class Uploads extends EventTarget {
   }
 
   #startNext() {
-    const running = this.items.filter(item => item.state === 'running').length;
-    const next = this.items.filter(item => item.state === 'waiting').slice(0, Math.max(0, RUNNING_MAX - running));
+    const running = this.inState('running').length;
+    const next = this.inState('waiting').slice(0, Math.max(0, RUNNING_MAX - running));
     for (const item of next) {
       item.state = 'running';
       this.#upload(item);
@@ -105,12 +125,12 @@ function Row({ item }) {
     failed: item.problem,
     cancelled: 'cancelled',
   };
-  return html`<li class=${item.state}><span class="name" title=${`/${decoded(item.path)}`}>${item.file.name}</span>
+  return html`<li class=${item.state}><span class="name" title=${`/${decoded(item.path)}`}>${item.name}</span>
     <span class="state">${bytes(item.file.size)}, ${states[item.state]}</span>
-    ${item.state === 'running' && html`<progress value=${share} aria-label=${item.file.name}></progress>`}
-    ${item.state === 'blocked' && html`<button onClick=${() => uploads.replace(item)}>Replace</button>`}
+    ${item.state === 'running' && html`<progress value=${share} aria-label=${item.name}></progress>`}
+    ${item.state === 'blocked' && html`<button onClick=${() => uploads.replace([item])}>Replace</button>`}
     ${['waiting', 'running', 'blocked'].includes(item.state) && html`
-      <button aria-label=${`Cancel ${item.file.name}`} onClick=${() => uploads.cancel(item)}>${item.state === 'blocked' ? 'Skip' : 'Cancel'}</button>`}
+      <button aria-label=${`Cancel ${item.name}`} onClick=${() => uploads.cancel([item])}>${item.state === 'blocked' ? 'Skip' : 'Cancel'}</button>`}
   </li>`;
 }
 
@@ -118,14 +138,18 @@ function Row({ item }) {
 export function UploadList() {
   const [, redraw] = useState(0);
   useEffect(() => {
-    const changed = () => redraw(count => count + 1);
+    let timer;
+    const changed = () => { timer ??= setTimeout(() => { timer = null; redraw(count => count + 1); }, REDRAW_MS); };
     uploads.addEventListener('change', changed);
     return () => uploads.removeEventListener('change', changed);
   }, []);
   if (!uploads.items.length) return null;
-  const open = uploads.items.filter(item => ['waiting', 'running'].includes(item.state)).length;
+  const open = uploads.inState('waiting', 'running'), blocked = uploads.inState('blocked'), hidden = uploads.items.length - ROWS_MAX;
+  const shown = hidden > 0 ? STATES.flatMap(state => uploads.inState(state)).slice(0, ROWS_MAX) : uploads.items;
   return html`<aside class="uploads" aria-label="Uploads">
-    <div class="row"><b role="status">${open ? `${counted(open, 'upload')} to go` : 'Uploads'}</b>
+    <div class="row"><b role="status">${open.length ? `${counted(open.length, 'upload')} to go` : `${number(uploads.inState('done').length)} of ${counted(uploads.items.length, 'file')} stored`}</b>
+      ${blocked.length > 1 && html`<button onClick=${() => uploads.replace(blocked)}>Replace ${number(blocked.length)}</button><button onClick=${() => uploads.cancel(blocked)}>Skip ${number(blocked.length)}</button>`}
+      ${open.length > 1 && html`<button onClick=${() => uploads.cancel(uploads.inState('waiting', 'running'))}>Cancel all</button>`}
       <button class="plain" onClick=${() => uploads.forgetEnded()}>Clear</button></div>
-    <ul>${uploads.items.map(item => html`<${Row} item=${item} />`)}</ul></aside>`;
+    <ul>${shown.map(item => html`<${Row} item=${item} />`)}${hidden > 0 && html`<li class="soft">and ${number(hidden)} more</li>`}</ul></aside>`;
 }

@@ -1,0 +1,245 @@
+//! `GET /archive/{path}`: a directory as a tar stream, with bounded memory.
+//!
+//! Each file is whole in one version; the archive is no picture of one moment. What cannot be completed aborts the connection, so
+//! that no client takes a part for the whole. Pipes, sockets and devices are left out.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use async_stream::try_stream;
+use axum::extract::{Request, State};
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
+use tar::{EntryType, Header};
+
+use super::access::{Access, OpenFile, verdict};
+use super::content::Content;
+use super::download::{ATTEMPTS_MAX, open_inode};
+use super::error::{ApiError, ErrorBody};
+use super::limiter::RequestPermit;
+use super::list::{find_directory, no_directory};
+use super::locate::find_entry;
+use super::path::{FilePath, encode_path};
+use super::walk::{Depth, Step, Walk, WalkEntry};
+use super::{Service, names_of};
+use crate::connections::{ClientProgress, monitored_body};
+
+const BLOCK_BYTES: u64 = 512;
+/// What ends an archive, and fills the last block of a file.
+static ZEROS: [u8; 1024] = [0; 1024];
+/// A walk needs a time limit; an archive takes as long as its client reads.
+const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
+
+/// Returns a directory, or some of its entries, as a tar archive.
+///
+/// Its paths begin with the name of the directory (`files` for the root). If a file is written in place while it is read, the
+/// connection is aborted.
+#[utoipa::path(
+    get,
+    path = "/archive/{path}",
+    tag = "files",
+    params(
+        ("path" = String, Path, description = "The directory; empty for the root"),
+        ("only" = Option<Vec<String>>, Query, description = "Paths below the directory; all of it by default"),
+    ),
+    responses(
+        (status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"),
+        (status = 400, description = "A path or a parameter is invalid", body = ErrorBody),
+        (status = 404, description = "A path does not exist", body = ErrorBody),
+        (status = 409, description = "A path leads through a link or a file", body = ErrorBody),
+        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+    )
+)]
+pub(super) async fn archive(
+    State(service): State<Arc<Service>>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let (names, chosen) = (
+        names_of(request.uri())?,
+        chosen(request.uri().query().unwrap_or_default())?,
+    );
+    let progress = ClientProgress::of(&request, service.timeouts);
+    drop(request);
+    let access = service.access().await?;
+    let directory = find_directory(&access, &names)
+        .await?
+        .ok_or_else(|| no_directory(&names))?;
+    let name = names.last().map_or(&b"files"[..], |name| name.as_bytes());
+    let mut tops = Vec::new();
+    for below in &chosen {
+        let whole = FilePath::from_names([&names, below.names()].concat()).expect("a path has a name");
+        let attributes = find_entry(&access, &whole).await?;
+        tops.push(WalkEntry {
+            path: [name, b"/", &below.to_bytes()].concat(),
+            attributes,
+        });
+    }
+    if chosen.is_empty() {
+        tops.push(WalkEntry {
+            path: name.to_vec(),
+            attributes: access.attributes(directory).await?,
+        });
+    }
+    let permits = (
+        service.permit(&service.archives, &progress).await?,
+        service.permit(&service.downloads, &progress).await?,
+    );
+    let stream = stream(access, names.clone(), tops, permits)
+        .inspect_err(|error| tracing::warn!(%error, "an archive was aborted"));
+    let headers = [
+        (CONTENT_TYPE, "application/x-tar".to_string()),
+        (
+            CONTENT_DISPOSITION,
+            format!("attachment; filename*=UTF-8''{}.tar", encode_path(name)),
+        ),
+    ];
+    Ok((headers, monitored_body(stream, progress)).into_response())
+}
+
+fn chosen(query: &str) -> Result<Vec<FilePath>, ApiError> {
+    let parameters: BTreeSet<&str> = query
+        .split('&')
+        .filter(|parameter| !parameter.is_empty())
+        .collect();
+    let path = |parameter: &str| match parameter.strip_prefix("only=") {
+        // Forms encode a space as '+', and slashes too.
+        Some(path) => Ok(FilePath::from_url(
+            &path.replace('+', "%20").replace("%2F", "/").replace("%2f", "/"),
+        )?),
+        None => Err(ApiError::bad_request(
+            "invalid_parameter",
+            format!("'{parameter}' is not only=PATH"),
+        )),
+    };
+    parameters.into_iter().map(path).collect()
+}
+
+fn stream(
+    access: Access,
+    directory: Vec<Name>,
+    tops: Vec<WalkEntry>,
+    permits: (RequestPermit, RequestPermit),
+) -> impl Stream<Item = io::Result<Bytes>> {
+    try_stream! {
+        let (_walking, reading) = (permits.0, Arc::new(permits.1));
+        for top in tops {
+            let is_tree = top.attributes.kind == FileKind::Directory;
+            let mut walk = is_tree.then(|| walk_below(&access, top.attributes.inode, &top.path));
+            let mut next = Step::Entry(top);
+            while let Step::Entry(entry) = next {
+                for await bytes in member(&access, &directory, entry, &reading) {
+                    yield bytes?;
+                }
+                let Some(walk) = &mut walk else { break };
+                next = walk.next().await.map_err(io::Error::other)?;
+            }
+        }
+        yield Bytes::from_static(&ZEROS);
+    }
+}
+
+fn walk_below<'a>(access: &'a Access, directory: InodeNumber, path: &[u8]) -> Walk<'a, Access> {
+    let start = (directory, [path, b"/"].concat());
+    Walk::new(
+        access,
+        &|_, _| true,
+        start,
+        Vec::new(),
+        Vec::new(),
+        Depth::Tree,
+        Instant::now() + WALK_TIME_MAX,
+    )
+}
+
+/// Streams one entry; nothing if it was removed since it was listed.
+fn member(
+    access: &Access,
+    directory: &[Name],
+    entry: WalkEntry,
+    permit: &Arc<RequestPermit>,
+) -> impl Stream<Item = io::Result<Bytes>> {
+    try_stream! {
+        let WalkEntry { path, attributes } = entry;
+        match attributes.kind {
+            FileKind::Directory => yield header(&path, &attributes, None)?,
+            FileKind::Symlink => {
+                let target = verdict(access.read_link(attributes.inode).await).map_err(io::Error::other)?;
+                if let Ok(target) = target {
+                    yield header(&path, &attributes, Some(target.as_bytes()))?;
+                }
+            }
+            FileKind::File => {
+                let opened = open(access, directory, &path, attributes.inode).await.map_err(io::Error::other)?;
+                if let Some((file, attributes)) = opened {
+                    yield header(&path, &attributes, None)?;
+                    let (size, version) = (attributes.size, attributes.content_version);
+                    let (access, permit) = (access.clone(), permit.clone());
+                    let content = Content { access, file, version, range: 0..size, permit };
+                    for await bytes in content.stream() {
+                        yield bytes?;
+                    }
+                    yield Bytes::from_static(&ZEROS[..(size.next_multiple_of(BLOCK_BYTES) - size) as usize]);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Opens the file `inode`, which was listed at `path` in the archive of `directory`; or what has replaced it, as editors do.
+async fn open(
+    access: &Access,
+    directory: &[Name],
+    path: &[u8],
+    mut inode: InodeNumber,
+) -> Result<Option<(OpenFile, Attributes)>, ApiError> {
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(opened) = open_inode(access, inode).await? {
+            return Ok(Some(opened));
+        }
+        let below = path
+            .split(|byte| *byte == b'/')
+            .skip(1)
+            .flat_map(|name| Name::new(name.to_vec()));
+        let names: Vec<Name> = directory.iter().cloned().chain(below).collect();
+        match verdict(access.resolve(&names).await)? {
+            Ok(found) if found.kind == FileKind::File => inode = found.inode,
+            _ => return Ok(None),
+        }
+    }
+    Err(ApiError::unavailable("a file was replaced during each attempt"))
+}
+
+/// Returns what precedes the content of an entry: its header, after those that carry a long path or target.
+fn header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> io::Result<Bytes> {
+    let (kind, size) = match attributes.kind {
+        FileKind::Directory => (EntryType::Directory, 0),
+        FileKind::Symlink => (EntryType::Symlink, 0),
+        _ => (EntryType::Regular, attributes.size),
+    };
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_size(size);
+    header.set_mode(u32::from(attributes.mode & 0o777));
+    header.set_uid(attributes.uid.into());
+    header.set_gid(attributes.gid.into());
+    header.set_mtime(
+        SystemTime::from(attributes.mtime)
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs(),
+    );
+    let (mut archive, path) = (tar::Builder::new(Vec::new()), OsStr::from_bytes(path));
+    match target {
+        Some(target) => archive.append_link(&mut header, path, OsStr::from_bytes(target))?,
+        None => archive.append_data(&mut header, path, io::empty())?,
+    }
+    Ok(std::mem::take(archive.get_mut()).into())
+}

@@ -1,0 +1,129 @@
+//! How much is below a directory: one pass over its entries in a view.
+//!
+//! Memory grows with the number of directories on the way, not with that of files. Does not know when a count is out of date.
+
+use std::collections::HashMap;
+
+use quorumfs_proto::{FileKind, InodeNumber, Name};
+
+use super::fault::Failure;
+use super::overlay::{Direction, KeyRange};
+use super::tables::Dirents;
+use super::view::View;
+
+/// Trees with fewer entries are counted in a few milliseconds, and not remembered.
+const REMEMBERED_ENTRIES_MIN: u64 = 1000;
+
+/// What is below a directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Bytes of files, without holes. Each name of a file has an equal share of it.
+    pub bytes: u64,
+    /// Names of everything but directories.
+    pub files: u64,
+    /// Directories.
+    pub directories: u64,
+}
+
+impl Usage {
+    fn add(&mut self, other: Usage) {
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.files += other.files;
+        self.directories += other.directories;
+    }
+}
+
+/// The counts of large trees, so that a look at a directory above or below them does not count them again.
+#[derive(Debug, Default)]
+pub struct CountedTrees(HashMap<InodeNumber, Usage>);
+
+/// A directory whose files are counted, and whose sub-directories are not yet.
+struct Visit {
+    directory: InodeNumber,
+    usage: Usage,
+    left: Vec<InodeNumber>,
+}
+
+impl View {
+    /// Returns what is below `directory`, and gives `each` what is below each of its sub-directories.
+    pub fn usage(
+        &self,
+        directory: InodeNumber,
+        counted: &mut CountedTrees,
+        mut each: impl FnMut(Name, Usage),
+    ) -> Result<Usage, Failure> {
+        self.directory(directory)?;
+        let mut below = Usage::default();
+        let mut usage = self.own_usage(directory, |name, inode| {
+            let tree = self.tree_usage(inode, counted)?;
+            below.add(tree);
+            each(name, tree);
+            Ok(())
+        })?;
+        usage.add(below);
+        Ok(usage)
+    }
+
+    /// Without recursion: directories may be nested to any depth.
+    fn tree_usage(&self, top: InodeNumber, counted: &mut CountedTrees) -> Result<Usage, Failure> {
+        let mut above = Vec::new();
+        let mut visit = self.visit(top, counted)?;
+        loop {
+            if let Some(next) = visit.left.pop() {
+                above.push(std::mem::replace(&mut visit, self.visit(next, counted)?));
+                continue;
+            }
+            if visit.usage.files + visit.usage.directories >= REMEMBERED_ENTRIES_MIN {
+                counted.0.insert(visit.directory, visit.usage);
+            }
+            let Some(mut parent) = above.pop() else {
+                return Ok(visit.usage);
+            };
+            parent.usage.add(visit.usage);
+            visit = parent;
+        }
+    }
+
+    fn visit(&self, directory: InodeNumber, counted: &CountedTrees) -> Result<Visit, Failure> {
+        let mut left = Vec::new();
+        let usage = match counted.0.get(&directory) {
+            Some(known) => *known,
+            None => self.own_usage(directory, |_, inode| {
+                left.push(inode);
+                Ok(())
+            })?,
+        };
+        Ok(Visit {
+            directory,
+            usage,
+            left,
+        })
+    }
+
+    /// Counts the entries of one directory, and names its sub-directories to `found`.
+    fn own_usage(
+        &self,
+        directory: InodeNumber,
+        mut found: impl FnMut(Name, InodeNumber) -> Result<(), Failure>,
+    ) -> Result<Usage, Failure> {
+        let mut usage = Usage::default();
+        for row in self
+            .layers
+            .scan::<Dirents>(KeyRange::prefix(&directory.0.to_be_bytes()), Direction::Up)?
+        {
+            let (key, entry) = row?;
+            if entry.kind == FileKind::Directory {
+                usage.directories += 1;
+                found(key.name, entry.inode)?;
+            } else {
+                let file = self.named(entry.inode)?;
+                usage.add(Usage {
+                    bytes: file.allocated_bytes / u64::from(file.links.max(1)),
+                    files: 1,
+                    directories: 0,
+                });
+            }
+        }
+        Ok(usage)
+    }
+}

@@ -1,0 +1,133 @@
+// The dialogs that change files. The node deletes, moves and copies each entry as a whole, with all below it, also when the page
+// is closed meanwhile.
+
+import { html, useEffect, useRef, useState } from './preact.js';
+import { Question } from './widgets.js';
+import { asked, withNames } from './listing.js';
+import { bytes, call, counted, decoded, explained, get, number, permitted, Refusal } from './node.js';
+
+/** Requests at once: fewer than a browser has connections, so that the progress can be asked for. */
+const RUNNING_MAX = 4;
+const PROGRESS_MS = 1000;
+const NAMES_SHOWN = 5, FOLDERS_SHOWN = 1000;
+
+const titled = entries => entries.length === 1 ? entries[0].name : counted(entries.length, 'entry', 'entries');
+const were = (entries, done) => `${titled(entries)} ${entries.length === 1 ? 'is' : 'are'} ${done}.`;
+const parentOf = url => url.replace(/[^/]+\/?$/, '');
+const taken = name => new Refusal(409, { message: `There is already something named ${name}.` });
+
+const NameField = ({ label, value }) => html`<input name="name" aria-label=${label} placeholder=${label} defaultValue=${value} required autofocus pattern="(?!\\.\\.?$)[^\\/]+" title="A name without a slash" />`;
+
+/** Moves or copies an entry to the percent-encoded path `to`; replaces nothing. */
+async function transfer(method, entry, to) {
+  try {
+    await call(method, `/dav/${entry.url}`, { headers: { Destination: `${location.origin}/dav/${to}`, Overwrite: 'F' }, keepalive: true });
+  } catch (error) { throw error.status === 412 ? taken(decoded(to.split('/').pop())) : error; }
+}
+
+/** Returns a function that does something to each entry, and its progress. After a failure it goes on with those that are left. */
+function useEach(entries, onChanged) {
+  const done = useRef(new Set()).current, [, setCount] = useState(0);
+  const each = async (action, note) => {
+    const left = entries.filter(entry => !done.has(entry));
+    const warn = event => { if (left.length) event.preventDefault(); };
+    let failure;
+    const work = async () => {
+      while (left.length) {
+        const entry = left.shift();
+        await action(entry).then(() => setCount(done.add(entry).size), error => { failure ??= error; });
+      }
+    };
+    addEventListener('beforeunload', warn);
+    await Promise.all(Array.from({ length: RUNNING_MAX }, work));
+    removeEventListener('beforeunload', warn);
+    onChanged(failure ? '' : note);
+    if (failure) throw failure;
+  };
+  return [each, done.size > 0 && html`<p role="status"><progress value=${done.size} max=${entries.length}></progress> ${number(done.size)} of ${number(entries.length)} done</p>`];
+}
+
+export function NewFolder({ onChanged, onClose }) {
+  const make = async form => {
+    try {
+      await call('MKCOL', `/dav/${asked().folder}${encodeURIComponent(form.get('name'))}/`);
+    } catch (error) { throw error.status === 405 ? taken(form.get('name')) : error; }
+    onChanged(`${form.get('name')} is made.`);
+  };
+  return html`<${Question} title="New folder" verb="Make" action=${make} onClose=${onClose}><${NameField} label="Name" /></${Question}>`;
+}
+
+export function Rename({ entries: [entry], onChanged, onClose }) {
+  const rename = async form => {
+    if (form.get('name') === entry.name) return;
+    await transfer('MOVE', entry, parentOf(entry.url) + encodeURIComponent(form.get('name')));
+    onChanged(`${entry.name} is now ${form.get('name')}.`);
+  };
+  return html`<${Question} title=${`Rename ${entry.name}`} verb="Rename" action=${rename} onClose=${onClose}><${NameField} label="New name" value=${entry.name} /></${Question}>`;
+}
+
+export function Delete({ entries, usage, onChanged, onClose }) {
+  const [each, progress] = useEach(entries, onChanged), hasFolders = entries.some(entry => entry.isFolder);
+  const remove = entry => call('DELETE', `/${entry.isFolder ? 'dav' : 'upload'}/${entry.url}`, { keepalive: true });
+  const what = entries.length > 1 ? `These will be gone${hasFolders ? ', folders with everything in them' : ''}.`
+    : hasFolders ? 'The folder and everything in it will be gone.' : 'The file will be gone.';
+  const size = entry => {
+    const below = usage.of(entry);
+    return below ? `${counted(below.files, 'file')}, ${bytes(below.bytes)}` : entry.isFolder ? 'folder' : bytes(entry.size);
+  };
+  return html`<${Question} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => each(remove, were(entries, 'deleted'))} onClose=${onClose}>
+    <p>${what} <b>This cannot be undone.</b></p>
+    <ul>${entries.slice(0, NAMES_SHOWN).map(entry => html`<li>${entry.name} <span class="soft">(${size(entry)})</span></li>`)}
+      ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${progress}</${Question}>`;
+}
+
+/** Lets a person walk to a folder; `without` are entries that cannot be entered. */
+function FolderChoice({ folder, without, onChoice }) {
+  const [known, setKnown] = useState({});
+  useEffect(() => {
+    const asking = new AbortController();
+    get(`/files?dir=${folder}&kind=directory&sort=name&limit=${FOLDERS_SHOWN}`, { signal: asking.signal })
+      .then(found => setKnown({ folder, found: withNames(found) }), error => asking.signal.aborted || setKnown({ folder, problem: explained(error) }));
+    return () => asking.abort();
+  }, [folder]);
+  const { found = [], problem } = known.folder === folder ? known : {};
+  return html`<p>Into <b>/${decoded(folder)}</b></p><div class="folders">
+    ${folder !== permitted.home && html`<button type="button" class="plain" onClick=${() => onChoice(parentOf(folder))}>↑ Up</button>`}
+    ${found.filter(({ url }) => !without.some(entry => entry.url === url)).map(({ name, url }) => html`
+      <button type="button" class="plain folder" aria-label=${`Into ${name}`} onClick=${() => onChoice(`${url}/`)}>${name}</button>`)}
+    ${problem && html`<p class="bad">${problem}</p>`}</div>`;
+}
+
+function Transfer({ verb, done, entries, onChanged, onClose }) {
+  const [folder, setFolder] = useState(asked().folder), [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
+  const send = async entry => {
+    const name = entry.url.split('/').pop();
+    if (folder + name !== entry.url) return transfer(verb.toUpperCase(), entry, folder + name);
+    if (!isCopy) throw new Refusal(409, { message: `${entry.name} is in this folder already. Choose another one.` });
+    return transfer('COPY', entry, `${folder}Copy%20of%20${name}`);
+  };
+  return html`<${Question} title=${`${verb} ${titled(entries)}`} verb=${`${verb} here`} action=${() => each(send, were(entries, done))} onClose=${onClose}>
+    <${FolderChoice} folder=${folder} without=${entries} onChoice=${setFolder} />${progress}${isCopy && html`<${Copies} keepsAsking />`}</${Question}>`;
+}
+export const Move = given => html`<${Transfer} verb="Move" done="moved" ...${given} />`;
+export const Copy = given => html`<${Transfer} verb="Copy" done="copied" ...${given} />`;
+
+/** The copies that the node is making, also those of a page that was closed. */
+export function Copies({ keepsAsking, onEnd }) {
+  const [copies, setCopies] = useState([]);
+  useEffect(() => {
+    let isOver = false;
+    (async () => {
+      for (let before = 0; !isOver; await new Promise(go => setTimeout(go, PROGRESS_MS))) {
+        const now = await get(`/copies/${permitted.home}`).catch(() => []);
+        if (isOver) return;
+        setCopies(now);
+        if (now.length < before) onEnd?.();
+        before = now.length;
+        isOver = !before && !keepsAsking;
+      }
+    })();
+    return () => { isOver = true; };
+  }, []);
+  return copies.map(copy => html`<p role="status"><progress></progress> Copying ${copy.from} to ${copy.to}: ${counted(copy.entries, 'entry', 'entries')}, ${bytes(copy.bytes)} so far. It goes on if this page is closed.</p>`);
+}
