@@ -47,18 +47,22 @@ impl Guard {
                 "only the first thread lives as long as its process",
             ));
         }
-        let file = CString::new(format!("{}/{connection}/abort", CONNECTIONS.to_string_lossy()))?;
-        // SAFETY: both functions make plain system calls only, and touch no memory but their own and `file`.
+        let file = CString::new(format!("{connection}/abort"))?;
+        // SAFETY: these are plain system calls, which touch no memory but their own and `file`.
         let process = unsafe {
             call_apart(|| {
+                // Opened now: the kernel gives the number to another mount when this one has ended, and a late guard would
+                // abort that. The open file stays with this connection.
+                let abort = open_control(&file);
                 wait_for_death(this);
-                abort(&file)
+                libc::write(abort, c"1".as_ptr().cast(), 1);
+                0
             })
         }?;
         Ok(Guard { process })
     }
 
-    /// Ends the guard. To be called as soon as the kernel has released the mount: another may get its number then.
+    /// Ends the guard. To be called when the kernel has released the mount.
     pub fn end(self) {
         // It cannot have ended, so its number belongs to no other process.
         let _ = nix::sys::signal::kill(self.process, Signal::SIGKILL);
@@ -88,31 +92,29 @@ fn wait_for_death(parent: Pid) {
     }
 }
 
-/// Aborts the connection of `file`. Returns 0, or -1 with the reason in `errno`; a connection that has ended has no file.
-fn abort(file: &CStr) -> libc::c_int {
+/// Opens `file` below [`CONNECTIONS`] for writing. Returns -1 if that is not possible.
+fn open_control(file: &CStr) -> libc::c_int {
+    /// The command of fsconfig(2) that makes the filesystem.
+    const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
     // SAFETY: these calls touch no memory but the strings that they are given.
     unsafe {
-        let mut descriptor = libc::open(file.as_ptr(), libc::O_WRONLY);
-        if descriptor < 0 {
-            // Containers often lack that filesystem, and a mount namespace of one's own disturbs nobody.
-            let private = libc::MS_REC | libc::MS_PRIVATE;
-            if libc::unshare(libc::CLONE_NEWNS) < 0
-                || libc::mount(ptr::null(), c"/".as_ptr(), ptr::null(), private, ptr::null()) < 0
-                || libc::mount(
-                    c"none".as_ptr(),
-                    CONNECTIONS.as_ptr(),
-                    c"fusectl".as_ptr(),
-                    0,
-                    ptr::null(),
-                ) < 0
-            {
-                return -1;
-            }
-            descriptor = libc::open(file.as_ptr(), libc::O_WRONLY);
+        let shown = libc::open(CONNECTIONS.as_ptr(), libc::O_PATH);
+        let opened = libc::openat(shown, file.as_ptr(), libc::O_WRONLY);
+        if opened >= 0 {
+            return opened;
         }
-        match libc::write(descriptor, c"1".as_ptr().cast(), 1) {
-            1 => 0,
-            _ => -1,
-        }
+        // Containers often lack that filesystem. One that is attached nowhere disturbs nobody.
+        let context = libc::syscall(libc::SYS_fsopen, c"fusectl".as_ptr(), 0);
+        let nothing = ptr::null::<u8>();
+        libc::syscall(
+            libc::SYS_fsconfig,
+            context,
+            FSCONFIG_CMD_CREATE,
+            nothing,
+            nothing,
+            0,
+        );
+        let own = libc::syscall(libc::SYS_fsmount, context, 0, 0);
+        libc::openat(own as libc::c_int, file.as_ptr(), libc::O_WRONLY)
     }
 }

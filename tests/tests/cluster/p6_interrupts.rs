@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use quorumfs_tests::environment::{HANG, wait_for, workspace_folder};
+use quorumfs_tests::healing::{damage, upload};
 use quorumfs_tests::mount::is_mounted;
 use quorumfs_tests::process::spawn;
-use quorumfs_tests::{Cluster, Sandbox, shell};
+use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 
 /// From a signal to the end of a program.
 const END_LIMIT: Duration = HANG;
@@ -339,36 +340,48 @@ fn cluster_script(sandbox: &Sandbox, mount: &Path) {
     assert!(down.contains("is detached") && down.contains("stopped"), "{down}");
 }
 
-/// Whether a thread of the process waits for a page that a program is writing to.
+/// Whether a thread of the process waits for a page that a call of a program has locked.
 fn waits_for_a_page(process: i32) -> bool {
     let threads = fs::read_dir(format!("/proc/{process}/task")).expect("the process lives");
     threads.flatten().any(|thread| {
         let place = fs::read_to_string(thread.path().join("wchan")).unwrap_or_default();
-        // The second is its name before Linux 5.16.
-        place.contains("folio_lock") || place.contains("lock_page")
+        // The name depends on the version of the kernel, and on what its compiler has inlined.
+        ["folio_lock", "folio_wait_bit", "lock_page", "wait_on_page_bit"]
+            .iter()
+            .any(|name| place.contains(name))
     })
 }
 
 #[test]
 fn p6_programs_end_when_their_mount_is_killed_while_it_takes_pages_back() {
     let sandbox = Sandbox::light("p6-killed-mount");
-    let cluster = Cluster::start(&sandbox);
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let file = upload(
+        &cluster,
+        1,
+        "shared",
+        [500_000].into_iter(),
+        &mut Random::announced(),
+    )
+    .remove(0);
+    cluster.wait_at_rest();
+    // The only good copy is on a node that is away: each read looks for it for seconds with its page locked, while changes go on.
+    cluster.kill(cluster.followers()[0]);
+    cluster
+        .running()
+        .into_iter()
+        .for_each(|slot| damage(&cluster, slot, &file, 0));
     let (one, other) = (cluster.mount(), cluster.mount());
-    fs::write(one.path("shared"), "begin").expect("write");
-    let append = "dd if=/dev/zero of=shared bs=5000 oflag=append conv=notrunc";
-    let read = "while tail -c 4096 shared; do :; done";
-    let programs = [append, append, append, read, read]
-        .map(|script| Program::start("a program on the mount", one.directory(), script));
-    let beside = Program::start("a writer on another mount", other.directory(), append);
-    wait_for("the mount waits for a page", BLOCK_LIMIT, || {
-        // A stopped process answers nobody, so what waits now goes on waiting.
-        one.signal(Signal::SIGSTOP);
-        std::thread::sleep(Duration::from_millis(5));
-        let waits = waits_for_a_page(one.process_id());
-        if !waits {
-            one.signal(Signal::SIGCONT);
-        }
-        waits
+    let programs = [
+        "while [ -e file-0 ]; do cat file-0; done",
+        "while stat file-0; do sleep 0.1; done",
+    ]
+    .map(|script| Program::start("a program on the mount", &one.path("shared"), script));
+    let overwrite =
+        "while dd if=/dev/zero of=shared/file-0 bs=1 seek=400000 count=1 conv=notrunc; do sleep 0.3; done";
+    let beside = Program::start("a writer on another mount", other.directory(), overwrite);
+    wait_for("the mount waits for a page", HANG, || {
+        waits_for_a_page(one.process_id())
     });
     one.signal(Signal::SIGKILL);
     for program in programs {
