@@ -14,12 +14,24 @@ target=$PWD/target
 export CARGO_TARGET_DIR=$target PATH=$PATH:$target/tools/bin
 
 command -v cargo-deb >/dev/null || cargo install --quiet --locked --debug --root "$target/tools" cargo-deb
-cargo build --profile "$profile" --workspace --bins
+command -v help2man >/dev/null || apt-get install -y -qq help2man >/dev/null
+cargo build --profile "$profile" --bins
 programs=$target/${profile/#dev/debug} made=$target/package
-mkdir -p "$made" "$target/debian"
-"$programs/quorumfs" man >"$made/quorumfs.1"
+rm -rf "$made"
+mkdir -p "$made"/man-{admin,mount,node} "$target/debian"
+"$programs/quorumfs" man --dir "$made/man-admin"
 for shell in bash fish zsh; do "$programs/quorumfs" completions "$shell" >"$made/quorumfs.$shell"; done
-for name in mount.quorumfs umount.fuse.quorumfs; do ln -sfn ../bin/quorumfs-mount "$made/$name"; done
+# Makes the manual page $2 of the package $1 from the help of the command $3; $4 says what it is for.
+page() { help2man --no-info --locale C.UTF-8 --section 8 --name "$4" --output "$made/man-$1/$2.8" "$3"; }
+page node quorumfs-node "$programs/quorumfs-node" "one node of a QuorumFS cluster"
+page node quorumfs-node-recover "$programs/quorumfs-node recover" "continue from one node when a majority is lost"
+page mount quorumfs-mount "$programs/quorumfs-mount" "mount a QuorumFS cluster"
+# Without a line in fstab, `mount -o remount` looks for the helper by the type of the mount, which is fuse.quorumfs.
+for name in mount.quorumfs mount.fuse.quorumfs umount.fuse.quorumfs; do
+  ln -s "$programs/quorumfs-mount" "$made/$name"
+  page mount "$name" "$made/$name" "the helper of ${name%%.*}(8) for QuorumFS"
+  ln -sfn ../bin/quorumfs-mount "$made/$name"
+done
 rm -f "$target"/debian/*.deb
 for package in quorumfs-node quorumfs-mount quorumfs-admin; do
   cargo deb --quiet --no-build --profile "$profile" --package "$package" --output "$target/debian/"

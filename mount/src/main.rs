@@ -16,6 +16,7 @@ use quorumfs_mount::options::{Effect, MountRequest, ProcessMode, Usage, Verbosit
 use quorumfs_mount::serve::{ServeError, serve};
 use quorumfs_mount::unmount::UnmountRequest;
 use quorumfs_tls::Certificates;
+use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
 
 const EXIT_USAGE: u8 = 1;
@@ -110,7 +111,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     let (mount_point, cleared) = mount_point.clear(request.stacking)?;
     let mut readiness = match request.process_mode {
         ProcessMode::Foreground => {
-            start_logging(request.verbosity, log);
+            start_logging(request, log);
             Readiness::unobserved()
         }
         ProcessMode::Background => {
@@ -128,7 +129,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
                 }
                 Side::Child(readiness) => {
                     // Standard error is the log file now, if there is one.
-                    start_logging(request.verbosity, None);
+                    start_logging(request, None);
                     readiness
                 }
             }
@@ -150,16 +151,20 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn start_logging(verbosity: Verbosity, file: Option<File>) {
-    let default = match verbosity {
+fn start_logging(request: &MountRequest, file: Option<File>) {
+    let default = match request.verbosity {
         Verbosity::Normal => format!("info,{QUIET}"),
         Verbosity::Verbose => format!("info,{QUIET},quorumfs_mount=debug,quorumfs_client=debug"),
     };
     let filter = EnvFilter::try_from_env(LOG_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
-    match file {
-        Some(file) => builder.with_ansi(false).with_writer(file).init(),
-        None => builder
+    // In the background nobody reads standard error. syslog(3) leads to the journal, and works without one.
+    let is_unheard = request.process_mode == ProcessMode::Background && request.log_file.is_none();
+    let system = is_unheard.then(|| Syslog::new(c"quorumfs-mount", Options::LOG_PID, Facility::Daemon));
+    match (file, system.flatten()) {
+        (None, Some(system)) => builder.with_ansi(false).without_time().with_writer(system).init(),
+        (Some(file), _) => builder.with_ansi(false).with_writer(file).init(),
+        (None, None) => builder
             .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
             .with_writer(std::io::stderr)
             .init(),

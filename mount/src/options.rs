@@ -125,7 +125,7 @@ struct PlainArguments {
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     foreground: bool,
-    /// Append the log to this file
+    /// Append the log to this file (default in the background: the journal)
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
     /// Mount read-only

@@ -71,6 +71,9 @@ const EFFECTS_QUEUED_MAX: usize = 4096;
 /// Interval at which a node without a log checks whether it has one.
 const TOOK_PART_INTERVAL_MS: u64 = 250;
 
+/// Most time for the last refusals to reach their clients; downloads are not waited for.
+const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// The node cannot continue, but can start again in the same process, without a service manager.
 #[derive(Debug, thiserror::Error)]
 pub enum StartAgain {
@@ -150,16 +153,18 @@ async fn serve_with(
     node.tasks()
         .supervise_until_done("history", watched, keep_history);
     let (stop, stopped) = watch::channel(false);
+    let (begin_stop, stopping) = watch::channel(false);
     let (client, closing) = watch::channel(ClientHandle::Connecting {
         reason: "the node is starting".to_string(),
     });
     let grpc_server = quorumfs_tasks::spawn(serve_grpc(tls.clone(), node.clone(), grpc, stopped.clone()));
-    let http_server = quorumfs_tasks::spawn(serve_http(
+    let mut http_server = quorumfs_tasks::spawn(serve_http(
         config.clone(),
         tls,
         node.clone(),
         http,
         closing.clone(),
+        stopping,
         stopped,
     ));
 
@@ -184,12 +189,16 @@ async fn serve_with(
             ended => ended,
         },
         result = grpc_server => Err(service_ended("gRPC", result)),
-        result = http_server => Err(service_ended("HTTP", result)),
+        result = &mut http_server => Err(service_ended("HTTP", result)),
     };
+    begin_stop.send_replace(true);
     // Closed while this node still serves: it may be the leader that must be told.
     close_session(&config.data, &closing).await;
     leave(&node, &stop).await;
     node.history().save();
+    if !http_server.is_finished() {
+        let _ = tokio::time::timeout(LAST_ANSWERS_TIMEOUT, http_server).await;
+    }
     result
 }
 

@@ -27,6 +27,7 @@ pub mod outcome;
 pub mod path_lock;
 pub mod query;
 pub mod quota;
+pub mod settings_text;
 pub mod statistics;
 pub mod steady;
 

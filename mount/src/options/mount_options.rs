@@ -130,6 +130,13 @@ pub enum OptionError {
 impl MountWords {
     /// Adds the options of one comma-separated list.
     pub fn read(&mut self, list: &str, unknown: Unknown) -> Result<(), OptionError> {
+        // First: with it mount(8) passes on all that the kernel shows of the mount, also what nobody can set.
+        if list.split(',').any(|word| word == "remount") {
+            return Err(OptionError::NotSupported(
+                "remount".to_owned(),
+                "unmount, then mount again",
+            ));
+        }
         for word in list.split(',').filter(|word| !word.is_empty()) {
             match (self.read_word(word), unknown) {
                 (Err(OptionError::Unknown(_)), Unknown::Tolerate) => {}
@@ -229,12 +236,6 @@ impl MountWords {
             // The kernel always checks permissions, and the type is always fuse.quorumfs.
             "default_permissions" => plain()?,
             "subtype" if value == Some("quorumfs") => {}
-            "remount" => {
-                return Err(OptionError::NotSupported(
-                    key.to_owned(),
-                    "unmount, then mount again",
-                ));
-            }
             "bind" | "rbind" | "move" => {
                 return Err(OptionError::NotSupported(
                     key.to_owned(),

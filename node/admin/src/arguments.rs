@@ -12,16 +12,24 @@ use clap::{Parser, Subcommand};
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs", version, max_term_width = 100)]
 pub struct Arguments {
-    /// HTTP addresses of nodes; the first that answers is used.
+    /// HTTP addresses of nodes; the first that answers is used. By default the node of --config, or else localhost:8081.
     #[arg(
         long,
         global = true,
         env = "QUORUMFS_NODE",
         value_name = "HOST:PORT,…",
-        value_delimiter = ',',
-        default_value = "localhost:8081"
+        value_delimiter = ','
     )]
     pub node: Vec<String>,
+    /// The settings file of the node on this machine, which has its address, its authority and the way to its token.
+    #[arg(
+        long,
+        global = true,
+        env = "QUORUMFS_CONFIG",
+        default_value = "/etc/quorumfs/node.toml",
+        value_name = "FILE"
+    )]
+    pub config: PathBuf,
     #[command(flatten)]
     pub identity: Identity,
     /// Print JSON.
@@ -33,7 +41,7 @@ pub struct Arguments {
 }
 
 /// Who asks, and whom to trust.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Identity {
     /// File with the token to show, such as admin-token in the data folder of a node.
     ///
@@ -106,36 +114,41 @@ pub enum Command {
         /// Path from the root of the filesystem.
         path: String,
     },
-    /// List files.
-    Ls {
-        /// The beginning of the paths, such as a directory with a slash; all files by default.
+    /// List files: on a terminal one directory in columns, else all paths below it, one a line.
+    Ls(Listing),
+    /// Show how much is below a directory and each of its sub-directories, the largest last.
+    Du {
+        /// The directory; the whole filesystem by default.
         #[arg(default_value = "")]
-        prefix: String,
-        /// Show size, time and owner.
-        #[arg(short, long)]
-        long: bool,
+        directory: String,
+        /// Count everything now; else the figures of large directories may be a minute old.
+        #[arg(long)]
+        fresh: bool,
     },
-    /// Copy a file from the cluster.
+    /// Copy a file or a directory from the cluster.
     Get {
         /// Path from the root of the filesystem.
         path: String,
-        /// Where to put it; standard output by default.
+        /// The path of the copy; `-`, the default, is standard output, where a directory is a tar archive.
         file: Option<PathBuf>,
     },
-    /// Copy a file to the cluster.
+    /// Copy a file or a directory to the cluster.
     Put {
-        /// The file; `-` for standard input.
+        /// The file or directory; `-` for standard input.
         file: PathBuf,
-        /// Path from the root of the filesystem. Missing directories are made.
+        /// The path of the copy, from the root of the filesystem; after a final `/` the name is added. Missing directories are made.
         path: String,
     },
-    /// Remove files, links and empty directories.
+    /// Remove files, links and directories.
     Rm {
+        /// Remove directories with all that they have; each goes as a whole.
+        #[arg(short, long)]
+        recursive: bool,
         /// Paths from the root of the filesystem.
         #[arg(required = true)]
         paths: Vec<String>,
     },
-    /// Show the status and what programs do, again and again.
+    /// Show the status and what programs do, again and again; `q` ends it.
     Top {
         /// Seconds between two looks.
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
@@ -148,11 +161,7 @@ pub enum Command {
         last: bool,
     },
     /// Check this machine before a node or a mount starts on it.
-    Doctor {
-        /// The settings file of the node.
-        #[arg(long, default_value = "/etc/quorumfs/node.toml", value_name = "FILE")]
-        config: PathBuf,
-    },
+    Doctor,
     /// Measure how fast a directory is, on any filesystem.
     Bench {
         /// The directory. Nothing is left there.
@@ -176,7 +185,28 @@ pub enum Command {
         shell: clap_complete::Shell,
     },
     /// Print the manual page, in the form of man(7).
-    Man,
+    Man {
+        /// Write it into this folder instead, with a page for each command.
+        #[arg(long, value_name = "FOLDER")]
+        dir: Option<PathBuf>,
+    },
+}
+
+/// What `ls` lists, and how.
+#[derive(Debug, clap::Args)]
+pub struct Listing {
+    /// A directory, or the beginning of paths; the root by default.
+    #[arg(default_value = "")]
+    pub prefix: String,
+    /// Show size, time and owner.
+    #[arg(short, long)]
+    pub long: bool,
+    /// List all paths below, also on a terminal.
+    #[arg(short = 'R', long)]
+    pub recursive: bool,
+    /// List one directory in columns, also elsewhere than on a terminal.
+    #[arg(short = 'C', long, conflicts_with = "recursive")]
+    pub columns: bool,
 }
 
 /// What to collect.

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::ATTENTION;
 use crate::node::Node;
+use crate::output::say;
 
 /// Between two looks at a comparison that is not over.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -39,17 +40,17 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
     }
     let report: Option<Report> = Deserialize::deserialize(&answer).context("the comparison")?;
     if json {
-        println!("{answer}");
+        say!("{answer}");
     }
     let Some(report) = report else {
         if !json {
-            println!("The nodes were not compared since this one started.");
+            say!("The nodes were not compared since this one started.");
         }
         return Ok(ExitCode::SUCCESS);
     };
     if !json {
         let Report { index, same, .. } = &report;
-        println!(
+        say!(
             "Nodes with the same metadata at log entry {index}: {}.",
             slots(same)
         );
@@ -58,7 +59,7 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if !json {
-        println!(
+        say!(
             "Nodes with other metadata: {}; they make theirs anew.",
             slots(&report.different)
         );

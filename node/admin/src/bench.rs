@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::output::say;
 use anyhow::Context as _;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _};
@@ -44,11 +45,11 @@ pub fn run(directory: &Path, time: Duration, mib: usize, json: bool) -> anyhow::
     let rows =
         measure(&scratch.0, time, mib).with_context(|| format!("measuring {}", directory.display()))?;
     if json {
-        println!("{}", serde_json::to_string(&rows)?);
+        say!("{}", serde_json::to_string(&rows)?);
         return Ok(());
     }
     for Row { what, value, unit } in rows {
-        println!("{what:<40} {value:>10.0} {unit}");
+        say!("{what:<40} {value:>10.0} {unit}");
     }
     Ok(())
 }

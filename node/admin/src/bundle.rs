@@ -16,6 +16,7 @@ use reqwest::Method;
 use serde::Deserialize;
 
 use crate::node::Node;
+use crate::output::say;
 
 /// What is asked of each node, and the names of the files.
 const REPORTS: [(&str, &str); 8] = [
@@ -93,7 +94,7 @@ pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
     archive
         .end()
         .with_context(|| format!("cannot write {}", file.display()))?;
-    println!("{}", file.display());
+    say!("{}", file.display());
     Ok(())
 }
 

@@ -3,20 +3,22 @@
 //! It reads the settings file of the node, and asks the machine; it needs no cluster.
 
 mod certificate;
+mod service_user;
 
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bytesize::ByteSize;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, NFS_SUPER_MAGIC, SMB_SUPER_MAGIC, TMPFS_MAGIC, statfs};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::ATTENTION;
+use crate::output::say;
+use crate::settings::Settings;
 
 /// Time for a connection to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,30 +45,6 @@ struct Finding {
     text: String,
 }
 
-/// The settings that can be checked, as in the file of a node.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct Settings {
-    slot: Option<usize>,
-    members: Vec<String>,
-    grpc: Option<String>,
-    http: Option<String>,
-    listen_grpc: Option<String>,
-    listen_http: Option<String>,
-    data: Option<PathBuf>,
-    tls_ca: Option<PathBuf>,
-    tls_cert: Option<PathBuf>,
-    tls_key: Option<PathBuf>,
-}
-
-impl Settings {
-    /// The address by which other nodes reach this one.
-    fn own(&self) -> Option<&str> {
-        let member = self.slot.and_then(|slot| self.members.get(slot.checked_sub(1)?));
-        self.grpc.as_ref().or(member).map(String::as_str)
-    }
-}
-
 /// The findings so far.
 #[derive(Default)]
 struct Examination(Vec<Finding>);
@@ -85,17 +63,24 @@ impl Examination {
 /// Checks this machine, and the settings of a node in `file`. The exit code says whether there is a problem.
 pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     let mut found = Examination::default();
-    match std::fs::read_to_string(file) {
-        Ok(text) => {
-            let settings: Settings =
-                toml::from_str(&text).with_context(|| format!("{} is no settings file", file.display()))?;
+    match Settings::read(file) {
+        Ok(Some(settings)) => {
             node(&mut found, &settings);
+            let files = [&settings.tls_ca, &settings.tls_cert, &settings.tls_key]
+                .into_iter()
+                .flatten();
+            for text in
+                service_user::unreadable(settings.data.as_deref(), files.map(AsRef::as_ref).chain([file]))
+            {
+                found.note(Verdict::Problem, "permissions", text);
+            }
         }
-        Err(error) => found.note(
+        Err(error) => found.note(Verdict::Problem, "settings", format!("{error:#}")),
+        Ok(None) => found.note(
             Verdict::Notice,
             "settings",
             format!(
-                "{}: {error}; only the machine is checked (--config FILE names another one)",
+                "there is no {}; only the machine is checked (--config FILE names another one)",
                 file.display()
             ),
         ),
@@ -104,7 +89,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     fuse(&mut found);
     let Examination(findings) = found;
     if json {
-        println!("{}", serde_json::to_string(&findings)?);
+        say!("{}", serde_json::to_string(&findings)?);
     } else {
         for Finding {
             verdict,
@@ -117,7 +102,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
                 Verdict::Notice => "notice",
                 Verdict::Problem => "PROBLEM",
             };
-            println!("{verdict:<8} {subject}: {text}");
+            say!("{verdict:<8} {subject}: {text}");
         }
     }
     let worst = findings.iter().map(|finding| finding.verdict).max();

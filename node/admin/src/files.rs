@@ -1,128 +1,198 @@
-//! Files: list, copy, remove.
+//! Files and directories: copy, remove.
 
 use std::fs::File;
-use std::io::{self, Write as _};
-use std::path::Path;
+use std::io::{self, IsTerminal as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use indicatif::ProgressBar;
 use reqwest::Method;
-use reqwest::blocking::Body;
-use reqwest::header::HeaderMap;
-use serde::Deserialize;
+use reqwest::blocking::{Body, Response};
 
-use crate::node::{Node, encoded};
+use crate::node::{Node, encoded, is_refusal};
 use crate::progress;
 
-/// The header with the beginning of the next page.
-const NEXT: &str = "x-next-after";
+/// Uploads at once: each small file waits for a commit, and several share one.
+const UPLOADS_MAX: usize = 8;
 
-#[derive(Deserialize)]
-struct Entry {
-    path: String,
-    kind: String,
-    size: u64,
-    mtime: String,
-    mode: String,
-    uid: u32,
-    gid: u32,
-}
-
-/// Prints the files whose paths begin with `prefix`.
-pub fn list(node: &Node, prefix: &str, long: bool, json: bool) -> anyhow::Result<()> {
-    let mut output = io::stdout().lock();
-    let mut after = String::new();
-    let mut all = Vec::new();
-    loop {
-        let query = format!("/files?kind=all&limit=10000&prefix={}{after}", encoded(prefix));
-        let response = node.send(&Method::GET, &query)?;
-        let next = next_page(response.headers());
-        let page: Vec<serde_json::Value> = response.json().context("the list of files")?;
-        if json {
-            all.extend(page);
-        } else {
-            for entry in page {
-                let entry: Entry = serde_json::from_value(entry).context("an entry of the list")?;
-                print_entry(&mut output, &entry, long)?;
-            }
-        }
-        match next {
-            Some(next) => after = next,
-            None => break,
-        }
-    }
-    if json {
-        writeln!(output, "{}", serde_json::Value::from(all))?;
-    }
-    Ok(())
-}
-
-fn next_page(headers: &HeaderMap) -> Option<String> {
-    let next = headers.get(NEXT)?.to_str().ok()?;
-    Some(format!("&after={next}"))
-}
-
-fn print_entry(output: &mut impl io::Write, entry: &Entry, long: bool) -> io::Result<()> {
-    let slash = if entry.kind == "directory" { "/" } else { "" };
-    if long {
-        let Entry {
-            mode,
-            uid,
-            gid,
-            size,
-            mtime,
-            ..
-        } = entry;
-        let size = crate::status::size(*size);
-        write!(output, "{mode:>4} {uid:>6} {gid:>6} {size:>10} {mtime} ")?;
-    }
-    writeln!(output, "{}{slash}", entry.path)
-}
-
-/// Copies the file `path` of the cluster to `to`, or to standard output.
+/// Copies `path` of the cluster to `to`, or to standard output.
 pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
-    let mut response = node.send(&Method::GET, &format!("/download/{}", encoded(path)))?;
-    match to {
-        None => drop(response.copy_to(&mut io::stdout().lock())?),
-        Some(to) => {
-            let mut file = File::create(to).with_context(|| format!("cannot write {}", to.display()))?;
-            let bar = progress::of_bytes(response.content_length());
-            let copied = response.copy_to(&mut bar.wrap_write(&mut file));
-            bar.finish_and_clear();
-            copied.with_context(|| format!("copying to {}", to.display()))?;
-            file.sync_all()
-                .with_context(|| format!("cannot write {}", to.display()))?;
-        }
+    let to = to.filter(|to| to.as_os_str() != "-");
+    if path.is_empty() || path.ends_with('/') {
+        return get_directory(node, path, to);
     }
+    let mut response = match node.send(&Method::GET, &format!("/download/{}", encoded(path))) {
+        Err(error) if is_refusal(&error, "is_a_directory") => return get_directory(node, path, to),
+        response => response?,
+    };
+    let to = match to {
+        None => return print(response),
+        Some(folder) if folder.is_dir() => folder.join(path.rsplit('/').next().unwrap_or_default()),
+        Some(file) => file.to_path_buf(),
+    };
+    let cannot_write = || format!("cannot write {}", to.display());
+    let mut file = File::create(&to).with_context(cannot_write)?;
+    let bar = progress::of_bytes(response.content_length());
+    let copied = io::copy(&mut response, &mut bar.wrap_write(&mut file));
+    bar.finish_and_clear();
+    copied.with_context(|| format!("copying to {}", to.display()))?;
+    file.sync_all().with_context(cannot_write)
+}
+
+fn print(mut response: Response) -> anyhow::Result<()> {
+    io::copy(&mut response, &mut io::stdout().lock())?;
     Ok(())
 }
 
-/// Copies `file` to the path `to` of the cluster.
-pub fn put(node: &Node, file: &Path, to: &str) -> anyhow::Result<()> {
-    let body = match file.as_os_str() == "-" {
-        true => Body::new(io::stdin()),
-        false => {
-            let cannot_read = || format!("cannot read {}", file.display());
-            let content = File::open(file).with_context(cannot_read)?;
-            let about = content.metadata().with_context(cannot_read)?;
-            // The length of a pipe or a device is not known.
-            match about.is_file() {
-                true => {
-                    let bar = progress::of_bytes(Some(about.len()));
-                    Body::sized(bar.wrap_read(content), about.len())
-                }
-                false => Body::new(content),
-            }
+/// Like `cp -r`: `to` is the copy, or if it is a directory, has it afterwards.
+fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
+    let response = node.send(&Method::GET, &format!("/archive/{}", encoded(path)))?;
+    let Some(to) = to else {
+        ensure!(
+            !io::stdout().is_terminal(),
+            "'{path}' is a directory: say where its copy goes, or pipe it into tar"
+        );
+        return print(response);
+    };
+    let bar = progress::of_bytes(None);
+    // The archive has one directory with everything in it. The crate lets nothing out of the folder that it unpacks into.
+    let mut archive = tar::Archive::new(bar.wrap_read(response));
+    let mut unpack = || -> io::Result<()> {
+        if to.exists() {
+            return archive.unpack(to);
+        }
+        let beside = tempfile::tempdir_in(std::path::absolute(to)?.parent().unwrap_or(to))?;
+        archive.unpack(&beside)?;
+        let top = beside
+            .path()
+            .read_dir()?
+            .next()
+            .ok_or(io::ErrorKind::UnexpectedEof)??;
+        std::fs::rename(top.path(), to)
+    };
+    let unpacked = unpack();
+    bar.finish_and_clear();
+    unpacked.with_context(|| format!("copying to {}", to.display()))
+}
+
+/// Copies `from` to the path `to` of the cluster.
+pub fn put(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
+    let mut to = encoded(to);
+    if from.as_os_str() == "-" {
+        return node
+            .upload(&format!("/upload/{to}"), Body::new(io::stdin()))
+            .map(drop);
+    }
+    if to.is_empty() || to.ends_with('/') {
+        to += &encoded(from.file_name().unwrap_or_default().as_bytes());
+    }
+    let bar = progress::of_bytes(Some(0));
+    let copied = match from.metadata().with_context(|| cannot_read(from))? {
+        about if about.is_dir() => put_directory(node, from, &to, &bar),
+        about => {
+            bar.inc_length(about.len());
+            put_file(node, from, &to, &bar)
         }
     };
-    let url = format!("/upload/{}", encoded(to));
-    node.upload(&url, body).map(drop)
+    bar.finish_and_clear();
+    copied
+}
+
+fn cannot_read(path: &Path) -> String {
+    format!("cannot read {}", path.display())
+}
+
+/// `to` is percent-encoded.
+fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
+    let content = File::open(file).with_context(|| cannot_read(file))?;
+    let about = content.metadata().with_context(|| cannot_read(file))?;
+    // The length of a pipe or a device is not known.
+    let body = match about.is_file() {
+        true => Body::sized(bar.wrap_read(content), about.len()),
+        false => Body::new(content),
+    };
+    node.upload(&format!("/upload/{to}"), body).map(drop)
+}
+
+fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
+    let (mut files, mut left_out) = (Vec::new(), 0);
+    let mut directories = vec![(top.to_path_buf(), to.trim_end_matches('/').to_string())];
+    while let Some((directory, to)) = directories.pop() {
+        let found_before = files.len() + directories.len();
+        for entry in directory.read_dir().with_context(|| cannot_read(&directory))? {
+            let entry = entry.with_context(|| cannot_read(&directory))?;
+            let below = format!("{to}/{}", encoded(entry.file_name().as_bytes()));
+            let pair = (entry.path(), below.trim_start_matches('/').to_string());
+            match entry.metadata().with_context(|| cannot_read(&pair.0))? {
+                about if about.is_dir() => directories.push(pair),
+                about if about.is_file() => {
+                    bar.inc_length(about.len());
+                    files.push(pair);
+                }
+                _ => {
+                    bar.suspend(|| eprintln!("quorumfs: {} is left out", pair.0.display()));
+                    left_out += 1;
+                }
+            }
+        }
+        // An upload makes those on its way.
+        if files.len() + directories.len() == found_before {
+            make_directory(node, &to)?;
+        }
+    }
+    put_files(node, &files, bar)?;
+    ensure!(
+        left_out == 0,
+        "all is copied but links and special files ({left_out}); `cp -a` into a mount keeps those too"
+    );
+    Ok(())
+}
+
+/// Stops at the first failure.
+fn put_files(node: &Node, files: &[(PathBuf, String)], bar: &ProgressBar) -> anyhow::Result<()> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        while let Some((file, to)) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let copied =
+                put_file(node, file, to, bar).inspect_err(|_| next.store(files.len(), Ordering::Relaxed));
+            copied.with_context(|| format!("stopped at {}", file.display()))?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let workers = [(); UPLOADS_MAX].map(|()| scope.spawn(work));
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().expect("a worker does not panic"))
+    })
+}
+
+/// Makes the directory at the percent-encoded `path` and those above it, as far as they are missing.
+fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
+    match node.send(&Method::GET, &format!("/files?limit=1&dir={path}")) {
+        Err(error) if is_refusal(&error, "not_found") => {}
+        found => return found.map(drop),
+    }
+    if let Some((parent, _)) = path.rsplit_once('/') {
+        make_directory(node, parent)?;
+    }
+    node.send(&Method::from_bytes(b"MKCOL")?, &format!("/dav/{path}/"))
+        .map(drop)
 }
 
 /// Removes these paths; tries all, and fails if one cannot be removed.
-pub fn remove(node: &Node, paths: &[String]) -> anyhow::Result<()> {
+pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<()> {
     let mut removed = Ok(());
     for path in paths {
-        let done = node.send(&Method::DELETE, &format!("/upload/{}", encoded(path)));
+        let path = encoded(path.trim_end_matches('/'));
+        let done = match node.send(&Method::DELETE, &format!("/upload/{path}")) {
+            Err(error) if recursive && is_refusal(&error, "directory_not_empty") => {
+                node.send(&Method::DELETE, &format!("/dav/{path}/"))
+            }
+            done => done,
+        };
         if let Err(error) = done {
             if removed.is_err() {
                 eprintln!("quorumfs: {error:#}");

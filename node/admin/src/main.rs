@@ -3,16 +3,21 @@
 //! `arguments` has the command line, `node` the calls, the other files one subject each. This program must not know how a
 //! node works: it knows what `GET /openapi.json` says.
 
+#![deny(clippy::print_stdout, reason = "it panics at a closed pipe: see `output`")]
+
 mod arguments;
 mod audit;
 mod bench;
 mod bundle;
 mod doctor;
 mod files;
+mod listing;
 mod members;
 mod node;
+mod output;
 mod progress;
 mod quota;
+mod settings;
 mod status;
 mod tls;
 mod token;
@@ -23,6 +28,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
 
 use arguments::{Arguments, Command, DebugAction};
@@ -52,7 +58,7 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 }
 
 fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let node = || Node::new(&arguments.node, &arguments.identity);
+    let node = || Node::of(arguments);
     match &arguments.command {
         Command::Status => return status::show(&node()?, arguments.json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), arguments.json)?,
@@ -72,13 +78,14 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             action,
         )?,
         Command::Verify { path } => return verify::run(&node()?, path, arguments.json),
-        Command::Ls { prefix, long } => files::list(&node()?, prefix, *long, arguments.json)?,
+        Command::Ls(wanted) => listing::list(&node()?, wanted, arguments.json)?,
+        Command::Du { directory, fresh } => listing::usage(&node()?, directory, *fresh, arguments.json)?,
         Command::Get { path, file } => files::get(&node()?, path, file.as_deref())?,
         Command::Put { file, path } => files::put(&node()?, file, path)?,
-        Command::Rm { paths } => files::remove(&node()?, paths)?,
+        Command::Rm { paths, recursive } => files::remove(&node()?, paths, *recursive)?,
         Command::Top { interval } => top::run(&node()?, Duration::from_secs_f64(*interval))?,
         Command::Audit { last } => return audit::run(&node()?, *last, arguments.json),
-        Command::Doctor { config } => return doctor::run(config, arguments.json),
+        Command::Doctor => return doctor::run(&arguments.config, arguments.json),
         Command::Bench {
             directory,
             time,
@@ -93,14 +100,19 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             action: DebugAction::Bundle { file },
         } => bundle::write(&node()?, file)?,
         Command::Completions { shell } => {
-            clap_complete::generate(
-                *shell,
-                &mut Arguments::command(),
-                "quorumfs",
-                &mut std::io::stdout(),
-            );
+            // It panics if it cannot write.
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut Arguments::command(), "quorumfs", &mut script);
+            std::io::stdout().write_all(&script)?;
         }
-        Command::Man => clap_mangen::Man::new(Arguments::command()).render(&mut std::io::stdout())?,
+        Command::Man { dir: Some(folder) } => {
+            let written = clap_mangen::generate_to(Arguments::command(), folder);
+            written.with_context(|| format!("cannot write into {}", folder.display()))?;
+        }
+        Command::Man { dir: None } => {
+            clap_mangen::Man::new(Arguments::command().disable_help_subcommand(true))
+                .render(&mut std::io::stdout())?;
+        }
     }
     std::io::stdout().flush()?;
     Ok(ExitCode::SUCCESS)

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::MembersAction;
 use crate::node::Node;
+use crate::output::say;
 
 #[derive(Deserialize)]
 struct Membership {
@@ -37,11 +38,11 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
     };
     let answer: Value = answer.json().context("the members")?;
     if json {
-        println!("{answer}");
+        say!("{answer}");
         return Ok(());
     }
     let shown: Membership = serde_json::from_value(answer).context("the members")?;
-    println!("{:<5} {:<8} {:<28} HTTP", "SLOT", "VOTES", "GRPC");
+    say!("{:<5} {:<8} {:<28} HTTP", "SLOT", "VOTES", "GRPC");
     for Member {
         slot,
         grpc_address,
@@ -50,14 +51,15 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
     } in &shown.members
     {
         let votes = if *voter { "yes" } else { "not yet" };
-        println!("{slot:<5} {votes:<8} {grpc_address:<28} {http_address}");
+        say!("{slot:<5} {votes:<8} {grpc_address:<28} {http_address}");
     }
-    println!(
+    say!(
         "{} of them may fail at the same time; content lies on {}",
-        shown.failures_tolerated, shown.copies
+        shown.failures_tolerated,
+        shown.copies
     );
     if let Some(removal) = shown.removal {
-        println!("{removal}");
+        say!("{removal}");
     }
     Ok(())
 }

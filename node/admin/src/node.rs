@@ -4,16 +4,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use reqwest::blocking::{Body, Client, RequestBuilder, Response};
 use reqwest::{Certificate, Method, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::arguments::Identity;
+use crate::arguments::{Arguments, Identity};
+use crate::settings::Settings;
 
 /// Time for a connection. Calls themselves may take long: a file is copied, or a node fetches what it will have to hold.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+const DEFAULT_ADDRESS: &str = "localhost:8081";
 
 /// What a path may have as it is: the unreserved characters of RFC 3986, section 2.3, and slashes.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC
@@ -26,8 +29,33 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
 /// The body of a refusal.
 #[derive(Debug, Deserialize)]
 struct Refusal {
+    code: String,
     message: String,
     hint: Option<String>,
+}
+
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let hint = match self.code.as_str() {
+            // The node's hint is for those who write requests.
+            "token_required" => Some(
+                "give --token-file FILE or QUORUMFS_TOKEN; on a node, root finds its own in admin-token of the data folder",
+            ),
+            "https_required" => Some("give --tls-ca FILE, the authority of the cluster"),
+            _ => self.hint.as_deref(),
+        };
+        f.write_str(&self.message)?;
+        hint.map_or(Ok(()), |hint| write!(f, " ({hint})"))
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+/// Whether `error` is a refusal of a node with this code.
+pub fn is_refusal(error: &anyhow::Error, code: &str) -> bool {
+    error
+        .downcast_ref::<Refusal>()
+        .is_some_and(|refusal| refusal.code == code)
 }
 
 /// The nodes that may be asked.
@@ -35,17 +63,38 @@ struct Refusal {
 pub struct Node {
     client: Client,
     scheme: &'static str,
-    /// Where the paths of each node begin, such as `http://localhost:8081`.
-    bases: Vec<String>,
+    addresses: Vec<String>,
     token: Option<String>,
 }
 
 impl Node {
-    /// Makes a client for the nodes at these addresses.
+    /// Makes a client for the nodes that the arguments name, or for the one on this machine.
     ///
     /// # Errors
     /// If a file cannot be used.
-    pub fn new(addresses: &[String], identity: &Identity) -> anyhow::Result<Node> {
+    pub fn of(arguments: &Arguments) -> anyhow::Result<Node> {
+        let (mut addresses, mut identity) = (arguments.node.clone(), arguments.identity.clone());
+        let own = Settings::read(&arguments.config).unwrap_or_else(|error| {
+            if addresses.is_empty() {
+                eprintln!("quorumfs: {error:#}; {DEFAULT_ADDRESS} is asked");
+            }
+            None
+        });
+        let own = own.unwrap_or_default();
+        if addresses.is_empty() {
+            addresses.push(own.http.clone().unwrap_or_else(|| DEFAULT_ADDRESS.to_string()));
+        }
+        // The node's token is shown to no other.
+        if addresses == own.http.as_slice() {
+            identity.tls_ca = identity.tls_ca.or(own.tls_ca);
+            let token = own.data.map(|data| data.join("admin-token"));
+            let token = token.filter(|file| identity.tls_cert.is_none() && std::fs::File::open(file).is_ok());
+            identity.token_file = identity.token_file.or(token);
+        }
+        Node::new(&addresses, &identity)
+    }
+
+    fn new(addresses: &[String], identity: &Identity) -> anyhow::Result<Node> {
         let mut client = Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(None);
         if let Some(file) = &identity.tls_ca {
             let authority = Certificate::from_pem(&read(file)?);
@@ -82,10 +131,7 @@ impl Node {
         Ok(Node {
             client: client.build().context("cannot make an HTTP client")?,
             scheme,
-            bases: addresses
-                .iter()
-                .map(|address| format!("{scheme}://{address}"))
-                .collect(),
+            addresses: addresses.to_vec(),
             token: token.map(|token| token.trim().to_string()),
         })
     }
@@ -93,13 +139,15 @@ impl Node {
     /// Returns a client for the node at this address alone.
     pub fn at(&self, address: &str) -> Node {
         Node {
-            bases: vec![format!("{}://{address}", self.scheme)],
+            addresses: vec![address.to_string()],
             ..self.clone()
         }
     }
 
-    fn request(&self, method: &Method, base: &str, path: &str) -> RequestBuilder {
-        let request = self.client.request(method.clone(), format!("{base}{path}"));
+    fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {
+        let request = self
+            .client
+            .request(method.clone(), format!("{}://{address}{path}", self.scheme));
         match &self.token {
             Some(token) => request.bearer_auth(token),
             None => request,
@@ -118,17 +166,29 @@ impl Node {
         path: &str,
         body: Option<&serde_json::Value>,
     ) -> anyhow::Result<Response> {
+        self.send_with(method, path, |request| match body {
+            Some(body) => request.json(body),
+            None => request,
+        })
+    }
+
+    /// Like [`Node::send`]; `complete` adds to the request.
+    pub fn send_with(
+        &self,
+        method: &Method,
+        path: &str,
+        complete: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> anyhow::Result<Response> {
+        refuse_dots(path)?;
         let mut problems = Vec::new();
-        for base in &self.bases {
-            let mut request = self.request(method, base, path);
-            if let Some(body) = body {
-                request = request.json(body);
-            }
-            match request.send() {
+        for address in &self.addresses {
+            match complete(self.request(method, address, path)).send() {
                 Ok(response) => return accepted(response),
                 // A request that has reached a node may have taken effect.
-                Err(error) if error.is_connect() => problems.push(format!("{base}: {}", innermost(&error))),
-                Err(error) => return Err(error).with_context(|| format!("asking {base}")),
+                Err(error) if error.is_connect() => {
+                    problems.push(format!("{address}: {}", innermost(&error)))
+                }
+                Err(error) => bail!("no answer from {address}: {}", innermost(&error)),
             }
         }
         bail!(
@@ -139,33 +199,34 @@ impl Node {
 
     /// Sends a body that can be read once, to the first node that answers.
     pub fn upload(&self, path: &str, body: Body) -> anyhow::Result<Response> {
-        let base = self.reachable()?;
-        let request = self.request(&Method::PUT, base, path).body(body);
+        refuse_dots(path)?;
+        let address = self.reachable()?;
+        let request = self.request(&Method::PUT, address, path).body(body);
         match request.send() {
             Ok(response) => accepted(response),
             // A node refuses a path before it has read the body, and then its reason may not arrive. It refuses a download of the
             // path for the same reason.
             Err(error) => {
-                let asked = self.request(&Method::GET, base, path).send();
+                let asked = self.request(&Method::GET, address, path).send();
                 match asked
                     .ok()
                     .filter(|answer| answer.status() == StatusCode::CONFLICT)
                 {
                     Some(refused) => accepted(refused),
-                    None => Err(error).with_context(|| format!("sending to {base}")),
+                    None => bail!("cannot send to {address}: {}", innermost(&error)),
                 }
             }
         }
     }
 
     fn reachable(&self) -> anyhow::Result<&str> {
-        let answers = |base: &&String| self.request(&Method::GET, base, "/healthz").send().is_ok();
-        match self.bases.iter().find(answers) {
-            Some(base) => Ok(base),
+        let answers = |address: &&String| self.request(&Method::GET, address, "/healthz").send().is_ok();
+        match self.addresses.iter().find(answers) {
+            Some(address) => Ok(address),
             // Says why.
             None => self
                 .send(&Method::GET, "/healthz")
-                .map(|_| self.bases[0].as_str()),
+                .map(|_| self.addresses[0].as_str()),
         }
     }
 
@@ -174,8 +235,19 @@ impl Node {
         let response = self.send(&Method::GET, path)?;
         response
             .json()
-            .with_context(|| format!("the answer to {path} is not what this version expects"))
+            .map_err(reqwest::Error::without_url)
+            .context("the answer of the node is not what this version expects")
     }
+}
+
+/// The HTTP library would resolve them, and the request would go to another file or another endpoint.
+fn refuse_dots(path: &str) -> anyhow::Result<()> {
+    let mut names = path.split('?').next().unwrap_or_default().split('/');
+    anyhow::ensure!(
+        !names.any(|name| matches!(name, "." | "..")),
+        "a path in the cluster begins at its root, and has no `.` or `..`"
+    );
+    Ok(())
 }
 
 /// Returns a response, or the refusal in it.
@@ -185,11 +257,7 @@ fn accepted(response: Response) -> anyhow::Result<Response> {
         return Ok(response);
     }
     match response.json::<Refusal>() {
-        Ok(Refusal {
-            message,
-            hint: Some(hint),
-        }) => bail!("{message} ({hint})"),
-        Ok(Refusal { message, hint: None }) => bail!("{message}"),
+        Ok(refusal) => Err(refusal.into()),
         Err(_) => bail!("the node answers {status}"),
     }
 }
@@ -207,6 +275,9 @@ fn innermost(error: &dyn std::error::Error) -> String {
 }
 
 /// Returns a path of the filesystem as part of a URL; a leading slash is left out.
-pub fn encoded(path: &str) -> String {
-    utf8_percent_encode(path.trim_start_matches('/'), PATH).to_string()
+pub fn encoded(path: impl AsRef<[u8]>) -> String {
+    percent_encode(path.as_ref(), PATH)
+        .to_string()
+        .trim_start_matches('/')
+        .to_string()
 }

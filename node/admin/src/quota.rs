@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::arguments::QuotaAction;
 use crate::node::{Node, encoded};
+use crate::output::say;
 use crate::status::size;
 
 #[derive(Deserialize)]
@@ -22,9 +23,9 @@ pub fn run(node: &Node, action: &QuotaAction, json: bool) -> anyhow::Result<()> 
     let url = |path: &str| format!("/quota/{}", encoded(path));
     match action {
         QuotaAction::Get { path } if json => {
-            println!("{}", node.get::<serde_json::Value>(&url(path))?);
+            say!("{}", node.get::<serde_json::Value>(&url(path))?);
         }
-        QuotaAction::Get { path } => println!("{}", text(&node.get(&url(path))?)),
+        QuotaAction::Get { path } => say!("{}", text(&node.get(&url(path))?)),
         QuotaAction::Set { path, bytes, inodes } => {
             let limits = json!({"bytes": bytes.map(|bytes| bytes.as_u64()), "inodes": inodes});
             node.send_json(&Method::PUT, &url(path), Some(&limits))?;

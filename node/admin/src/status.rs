@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::node::Node;
+use crate::output::say;
 use crate::{ATTENTION, FAILED};
 
 /// A member with its own report, as in `GET /nodes`.
@@ -210,12 +211,12 @@ pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     let status = Status::ask(node)?;
     if json {
         let health: Value = node.get("/health/status").unwrap_or_default();
-        println!(
+        say!(
             "{}",
             json!({"judgement": status.judgement, "nodes": status.nodes, "health": health, "recovery": status.recovery})
         );
     } else {
-        print!("{}", status.screen());
+        crate::output::print(&status.screen());
     }
     Ok(match status.judgement.state {
         State::Well => ExitCode::SUCCESS,

@@ -17,6 +17,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
 use crate::arguments::TlsAction;
+use crate::output::say;
 
 /// The mode of a key, which only its owner may read.
 const PRIVATE: u32 = 0o600;
@@ -54,15 +55,15 @@ pub fn run(order: &Order<'_>, action: &TlsAction) -> anyhow::Result<()> {
     let flags = format!("--tls-ca {AUTHORITY} --tls-cert {name}.pem --tls-key {name}-key.pem");
     match action {
         _ if order.renews => {
-            println!("Copy {name}.pem over the old one. Its key stays, and nothing needs a restart.")
+            say!("Copy {name}.pem over the old one. Its key stays, and nothing needs a restart.")
         }
-        TlsAction::Node { .. } => println!("{copy} the node, and start it with\n  {flags}"),
+        TlsAction::Node { .. } => say!("{copy} the node, and start it with\n  {flags}"),
         TlsAction::Mount { .. } => {
-            println!(
+            say!(
                 "{copy} the machine, and mount with\n  -o tls-ca={AUTHORITY},tls-cert={name}.pem,tls-key={name}-key.pem"
             );
         }
-        _ => println!("quorumfs {flags} status"),
+        _ => say!("quorumfs {flags} status"),
     }
     Ok(())
 }
@@ -75,7 +76,7 @@ fn init(folder: &Path) -> anyhow::Result<()> {
     let certificate = authority()?.self_signed(&key)?;
     write(folder, AUTHORITY_KEY, &key.serialize_pem(), PRIVATE)?;
     write(folder, AUTHORITY, &certificate.pem(), PUBLIC)?;
-    println!(
+    say!(
         "{} signs the certificates of this cluster: keep it secret, and keep a copy.\n\
          quorumfs tls node HOST makes the certificate of a node",
         folder.join(AUTHORITY_KEY).display()

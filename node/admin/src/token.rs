@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::TokenAction;
 use crate::node::{Node, encoded};
+use crate::output::say;
 
 #[derive(Deserialize)]
 struct Token {
@@ -25,16 +26,19 @@ struct NewToken {
 /// Shows or changes the tokens.
 pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> {
     match action {
-        TokenAction::List if json => println!("{}", node.get::<Value>("/tokens")?),
+        TokenAction::List if json => say!("{}", node.get::<Value>("/tokens")?),
         TokenAction::List => {
-            println!(
+            say!(
                 "{:<17} {:<6} {:<21} {:<20} NAME",
-                "ID", "SCOPE", "ENDS", "DIRECTORY"
+                "ID",
+                "SCOPE",
+                "ENDS",
+                "DIRECTORY"
             );
             for token in node.get::<Vec<Token>>("/tokens")? {
                 // The day and the minute of an RFC 3339 time.
                 let ends = token.expires.as_deref().and_then(|time| time.get(..16));
-                println!(
+                say!(
                     "{:<17} {:<6} {:<21} {:<20} {}",
                     token.id,
                     token.scope,
@@ -56,8 +60,8 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 .json()
                 .context("the new token")?;
             match json {
-                true => println!("{made}"),
-                false => println!("{}", serde_json::from_value::<NewToken>(made)?.token),
+                true => say!("{made}"),
+                false => say!("{}", serde_json::from_value::<NewToken>(made)?.token),
             }
         }
         TokenAction::Revoke { ids } => {

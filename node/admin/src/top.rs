@@ -1,9 +1,11 @@
 //! The status again and again, with what the cluster does at the moment.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Read as _, Write as _, stdin};
 use std::time::Duration;
 
+use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+use nix::unistd::{getpgrp, tcgetpgrp};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -14,6 +16,7 @@ use crate::status::{Status, size};
 const CLEAR_LINE: &str = "\x1b[K\n";
 const CLEAR_REST: &str = "\x1b[J";
 const TOP_LEFT: &str = "\x1b[H";
+const CTRL_C: u8 = 3;
 
 /// A row of `operations` in `GET /metrics`.
 #[derive(Deserialize)]
@@ -31,8 +34,9 @@ struct Latency {
     p99_us: u64,
 }
 
-/// Shows the status every `interval`, until it is interrupted.
+/// Shows the status every `interval`, until `q` is pressed or it is interrupted.
 pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
+    end_at_q();
     let mut output = std::io::stdout().lock();
     loop {
         let shown = match Status::ask(node) {
@@ -48,6 +52,28 @@ pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
         output.flush()?;
         std::thread::sleep(interval);
     }
+}
+
+/// Ends the program at `q`, also while a node is waited for. Ctrl-C is a key too, so that the terminal is left as it was.
+fn end_at_q() {
+    // A job in the background would be stopped for touching its terminal.
+    let is_in_front = std::io::stdout().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp());
+    let (Ok(before), true) = (tcgetattr(stdin()), is_in_front) else {
+        return;
+    };
+    let mut by_key = before.clone();
+    by_key
+        .local_flags
+        .remove(LocalFlags::ICANON | LocalFlags::ECHO | LocalFlags::ISIG);
+    let _ = tcsetattr(stdin(), SetArg::TCSANOW, &by_key);
+    std::thread::spawn(move || {
+        let _ = stdin()
+            .lock()
+            .bytes()
+            .find(|key| matches!(key, Ok(b'q' | b'Q' | CTRL_C) | Err(_)));
+        let _ = tcsetattr(stdin(), SetArg::TCSANOW, &before);
+        std::process::exit(0);
+    });
 }
 
 /// Returns what the leader counts: it decides all changes.

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::ATTENTION;
 use crate::node::Node;
+use crate::output::say;
 use crate::progress;
 
 #[derive(Deserialize)]
@@ -50,7 +51,7 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
         let answer = node.send_json(&Method::POST, "/repair/verify", Some(&body))?;
         let answer: Value = answer.json().context("the verdict")?;
         if json {
-            println!("{answer}");
+            say!("{answer}");
         }
         let verdict: Verdict = serde_json::from_value(answer).context("the verdict")?;
         worst = worst.max(verdict.state);
@@ -65,9 +66,9 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
     bar.finish_and_clear();
     if !json {
         for copies in &totals {
-            println!("{}", line(copies));
+            say!("{}", line(copies));
         }
-        println!("{}", sentence(worst));
+        say!("{}", sentence(worst));
     }
     Ok(match worst {
         State::Healthy | State::Repaired => ExitCode::SUCCESS,

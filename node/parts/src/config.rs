@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Parser;
+use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
 use quorumfs_tls::{IdentityFiles, TlsFiles};
@@ -67,7 +68,7 @@ impl<const DEFAULT: u64, const MIN: u64, const MAX: u64> FromStr for Number<DEFA
 /// One node of a QuorumFS cluster: keeps a copy of every file, takes part in every decision.
 ///
 /// Start one on each machine with the same --members, and with its own --slot and --data. The nodes create the cluster
-/// once all of them are up and empty.
+/// once all of them are up and empty. `quorumfs-node recover --help` describes the last resort.
 #[derive(Debug, Default, Parser, Deserialize)]
 #[command(name = "quorumfs-node", version, max_term_width = 110)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
@@ -314,7 +315,8 @@ impl Settings {
                     file: path.clone(),
                     reason,
                 };
-                let text = std::fs::read_to_string(path).map_err(|e| fail(e.to_string()))?;
+                let bytes = std::fs::read(path).map_err(|e| fail(e.to_string()))?;
+                let text = settings_text::decode(&bytes).map_err(|e| fail(e.to_string()))?;
                 let file = toml::from_str(&text).or_else(|error| {
                     // What a flag or the environment overrides does not matter.
                     let mut table: toml::Table = toml::from_str(&text).map_err(|_| error.clone())?;

@@ -20,6 +20,7 @@ use crate::api::grpc::peer::PeerService;
 use crate::api::http::authorization::own_token::OwnToken;
 use crate::api::http::authorization::{self, Authority};
 use crate::api::http::metrics::with_request_metrics;
+use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, pages, status};
 use quorumfs_metadata::level;
 use quorumfs_node_http::connections::{self, Limits, Tls};
@@ -70,13 +71,14 @@ pub async fn serve_grpc(
     Ok(())
 }
 
-/// Serves REST until `stopped` is true.
+/// Serves REST until `stopping` is true, and refuses it until `stopped` is.
 pub async fn serve_http(
     config: Config,
     tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
     listener: TcpListener,
     client: watch::Receiver<ClientHandle>,
+    stopping: watch::Receiver<bool>,
     mut stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let tls = tls.map(https);
@@ -104,7 +106,7 @@ pub async fn serve_http(
         let own = OwnToken::load_or_make(&config.data).context("cannot make the token of this node")?;
         router = authorization::protected(router, Authority::new(node.clone(), own, tls.is_some()));
     }
-    let router = with_request_metrics(router, &node);
+    let router = with_request_metrics(until_stopping(router, stopping), &node);
     connections::serve(listener, tls, router, limits, stop).await;
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The administrator's command against a real cluster.
 
 use nix::sys::signal::Signal;
+use quorumfs_tests::environment::binary;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
 fn text(bytes: &[u8]) -> String {
@@ -69,4 +70,80 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     cluster.start_all();
     cluster.wait_ready();
     mount.unmount();
+}
+
+#[test]
+fn on_a_node_the_command_needs_no_options_and_handles_folders() {
+    let sandbox = Sandbox::light("admin-folders");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let mount = cluster.mount();
+    let run = |script: &str| {
+        shell(&format!(
+            "cd '{}'; export QUORUMFS_CONFIG=node.toml; q='{}' mnt='{}'\n{script}",
+            sandbox.folder().display(),
+            binary("quorumfs").display(),
+            mount.directory().display()
+        ))
+    };
+    let settings = format!(
+        "http = '{}'\ndata = '{}'\n",
+        cluster.http(1).address(),
+        cluster.data_folder(1).display()
+    );
+    let as_notepad_saves: Vec<u8> = settings.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    std::fs::write(sandbox.path("node.toml"), as_notepad_saves).expect("write");
+
+    run(
+        r#"long=$(printf 'n%.0s' $(seq 200)); mkdir -p tree/empty/too "tree/a b/$long"
+        head -c 3145728 /dev/urandom >"tree/a b/$long/large"; echo text >tree/small; : >"tree/a b/$(printf '\377')"
+        $q put tree backup/; diff -r tree $mnt/backup/tree
+        ln -s "a b/$long" $mnt/backup/tree/link; ln "$mnt/backup/tree/a b/$long/large" $mnt/backup/hard
+        $q get backup/tree copy; diff -r --no-dereference copy $mnt/backup/tree
+        mkdir piped; $q get backup/tree - | tar x -C piped; diff -r --no-dereference copy piped/tree"#,
+    );
+    assert_eq!(run("$q get backup/tree/small -"), "text\n");
+    assert_eq!(run("$q ls -C backup/tree"), "a b/    empty/  link    small\n");
+    assert_eq!(
+        run("$q du backup | tr -s ' '"),
+        " SIZE FILES DIRECTORY\n 1.5 MiB 4 tree/\n 3.0 MiB 5 in all\n"
+    );
+    // The reader is gone before anything is written.
+    let closed =
+        "import os, subprocess, sys; r, w = os.pipe(); os.close(r); subprocess.run(sys.argv[1:], stdout=w)";
+    for command in ["status", "members", "get backup/hard", "completions bash"] {
+        assert_eq!(
+            run(&format!("python3 -c '{closed}' $q {command} 2>&1")),
+            "",
+            "{command}"
+        );
+    }
+    run(r#"echo q | timeout 60 script -qec "$q top" /dev/null"#);
+    for (wrong, words) in [
+        ("rm backup", "rm -r"),
+        ("rm -r backup/tree/..", "has no `.` or `..`"),
+        ("du none", "no directory"),
+    ] {
+        let said = run(&format!("! $q {wrong} 2>&1"));
+        assert!(said.contains(words), "{said}");
+    }
+    assert_eq!(run("$q rm -r backup/; ls $mnt"), "");
+
+    // Each page that a page names exists.
+    run(
+        r#"mkdir man; $q man --dir man; named=$(cat man/* | tr -d '\\' | grep -o 'quorumfs[a-z-]*(1)')
+        for page in $named; do test -f "man/${page%(1)}.1"; done"#,
+    );
+    let said = run(r"printf 'data = \042b\374ro\042' >old.toml; ! $q doctor --config old.toml");
+    assert!(
+        said.contains("PROBLEM  settings: old.toml: line 1 is in an old code page"),
+        "{said}"
+    );
+    let said = run(
+        r#"$q tls --dir . init; $q tls --dir . node a; install -d -o nobody data
+        printf 'data = "data"\ntls-ca = "ca.pem"\ntls-cert = "a.pem"\ntls-key = "a-key.pem"' >tls.toml; ! $q doctor --config tls.toml"#,
+    );
+    assert!(
+        said.contains("nobody, who cannot read a-key.pem") && !said.contains("cannot read a.pem"),
+        "{said}"
+    );
 }

@@ -1,5 +1,6 @@
 //! What an administrator is told, and is kept from, when nodes are lost, removed or mistyped.
 
+use std::io::{Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
@@ -149,5 +150,24 @@ fn recover_writes_nothing_without_consent_and_keeps_the_owner() {
     assert_eq!(
         cluster.http(1).get("/upload/letter").expect(&[200]).text(),
         "Dear all"
+    );
+}
+
+#[test]
+fn a_node_that_is_being_stopped_asks_to_come_again() {
+    let sandbox = Sandbox::light("stopping");
+    let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().start();
+    let mut upload = std::net::TcpStream::connect(cluster.http(1).address()).expect("connect");
+    let head =
+        "PUT /upload/slow HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1000000\r\n\r\n";
+    upload.write_all(head.as_bytes()).expect("send");
+    // The node has begun with it when it asks for the body.
+    upload.peek(&mut [0]).expect("receive");
+    assert!(cluster.terminate(1).success());
+    let mut answer = String::new();
+    upload.read_to_string(&mut answer).expect("receive");
+    assert!(
+        answer.contains("HTTP/1.1 503") && answer.contains("retry-after: "),
+        "{answer}"
     );
 }

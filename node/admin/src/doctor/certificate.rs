@@ -4,35 +4,51 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use time::{Duration, OffsetDateTime};
+use quorumfs_tls::{Certificates, IdentityFiles, TlsFiles, ending};
+use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
 use super::Verdict;
 
-/// A certificate that ends within this time is to be replaced.
-const ENDS_SOON: Duration = Duration::days(30);
 /// The role of a node, as a URI among the alternative names of the subject.
 const ROLE: &str = "quorumfs:node";
 
 /// Checks the files; `host` is the name or address by which others reach the node.
 pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str>) -> (Verdict, String) {
-    let checked = fs::File::open(key)
-        .with_context(|| format!("cannot read {}", key.display()))
-        .and_then(|_| days_left(authority, |_| Ok(())))
-        .and_then(|_| days_left(certificate, |names| has_names(names, host)));
-    match checked {
-        Err(error) => (Verdict::Problem, format!("{error:#}")),
-        Ok(days) if days < ENDS_SOON.whole_days() => (
-            Verdict::Notice,
-            format!("{} ends in {days} days; make a new one", certificate.display()),
+    let identity = Some(IdentityFiles {
+        certificate: certificate.into(),
+        key: key.into(),
+    });
+    let read = Certificates::read(&TlsFiles {
+        authority: authority.into(),
+        identity,
+    });
+    let ends = match read.and_then(|read| check_names(certificate, host).map(|()| read.ends_unix_s())) {
+        Ok(ends) => ends,
+        Err(error) => return (Verdict::Problem, format!("{error:#}")),
+    };
+    let left_s = ends - OffsetDateTime::now_utc().unix_timestamp();
+    match ending(ends) {
+        Some(ends) => {
+            let verdict = if left_s > 0 {
+                Verdict::Notice
+            } else {
+                Verdict::Problem
+            };
+            (
+                verdict,
+                format!("{}, or its authority, {ends}", certificate.display()),
+            )
+        }
+        None => (
+            Verdict::Good,
+            format!("the certificate is valid for {} days", left_s / 86_400),
         ),
-        Ok(days) => (Verdict::Good, format!("the certificate is valid for {days} days")),
     }
 }
 
-/// Returns for how many days a certificate is valid, if `accepts` its alternative names.
-fn days_left(file: &Path, accepts: impl Fn(&[GeneralName<'_>]) -> anyhow::Result<()>) -> anyhow::Result<i64> {
+fn check_names(file: &Path, host: Option<&str>) -> anyhow::Result<()> {
     let text = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
     let (pem, _) = Pem::read(std::io::Cursor::new(&text))
         .with_context(|| format!("{} is not in the format PEM", file.display()))?;
@@ -41,10 +57,7 @@ fn days_left(file: &Path, accepts: impl Fn(&[GeneralName<'_>]) -> anyhow::Result
         .with_context(|| format!("{} is no certificate", file.display()))?;
     let names = parsed.subject_alternative_name().ok().flatten();
     let names = names.map_or(&[][..], |names| &names.value.general_names);
-    accepts(names).with_context(|| file.display().to_string())?;
-    let left = parsed.validity().not_after.to_datetime() - OffsetDateTime::now_utc();
-    ensure!(left.is_positive(), "{} has ended; make a new one", file.display());
-    Ok(left.whole_days())
+    has_names(names, host).with_context(|| file.display().to_string())
 }
 
 fn has_names(names: &[GeneralName<'_>], host: Option<&str>) -> anyhow::Result<()> {

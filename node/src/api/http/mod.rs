@@ -5,3 +5,4 @@ pub mod authorization;
 pub mod metrics;
 pub mod pages;
 pub mod status;
+pub mod stopping;

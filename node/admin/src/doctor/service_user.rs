@@ -1,0 +1,45 @@
+//! Whether the user of the service can read its files. Root, who runs `doctor`, can read all.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use nix::unistd::{Uid, User, getgrouplist, setgid, setgroups, setuid};
+
+/// Returns what to do for each of `files` that the owner of the data folder cannot read. Only root can try it.
+pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>) -> Vec<String> {
+    let user = match data.and_then(|data| data.metadata().ok()) {
+        Some(folder) => User::from_uid(folder.uid().into()),
+        // That of the package.
+        None => User::from_name("quorumfs"),
+    };
+    let Some(user) = user.ok().flatten().filter(|_| Uid::effective().is_root()) else {
+        return Vec::new();
+    };
+    let refused = files.filter(|file| file.exists() && matches!(can_read(&user, file), Ok(false)));
+    let advice = |file: &Path| {
+        let (name, file) = (&user.name, file.display());
+        format!(
+            "the service runs as {name}, who cannot read {file}: `chgrp {} {file}; chmod g+r {file}`, and look at the folders above",
+            user.gid
+        )
+    };
+    refused.map(advice).collect()
+}
+
+/// The kernel is asked, because groups, access control lists and the folders on the way all count.
+fn can_read(user: &User, file: &Path) -> anyhow::Result<bool> {
+    let User { uid, gid, .. } = *user;
+    let groups = getgrouplist(&std::ffi::CString::new(user.name.as_str())?, gid)?;
+    let mut command = Command::new("test");
+    // SAFETY: between fork and exec only system calls are made.
+    unsafe {
+        command.pre_exec(move || {
+            setgroups(&groups)?;
+            setgid(gid)?;
+            Ok(setuid(uid)?)
+        });
+    }
+    Ok(command.arg("-r").arg(file).status()?.success())
+}

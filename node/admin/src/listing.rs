@@ -1,0 +1,153 @@
+//! What directories have: `ls` and `du`.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use anyhow::Context as _;
+use reqwest::Method;
+use reqwest::header::{CACHE_CONTROL, HeaderMap};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::arguments::Listing;
+use crate::node::{Node, encoded, is_refusal};
+use crate::output::{columns, printable};
+use crate::status::size;
+
+/// The header with the beginning of the next page.
+const NEXT: &str = "x-next-after";
+
+#[derive(Deserialize)]
+struct Entry {
+    path: String,
+    kind: String,
+    size: u64,
+    mtime: String,
+    mode: String,
+    uid: u32,
+    gid: u32,
+}
+
+impl Entry {
+    /// Returns its line, with `name` for it.
+    fn line(&self, name: &str, long: bool) -> String {
+        let Entry {
+            mode,
+            uid,
+            gid,
+            mtime,
+            ..
+        } = self;
+        let slash = if self.kind == "directory" { "/" } else { "" };
+        match long {
+            true => format!(
+                "{mode:>4} {uid:>6} {gid:>6} {:>10} {mtime} {name}{slash}",
+                size(self.size)
+            ),
+            false => format!("{name}{slash}"),
+        }
+    }
+}
+
+/// Prints files. Programs get all paths that begin with the prefix, people one directory.
+pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
+    let mut output = io::stdout().lock();
+    let all_below = format!("prefix={}", encoded(&wanted.prefix));
+    if json {
+        let all = entries(node, all_below).collect::<anyhow::Result<Vec<Value>>>()?;
+        return Ok(writeln!(output, "{}", Value::from(all))?);
+    }
+    if wanted.columns || (output.is_terminal() && !wanted.recursive) {
+        let width = if wanted.long {
+            0
+        } else {
+            console::Term::stdout().size().1
+        };
+        return Ok(write!(
+            output,
+            "{}",
+            columns(&one_directory(node, wanted)?, width.into())
+        )?);
+    }
+    for entry in entries(node, all_below) {
+        let entry = Entry::deserialize(entry?)?;
+        writeln!(output, "{}", entry.line(&entry.path, wanted.long))?;
+    }
+    Ok(())
+}
+
+/// Returns the lines for a directory; if there is none, for the names that begin so.
+fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
+    let lines = |query: &str| -> anyhow::Result<Vec<String>> {
+        let line = |entry: anyhow::Result<Value>| {
+            let entry = Entry::deserialize(entry?)?;
+            Ok(entry.line(
+                &printable(entry.path.rsplit('/').next().unwrap_or_default()),
+                wanted.long,
+            ))
+        };
+        entries(node, format!("{query}={}", encoded(&wanted.prefix)))
+            .map(line)
+            .collect()
+    };
+    match lines("dir") {
+        Err(none) if is_refusal(&none, "not_found") => Some(lines("recursive=false&prefix")?)
+            .filter(|lines| !lines.is_empty())
+            .ok_or(none),
+        lines => lines,
+    }
+}
+
+/// Returns the entries of all pages of a listing.
+fn entries(node: &Node, query: String) -> impl Iterator<Item = anyhow::Result<Value>> {
+    let mut next = Some(String::new());
+    let pages = std::iter::from_fn(move || {
+        let asked = node.send(
+            &Method::GET,
+            &format!("/files?kind=all&limit=10000&{query}{}", next.take()?),
+        );
+        Some(asked.and_then(|response| {
+            next = next_page(response.headers());
+            response.json::<Vec<Value>>().context("the list of files")
+        }))
+    });
+    pages.flat_map(|page| match page {
+        Ok(page) => page.into_iter().map(Ok).collect(),
+        Err(error) => vec![Err(error)],
+    })
+}
+
+fn next_page(headers: &HeaderMap) -> Option<String> {
+    let next = headers.get(NEXT)?.to_str().ok()?;
+    Some(format!("&after={next}"))
+}
+
+/// What is below a directory, as in `GET /usage`.
+#[derive(Deserialize)]
+struct Usage {
+    name: String,
+    bytes: u64,
+    files: u64,
+}
+
+/// Prints how much is below `directory` and its sub-directories.
+pub fn usage(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::Result<()> {
+    let asked = node.send_with(
+        &Method::GET,
+        &format!("/usage/{}", encoded(directory)),
+        |request| match fresh {
+            true => request.header(CACHE_CONTROL, "max-age=0"),
+            false => request,
+        },
+    );
+    let (report, mut output): (Value, _) = (asked?.json()?, io::stdout().lock());
+    if json {
+        return Ok(writeln!(output, "{report}")?);
+    }
+    writeln!(output, "{:>10} {:>10}  DIRECTORY", "SIZE", "FILES")?;
+    let mut row =
+        |usage: &Usage, name: &str| writeln!(output, "{:>10} {:>10}  {name}", size(usage.bytes), usage.files);
+    for below in Vec::<Usage>::deserialize(&report["largest"])?.iter().rev() {
+        row(below, &format!("{}/", printable(&below.name)))?;
+    }
+    Ok(row(&Usage::deserialize(&report["total"])?, "in all")?)
+}

@@ -1,0 +1,40 @@
+//! The settings file of the node on this machine.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use quorumfs_proto::settings_text;
+use serde::Deserialize;
+
+/// The settings that this command uses, as in the file of a node.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Settings {
+    pub slot: Option<usize>,
+    pub members: Vec<String>,
+    pub grpc: Option<String>,
+    pub http: Option<String>,
+    pub listen_grpc: Option<String>,
+    pub listen_http: Option<String>,
+    pub data: Option<PathBuf>,
+    pub tls_ca: Option<PathBuf>,
+    pub tls_cert: Option<PathBuf>,
+    pub tls_key: Option<PathBuf>,
+}
+
+impl Settings {
+    /// Reads `file`; `None` if there is none.
+    pub fn read(file: &Path) -> anyhow::Result<Option<Settings>> {
+        let read = || match std::fs::read(file) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            bytes => anyhow::Ok(Some(toml::from_str(&settings_text::decode(&bytes?)?)?)),
+        };
+        read().with_context(|| file.display().to_string())
+    }
+
+    /// The address by which other nodes reach this one.
+    pub fn own(&self) -> Option<&str> {
+        let member = self.slot.and_then(|slot| self.members.get(slot.checked_sub(1)?));
+        self.grpc.as_ref().or(member).map(String::as_str)
+    }
+}
