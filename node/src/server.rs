@@ -56,6 +56,7 @@ use quorumfs_node_parts::membership::renounce::{Leave, Renounced, Renouncing};
 use quorumfs_node_parts::node::{Node, Parts};
 use quorumfs_node_parts::observe::clock::{ClockMonitor, StampClock};
 use quorumfs_node_parts::observe::health::HealthMonitor;
+use quorumfs_node_parts::observe::metrics::{Metrics, summary};
 use quorumfs_node_parts::observe::survey::Survey;
 use quorumfs_node_parts::replication::PeerChunks;
 use quorumfs_node_parts::replication::placement::Placement;
@@ -146,10 +147,12 @@ async fn serve_with(
 
     let summary_interval = Duration::from_secs(config.metrics_summary_s);
     node.tasks()
-        .supervise("metrics-summary", node.metrics().clone(), move |metrics| {
-            metrics.run(summary_interval)
-        });
+        .supervise("metrics-samples", node.metrics().clone(), Metrics::run);
     let watched = Arc::downgrade(&node);
+    node.tasks()
+        .supervise("metrics-summary", watched.clone(), move |node| {
+            summary::run(summary_interval, move || node.upgrade()?.reading())
+        });
     node.tasks()
         .supervise_until_done("history", watched, keep_history);
     let (stop, stopped) = watch::channel(false);

@@ -25,13 +25,14 @@ use crate::observe::health::HealthMonitor;
 use crate::observe::history::History;
 use crate::observe::judgement::{Facts, Judgement, Obstacle, judge};
 use crate::observe::metrics::Metrics;
+use crate::observe::metrics::report::{MetricsReport, Sources, Standing};
 use crate::observe::survey::Survey;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentStore;
-use quorumfs_metadata::MetadataStore;
+use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_tasks::Tasks;
 use quorumfs_tls::{Certificates, ending};
 
@@ -103,6 +104,17 @@ pub struct Parts {
     pub survey: Arc<Survey>,
     /// Its certificates, if it uses TLS.
     pub certificates: Option<Arc<Certificates>>,
+}
+
+impl Parts {
+    /// Returns the number of live sessions: mounts, and nodes that serve REST.
+    pub fn living_sessions(&self) -> Result<usize, Failure> {
+        let sessions = self.metadata.view()?.sessions()?;
+        Ok(sessions
+            .iter()
+            .filter(|(_, record)| record.ended.is_none())
+            .count())
+    }
 }
 
 impl Node {
@@ -246,6 +258,45 @@ impl Node {
     /// Returns its metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
+    }
+
+    /// Reads all its counters; `None` while it is starting.
+    pub fn reading(&self) -> Option<MetricsReport> {
+        let parts = self.parts()?;
+        let recovery = parts.recovery.status();
+        let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
+        let offset_us = parts.health.clock().report().offset_us;
+        let locked_files = parts.metadata.view().ok().map(|view| view.locked_files());
+        let (leases, recalls) = parts.leases.counts();
+        let Judgement { state, may_fail, .. } = self.judgement();
+        let standing = Standing {
+            state,
+            may_fail,
+            peers_away: parts
+                .survey
+                .members()
+                .iter()
+                .filter(|member| member.is_away())
+                .count(),
+            missing_chunks: recovery.missing_chunks,
+            missing_bytes: recovery.missing_bytes,
+            lost_chunks: recovery.lost_chunks,
+            corrupt_copies,
+            repaired_copies,
+            clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),
+            sessions: parts.living_sessions().unwrap_or_default(),
+            locked_files: locked_files.and_then(Result::ok).unwrap_or_default(),
+            leases,
+            recalls,
+        };
+        let sources = Sources {
+            consensus: &parts.consensus,
+            content: &parts.content,
+            space: &parts.space,
+            placement: &parts.placement,
+            tasks: &self.tasks,
+        };
+        Some(MetricsReport::gather(&self.metrics, sources, standing))
     }
 
     /// Returns what it saw in the last hour.

@@ -89,6 +89,13 @@ pub struct Snapshot {
     buckets: Histogram,
 }
 
+/// In a report, durations are shown by their [`Latency`].
+impl Serialize for Snapshot {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.latency().serialize(serializer)
+    }
+}
+
 impl Snapshot {
     /// Returns the values of both snapshots together.
     pub fn merged(&self, other: &Snapshot) -> Snapshot {

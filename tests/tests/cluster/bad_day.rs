@@ -25,6 +25,10 @@ fn assert_stopped(cluster: &Cluster<'_>, slot: usize, sentence: &str) {
     cluster.http(slot).get("/readyz").expect(&[503]);
     let metrics = cluster.http(slot).get("/metrics?format=prometheus").text();
     assert!(metrics.contains("\nquorumfs_writable 0\n"), "{metrics}");
+    assert!(
+        metrics.contains("\nquorumfs_refusals_total{reason=\"not_leader\"} "),
+        "{metrics}"
+    );
 }
 
 #[test]

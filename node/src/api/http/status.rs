@@ -245,7 +245,7 @@ pub fn status(node: &Node) -> StatusReport {
             capacity_bytes,
             available_bytes,
         }),
-        sessions: living_sessions(parts).ok(),
+        sessions: parts.living_sessions().ok(),
         clock: Some(parts.health.clock().report()),
         frees_directories: frees_directories(parts).ok(),
         ..nothing
@@ -275,13 +275,4 @@ fn about(member: &Member) -> StatusNode {
         grpc_address: member.addresses.grpc.clone(),
         http_address: member.addresses.http.clone(),
     }
-}
-
-/// Returns the number of live sessions: mounts, and nodes that serve REST.
-pub fn living_sessions(parts: &Parts) -> Result<usize, Failure> {
-    let sessions = parts.metadata.view()?.sessions()?;
-    Ok(sessions
-        .iter()
-        .filter(|(_, record)| record.ended.is_none())
-        .count())
 }

@@ -6,15 +6,12 @@
 //! The crate's own counters and registry are not used: the same numbers are shown as JSON with quantiles, which its
 //! histograms do not keep, so what was counted is converted when it is asked for.
 
-use std::sync::atomic::Ordering;
-
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
-use quorumfs_measure::{CallCounter, Snapshot};
+use quorumfs_measure::Snapshot;
 
-use super::Metrics;
-use super::kinds::{Endpoint, OperationKind, Origin, RefusalKind};
-use super::report::{MetricsReport, Sources};
+use super::report::{HttpRow, MetricsReport, OperationRow, ReplicationReport, Standing};
+use crate::observe::judgement::ClusterState;
 
 const NANOS_PER_SECOND: f64 = 1e9;
 
@@ -53,65 +50,35 @@ macro_rules! table {
     };
 }
 
-/// How the cluster is, as far as this node knows: what an administrator wants to be told of.
-#[derive(Clone, Copy, Debug)]
-pub struct Standing {
-    /// Whether writes can be acknowledged.
-    pub writable: bool,
-    /// Other members whose last probe failed.
-    pub peers_away: usize,
-    /// Chunks that this node should hold and does not.
-    pub missing_chunks: u64,
-    /// Their bytes.
-    pub missing_bytes: u64,
-    /// Missing chunks that no node has, although all answered.
-    pub lost_chunks: u64,
-    /// Copies on this node that were found to be bad since it started.
-    pub corrupt_copies: u64,
-    /// Bad copies that were replaced.
-    pub repaired_copies: u64,
-    /// How far this node's clock is from the time of its NTP servers, in seconds, if that is known.
-    pub clock_offset_s: Option<f64>,
-    /// Mounts, and nodes that serve REST.
-    pub sessions: usize,
-    /// Files with locks that the cluster knows.
-    pub locked_files: usize,
-    /// Leases on files and directories that this node has granted, as the leader.
-    pub leases: usize,
-    /// Recalls of leases that it has sent.
-    pub recalls: u64,
-}
-
 /// Returns all metrics in Prometheus' text format.
 ///
 /// # Errors
 /// Only if a metric has no value, which is a defect of this program.
-pub fn text(
-    metrics: &Metrics,
-    sources: Sources<'_>,
-    standing: Standing,
-) -> Result<String, prometheus::Error> {
-    let report = MetricsReport::gather(metrics, sources);
-    let measured = sources.consensus.measured();
+pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     let mut families = Families::default();
-    operations(&mut families, metrics);
-    http(&mut families, metrics);
-    replication(&mut families, metrics, &report);
-    node(&mut families, &report);
-    standing.add_to(&mut families);
-    let tasks = sources.tasks.report();
-    let failures = tasks
+    operations(&mut families, &report.operations);
+    http(&mut families, &report.http);
+    replication(&mut families, &report.replication);
+    node(&mut families, report);
+    report.standing.add_to(&mut families);
+    let failures = report
+        .tasks
         .iter()
         .map(|task| counter(&[("task", task.name)], task.failures));
-    let content_flushes = sources.content.flush_times();
-    let entries = histogram(&[], &measured.flush_entries, &BOUNDS_ENTRIES, 1.0);
+    let refusals = report
+        .refusals
+        .iter()
+        .map(|row| counter(&[("reason", row.reason)], row.count));
+    let entries = histogram(&[], &report.raft.flush_entries, &BOUNDS_ENTRIES, 1.0);
     table! { families.add_counter:
         "quorumfs_task_failures_total" "Failures of a background task, each followed by a restart." failures.collect(),
+        "quorumfs_refusals_total" "Calls that were not decided on this node." refusals.collect(),
     }
     table! { families.add_durations:
-        "quorumfs_raft_flush_duration_seconds" "Durations of the flushes of the log." &measured.flush_times,
-        "quorumfs_raft_apply_duration_seconds" "Time to apply a batch of entries." &measured.applies,
-        "quorumfs_content_flush_duration_seconds" "Durations of the flushes of the content store." &content_flushes,
+        "quorumfs_raft_commit_duration_seconds" "Time from a command's proposal to its result." &report.raft.commit_latency,
+        "quorumfs_raft_flush_duration_seconds" "Durations of the flushes of the log." &report.raft.flush_latency,
+        "quorumfs_raft_apply_duration_seconds" "Time to apply a batch of entries." &report.raft.apply_latency,
+        "quorumfs_content_flush_duration_seconds" "Durations of the flushes of the content store." &report.content.flush_latency,
     }
     table! { families.add_histogram:
         "quorumfs_raft_flush_entries" "Entries made durable by one flush of the log." vec![entries],
@@ -126,8 +93,10 @@ pub fn text(
 impl Standing {
     fn add_to(self, families: &mut Families) {
         table! { families.add_gauge:
-            "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(u8::from(self.writable)),
-            "quorumfs_peers_away" "Other members whose last probe failed." self.peers_away as f64,
+            "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(self.state != ClusterState::Stopped),
+            "quorumfs_well" "1 if nothing needs attention, else 0." f64::from(self.state == ClusterState::Well),
+            "quorumfs_nodes_may_fail" "Further nodes that may fail now." self.may_fail as f64,
+            "quorumfs_peers_away" "Other members that do not answer." self.peers_away as f64,
             "quorumfs_missing_chunks" "Chunks that this node should hold and does not." self.missing_chunks as f64,
             "quorumfs_missing_bytes" "Bytes of the missing chunks." self.missing_bytes as f64,
             "quorumfs_lost_chunks" "Missing chunks that no node has, although all answered." self.lost_chunks as f64,
@@ -232,52 +201,30 @@ fn histogram(labels: Labels<'_>, snapshot: &Snapshot, bounds: &[u64], unit: f64)
     metric
 }
 
-fn operations(families: &mut Families, metrics: &Metrics) {
-    let (mut counts, mut failures, mut bytes, mut durations) = (vec![], vec![], vec![], vec![]);
-    for origin in Origin::ALL {
-        for kind in OperationKind::ALL {
-            let calls: &CallCounter = metrics.operation(origin, kind);
-            if calls.count() == 0 {
-                continue;
-            }
-            let labels = [("kind", kind.name()), ("origin", origin.name())];
-            let snapshot = calls.snapshot();
-            counts.push(counter(&labels, snapshot.durations.count()));
-            failures.push(counter(&labels, snapshot.failures));
-            bytes.push(counter(&labels, snapshot.bytes));
-            durations.push(duration(&labels, &snapshot.durations));
-        }
-    }
-    let refusals = RefusalKind::ALL.into_iter().map(|kind| {
-        let labels = [("reason", kind.name())];
-        counter(&labels, metrics.refusals(kind))
-    });
+fn operations(families: &mut Families, rows: &[OperationRow]) {
+    let labels = |row: &OperationRow| [("kind", row.kind), ("origin", row.origin.name())];
+    let each =
+        |value: fn(&OperationRow) -> u64| rows.iter().map(|row| counter(&labels(row), value(row))).collect();
+    let durations = rows.iter().map(|row| duration(&labels(row), &row.latency));
     table! { families.add_counter:
-        "quorumfs_operations_total" "Operations on files, by kind and origin." counts,
-        "quorumfs_operation_failures_total" "Operations that were answered with an error." failures,
-        "quorumfs_operation_bytes_total" "Bytes of content that operations moved." bytes,
-        "quorumfs_refusals_total" "Calls that were not decided on this node." refusals.collect(),
+        "quorumfs_operations_total" "Operations on files, by kind and origin." each(|row| row.count),
+        "quorumfs_operation_failures_total" "Operations that were answered with an error." each(|row| row.failures),
+        "quorumfs_operation_bytes_total" "Bytes of content that operations moved." each(|row| row.bytes),
     }
     table! { families.add_histogram:
-        "quorumfs_operation_duration_seconds" "Durations of operations on this node." durations,
+        "quorumfs_operation_duration_seconds" "Durations of operations on this node." durations.collect(),
     }
 }
 
-fn http(families: &mut Families, metrics: &Metrics) {
+fn http(families: &mut Families, rows: &[HttpRow]) {
     let (mut counts, mut bytes, mut durations) = (vec![], vec![], vec![]);
-    for endpoint in Endpoint::ALL {
-        let (calls, classes) = metrics.http_requests(endpoint);
-        if calls.count() == 0 {
-            continue;
+    for row in rows {
+        let endpoint = ("endpoint", row.endpoint);
+        for status in &row.statuses {
+            counts.push(counter(&[endpoint, ("status", status.class)], status.count));
         }
-        for (class, count) in super::STATUS_CLASSES.into_iter().zip(classes) {
-            let labels = [("endpoint", endpoint.name()), ("status", class)];
-            counts.push(counter(&labels, count));
-        }
-        let labels = [("endpoint", endpoint.name())];
-        let snapshot = calls.snapshot();
-        bytes.push(counter(&labels, snapshot.bytes));
-        durations.push(duration(&labels, &snapshot.durations));
+        bytes.push(counter(&[endpoint], row.bytes));
+        durations.push(duration(&[endpoint], &row.latency));
     }
     table! { families.add_counter:
         "quorumfs_http_requests_total" "HTTP requests, by endpoint and class of the status." counts,
@@ -288,36 +235,31 @@ fn http(families: &mut Families, metrics: &Metrics) {
     }
 }
 
-fn replication(families: &mut Families, metrics: &Metrics, report: &MetricsReport) {
-    let counted = &metrics.replication;
-    let (own, peer) = (counted.own_copies.snapshot(), counted.peer_copies.snapshot());
-    let brought = counted.to_quorum.snapshot();
-    let places = [("own", &own), ("peer", &peer)];
-    let bytes = places.map(|(place, copies)| counter(&[("place", place)], copies.bytes));
-    let failures = places.map(|(place, copies)| counter(&[("place", place)], copies.failures));
-    let durations = places.map(|(place, copies)| duration(&[("place", place)], &copies.durations));
-    let inline_bytes = counted.inline_bytes.load(Ordering::Relaxed);
+fn replication(families: &mut Families, report: &ReplicationReport) {
+    let (here, there) = (&[("place", "own")], &[("place", "peer")]);
+    let by_place = |own, all| vec![counter(here, own), counter(there, all - own)];
+    let durations = vec![
+        duration(here, &report.own_copy),
+        duration(there, &report.peer_copy),
+    ];
     table! { families.add_count:
-        "quorumfs_replication_chunks_total" "Chunks that clients sent to this node." brought.durations.count(),
-        "quorumfs_replication_chunk_failures_total" "Chunks that did not reach a quorum." brought.failures,
-        "quorumfs_replication_bytes_total" "Bytes of chunks that reached a quorum, each counted once." brought.bytes,
-        "quorumfs_replication_inline_bytes_total" "Bytes of content that came inside commands." inline_bytes,
-        "quorumfs_raft_commit_failures_total" "Commands that were not decided on this node." metrics.commits.failures(),
+        "quorumfs_replication_chunks_total" "Chunks that clients sent to this node." report.chunks,
+        "quorumfs_replication_chunk_failures_total" "Chunks that did not reach a quorum." report.failures,
+        "quorumfs_replication_bytes_total" "Bytes of chunks that reached a quorum, each counted once." report.bytes,
+        "quorumfs_replication_inline_bytes_total" "Bytes of content that came inside commands." report.inline_bytes,
     }
     table! { families.add_counter:
-        "quorumfs_replication_copied_bytes_total" "Bytes of copies made, by place." bytes.into(),
-        "quorumfs_replication_copy_failures_total" "Copies that could not be made, by place." failures.into(),
+        "quorumfs_replication_copied_bytes_total" "Bytes of copies made, by place." by_place(report.own_copied_bytes, report.copied_bytes),
+        "quorumfs_replication_copy_failures_total" "Copies that could not be made, by place." by_place(report.own_failed_copies, report.failed_copies),
     }
     table! { families.add_histogram:
-        "quorumfs_replication_copy_duration_seconds" "Time until one node had a chunk on disk, by place." durations.into(),
+        "quorumfs_replication_copy_duration_seconds" "Time until one node had a chunk on disk, by place." durations,
     }
-    let (to_all, commits) = (counted.to_all.snapshot(), metrics.commits.snapshot().durations);
     table! { families.add_durations:
-        "quorumfs_replication_quorum_duration_seconds" "Time until a quorum had a chunk on disk." &brought.durations,
-        "quorumfs_replication_all_duration_seconds" "Time until all nodes had a chunk on disk." &to_all,
-        "quorumfs_raft_commit_duration_seconds" "Time from a command's proposal to its result." &commits,
+        "quorumfs_replication_quorum_duration_seconds" "Time until a quorum had a chunk on disk." &report.time_to_quorum,
+        "quorumfs_replication_all_duration_seconds" "Time until all nodes had a chunk on disk." &report.time_to_all,
     }
-    if let Some(factor) = report.replication.overhead_factor {
+    if let Some(factor) = report.overhead_factor {
         table! { families.add_gauge:
             "quorumfs_replication_overhead_ratio" "Bytes copied for each byte of chunks received." factor,
         }
@@ -353,6 +295,7 @@ fn node(families: &mut Families, report: &MetricsReport) {
         "quorumfs_mount_cache_bytes" "Bytes in the caches of these mounts." report.caches.mount_bytes as f64,
     }
     table! { families.add_count:
+        "quorumfs_raft_commit_failures_total" "Commands that were not decided on this node." raft.commit_failures,
         "quorumfs_raft_flushes_total" "Flushes of the log." raft.flushes,
         "quorumfs_raft_entries_flushed_total" "Entries made durable." raft.entries_flushed,
         "quorumfs_raft_entries_applied_total" "Entries applied since the node started." raft.entries_applied,
@@ -363,6 +306,9 @@ fn node(families: &mut Families, report: &MetricsReport) {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Metrics;
+    use super::super::kinds::{OperationKind, Origin};
+    use super::super::report::calls;
     use super::*;
     use quorumfs_measure::{Distribution, Ending};
     use std::time::Duration;
@@ -375,7 +321,7 @@ mod tests {
             counter.record(Ending::Done, 10, Duration::from_micros(micros));
         }
         let mut families = Families::default();
-        operations(&mut families, &metrics);
+        operations(&mut families, &calls(&metrics).0);
         families.0.retain(|family| !family.get_metric().is_empty());
         let mut text = String::new();
         TextEncoder::new().encode_utf8(&families.0, &mut text).unwrap();
@@ -386,7 +332,6 @@ mod tests {
         has("quorumfs_operation_duration_seconds_bucket{kind=\"create\",origin=\"rest\",le=\"0.0005\"} 2");
         has("quorumfs_operation_duration_seconds_bucket{kind=\"create\",origin=\"rest\",le=\"+Inf\"} 4");
         has("quorumfs_operation_duration_seconds_count{kind=\"create\",origin=\"rest\"} 4");
-        has("quorumfs_refusals_total{reason=\"not_leader\"} 0");
     }
 
     #[test]

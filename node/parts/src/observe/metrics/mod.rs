@@ -1,6 +1,6 @@
-//! The metrics of this node: operations by kind and origin, HTTP requests, replication, commits; and their uses: a
-//! report ([`report`]), Prometheus' text ([`exposition`]), an analysis ([`tradeoffs`]), a line in the log
-//! ([`summary`]).
+//! The metrics of this node: operations by kind and origin, HTTP requests, replication, commits. [`Metrics`] is the one
+//! registry and [`report`] the one reading of it, from which Prometheus' text ([`exposition`]), an analysis ([`tradeoffs`]) and a line
+//! in the log ([`summary`]) are printed.
 //!
 //! Recording is a few relaxed atomic additions (see [`quorumfs_measure`]), without allocation and without a lock,
 //! except for a shared lock that finds the origin of a call's session. Present rates come from samples taken once a
@@ -206,13 +206,11 @@ impl Metrics {
         origin
     }
 
-    /// Samples once a second, and logs a summary every `summary_interval` if something happened; never returns.
-    pub async fn run(self: Arc<Self>, summary_interval: Duration) {
-        let mut summary = summary::Summary::new(&self, summary_interval);
+    /// Samples once a second; never returns.
+    pub async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await;
             self.sample();
-            summary.log_if_due(&self);
         }
     }
 

@@ -1,4 +1,5 @@
-//! `GET /metrics` as JSON: all counters, with quantiles and rates.
+//! One reading of all counters of a node. It is `GET /metrics` as JSON; Prometheus' text, the line in the log and the trade-offs
+//! are printed from it, and read no counter themselves.
 
 use std::sync::atomic::Ordering;
 
@@ -11,11 +12,12 @@ use super::memory::MemoryReport;
 use super::mounts::MountRow;
 use super::window::Rate;
 use super::{Metrics, STATUS_CLASSES};
+use crate::observe::judgement::ClusterState;
 use crate::replication::placement::Placement;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::{Consensus, Role};
 use quorumfs_content::ContentStore;
-use quorumfs_tasks::Tasks;
+use quorumfs_tasks::{TaskReport, Tasks};
 
 /// The counters of a node since it started. Durations are in microseconds.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -51,6 +53,10 @@ pub struct MetricsReport {
     pub space: SpaceReport,
     /// The reports of the mounts; only the leader receives them.
     pub mounts: Vec<MountRow>,
+    /// How the cluster is.
+    pub standing: Standing,
+    /// The background tasks.
+    pub tasks: Vec<TaskReport>,
 }
 
 /// The throughput of the last seconds.
@@ -86,6 +92,37 @@ impl Throughput {
     }
 }
 
+/// How the cluster is, as far as this node knows: what an administrator wants to be told of.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+pub struct Standing {
+    /// The state, as in the judgement of `/status`.
+    pub state: ClusterState,
+    /// Number of further nodes that may fail now.
+    pub may_fail: usize,
+    /// Other members that do not answer.
+    pub peers_away: usize,
+    /// Chunks that this node should hold and does not.
+    pub missing_chunks: u64,
+    /// Their bytes.
+    pub missing_bytes: u64,
+    /// Missing chunks that no node has, although all answered.
+    pub lost_chunks: u64,
+    /// Copies on this node that were found to be bad since it started.
+    pub corrupt_copies: u64,
+    /// Bad copies that were replaced.
+    pub repaired_copies: u64,
+    /// How far this node's clock is from the time of its NTP servers, in seconds, if that is known.
+    pub clock_offset_s: Option<f64>,
+    /// Mounts, and nodes that serve REST.
+    pub sessions: usize,
+    /// Files with locks that the cluster knows.
+    pub locked_files: usize,
+    /// Leases on files and directories that this node has granted, as the leader.
+    pub leases: usize,
+    /// Recalls of leases that it has sent.
+    pub recalls: u64,
+}
+
 /// Counters of one kind of operation.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct OperationRow {
@@ -104,7 +141,8 @@ pub struct OperationRow {
     /// Bytes of content that they moved.
     pub bytes: u64,
     /// Durations on this node.
-    pub latency: Latency,
+    #[schema(value_type = Latency)]
+    pub latency: Snapshot,
     /// Present rate per second.
     pub per_s: f64,
     /// Present bytes per second.
@@ -134,7 +172,8 @@ pub struct HttpRow {
     /// Bytes of bodies: of the requests for uploads, of the responses for all others.
     pub bytes: u64,
     /// Time from the head of the request to the end of the response's body.
-    pub latency: Latency,
+    #[schema(value_type = Latency)]
+    pub latency: Snapshot,
     /// Present rate per second.
     pub per_s: f64,
     /// Present bytes per second.
@@ -151,7 +190,7 @@ pub struct StatusRow {
 }
 
 /// Replication of the chunks that clients sent to this node (as the leader).
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ReplicationReport {
     /// Number of nodes that should hold each chunk.
     pub copies: usize,
@@ -164,17 +203,25 @@ pub struct ReplicationReport {
     /// Bytes of the chunks that did.
     pub bytes: u64,
     /// Time until a quorum had the chunk on disk: the client waits for it.
-    pub time_to_quorum: Latency,
+    #[schema(value_type = Latency)]
+    pub time_to_quorum: Snapshot,
     /// Time until all had it on disk.
-    pub time_to_all: Latency,
+    #[schema(value_type = Latency)]
+    pub time_to_all: Snapshot,
     /// Time until this node had it on disk.
-    pub own_copy: Latency,
+    #[schema(value_type = Latency)]
+    pub own_copy: Snapshot,
     /// Time until another node had it on disk.
-    pub peer_copy: Latency,
+    #[schema(value_type = Latency)]
+    pub peer_copy: Snapshot,
     /// Copies that could not be made; recovery makes them later.
     pub failed_copies: u64,
+    /// Those of them that were for this node.
+    pub own_failed_copies: u64,
     /// Bytes of all copies made, including those of this node.
     pub copied_bytes: u64,
+    /// Bytes of the copies on this node.
+    pub own_copied_bytes: u64,
     /// Bytes copied for each byte received; null if nothing was received.
     pub overhead_factor: Option<f64>,
     /// Bytes of content inside commands; each node writes them to its log and to its content store.
@@ -202,21 +249,27 @@ pub struct RaftReport {
     /// Commands that were not decided on this node.
     pub commit_failures: u64,
     /// Time from the proposal to the result: a quorum has flushed the entry and this node has applied it.
-    pub commit_latency: Latency,
+    #[schema(value_type = Latency)]
+    pub commit_latency: Snapshot,
     /// Entries applied since the node started.
     pub entries_applied: u64,
     /// Time to apply a batch of entries.
-    pub apply_latency: Latency,
+    #[schema(value_type = Latency)]
+    pub apply_latency: Snapshot,
     /// Flushes of the log.
     pub flushes: u64,
     /// Durations of the flushes.
-    pub flush_latency: Latency,
+    #[schema(value_type = Latency)]
+    pub flush_latency: Snapshot,
     /// Entries made durable.
     pub entries_flushed: u64,
     /// Mean number of entries in a flush that had any.
     pub entries_per_flush: f64,
     /// Largest number of entries in a flush.
     pub entries_per_flush_max: u64,
+    /// The distribution of these numbers.
+    #[serde(skip)]
+    pub flush_entries: Snapshot,
     /// Bytes of the log's files.
     pub log_bytes: u64,
     /// Rounds of the read barrier; many reads share one.
@@ -224,7 +277,7 @@ pub struct RaftReport {
 }
 
 /// The content store.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ContentReport {
     /// Number of chunks held.
     pub chunks: u64,
@@ -235,7 +288,8 @@ pub struct ContentReport {
     /// Number of flushes.
     pub flushes: u64,
     /// Durations of the flushes.
-    pub flush_latency: Latency,
+    #[schema(value_type = Latency)]
+    pub flush_latency: Snapshot,
     /// Mean number of puts for each flush.
     pub puts_per_flush: f64,
 }
@@ -283,17 +337,8 @@ pub struct Sources<'a> {
 
 impl MetricsReport {
     /// Returns all counters at this moment.
-    pub fn gather(metrics: &Metrics, sources: Sources<'_>) -> MetricsReport {
-        let (_, rates) = metrics.rates();
-        let kinds = OperationKind::ALL.len();
-        let (operation_rates, http_rates) = rates.split_at(Origin::ALL.len() * kinds);
-        let mut operations = Vec::new();
-        for origin in Origin::ALL {
-            for kind in OperationKind::ALL {
-                let rate = operation_rates[origin as usize * kinds + kind as usize];
-                operations.extend(operation_row(metrics, origin, kind, rate));
-            }
-        }
+    pub fn gather(metrics: &Metrics, sources: Sources<'_>, standing: Standing) -> MetricsReport {
+        let (operations, http) = calls(metrics);
         let mounts = metrics.mounts.rows();
         let own = sources.space.own();
         let memory = MemoryReport::gather(sources.consensus, sources.content);
@@ -311,10 +356,7 @@ impl MetricsReport {
                     count: metrics.refusals(kind),
                 })
                 .collect(),
-            http: Endpoint::ALL
-                .into_iter()
-                .filter_map(|endpoint| http_row(metrics, endpoint, http_rates[endpoint as usize]))
-                .collect(),
+            http,
             replication: replication(metrics, sources.consensus, sources.placement.copies()),
             raft: raft(metrics, sources.consensus),
             content: content(sources.content),
@@ -332,9 +374,40 @@ impl MetricsReport {
                 cluster_available_bytes: sources.space.cluster_bytes().1,
             },
             mounts,
+            standing,
+            tasks: sources.tasks.report(),
         }
     }
 }
+
+/// Returns the operations and the HTTP requests.
+pub(super) fn calls(metrics: &Metrics) -> (Vec<OperationRow>, Vec<HttpRow>) {
+    let (_, rates) = metrics.rates();
+    let (operation_rates, http_rates) = rates.split_at(Origin::ALL.len() * OperationKind::ALL.len());
+    let kinds = Origin::ALL
+        .into_iter()
+        .flat_map(|origin| OperationKind::ALL.map(|kind| (origin, kind)));
+    let operations = kinds
+        .zip(operation_rates)
+        .filter_map(|((origin, kind), rate)| operation_row(metrics, origin, kind, *rate));
+    let http = Endpoint::ALL
+        .into_iter()
+        .zip(http_rates)
+        .filter_map(|(endpoint, rate)| http_row(metrics, endpoint, *rate));
+    (operations.collect(), http.collect())
+}
+
+impl OperationRow {
+    /// Whether it counts one of these kinds.
+    pub fn is_of(&self, kinds: &[OperationKind]) -> bool {
+        kinds.iter().any(|kind| kind.name() == self.kind)
+    }
+}
+
+/// Keep-alives and the transfer of chunks are not operations on files.
+pub(super) const NOT_ON_FILES: [OperationKind; 2] = [OperationKind::Session, OperationKind::PutChunk];
+/// The operations whose bytes are written to files.
+pub(super) const WRITING: [OperationKind; 2] = [OperationKind::Write, OperationKind::Append];
 
 fn operation_row(metrics: &Metrics, origin: Origin, kind: OperationKind, rate: Rate) -> Option<OperationRow> {
     let counter = metrics.operation(origin, kind);
@@ -351,7 +424,7 @@ fn operation_row(metrics: &Metrics, origin: Origin, kind: OperationKind, rate: R
         failures: snapshot.failures,
         success_rate: 1.0 - snapshot.failures as f64 / count.max(1) as f64,
         bytes: snapshot.bytes,
-        latency: snapshot.durations.latency(),
+        latency: snapshot.durations,
         per_s: rate.count_per_s,
         bytes_per_s: rate.bytes_per_s,
     })
@@ -373,7 +446,7 @@ fn http_row(metrics: &Metrics, endpoint: Endpoint, rate: Rate) -> Option<HttpRow
         failures: snapshot.failures,
         statuses: statuses.collect(),
         bytes: snapshot.bytes,
-        latency: snapshot.durations.latency(),
+        latency: snapshot.durations,
         per_s: rate.count_per_s,
         bytes_per_s: rate.bytes_per_s,
     })
@@ -389,18 +462,15 @@ fn throughput(rates: &[Rate]) -> Throughput {
             .map(|(rate, _)| what(rate))
             .sum()
     };
-    // Keep-alives and the transfer of chunks are not operations on files.
-    let apart = [OperationKind::Session, OperationKind::PutChunk];
     let files: Vec<OperationKind> = OperationKind::ALL
         .into_iter()
-        .filter(|kind| !apart.contains(kind))
+        .filter(|kind| !NOT_ON_FILES.contains(kind))
         .collect();
-    let written = [OperationKind::Write, OperationKind::Append];
     Throughput {
         operations_per_s: of(&files, |rate| rate.count_per_s),
         failures_per_s: of(&files, |rate| rate.failures_per_s),
         read_bytes_per_s: of(&[OperationKind::Read], |rate| rate.bytes_per_s),
-        written_bytes_per_s: of(&written, |rate| rate.bytes_per_s),
+        written_bytes_per_s: of(&WRITING, |rate| rate.bytes_per_s),
         ..Throughput::default()
     }
 }
@@ -417,12 +487,14 @@ fn replication(metrics: &Metrics, consensus: &Consensus, copies: usize) -> Repli
         chunks: brought.durations.count(),
         failures: brought.failures,
         bytes: brought.bytes,
-        time_to_quorum: brought.durations.latency(),
-        time_to_all: counted.to_all.snapshot().latency(),
-        own_copy: own.durations.latency(),
-        peer_copy: peer.durations.latency(),
+        time_to_quorum: brought.durations,
+        time_to_all: counted.to_all.snapshot(),
+        own_copy: own.durations,
+        peer_copy: peer.durations,
         failed_copies: own.failures + peer.failures,
         copied_bytes,
+        own_failed_copies: own.failures,
+        own_copied_bytes: own.bytes,
         overhead_factor: ratio(copied_bytes, brought.bytes),
         inline_bytes: counted.inline_bytes.load(Ordering::Relaxed),
     }
@@ -441,14 +513,15 @@ fn raft(metrics: &Metrics, consensus: &Consensus) -> RaftReport {
         applied_index: status.applied,
         commits: commits.durations.count() - commits.failures.min(commits.durations.count()),
         commit_failures: commits.failures,
-        commit_latency: commits.durations.latency(),
+        commit_latency: commits.durations,
         entries_applied: measured.entries_applied,
-        apply_latency: measured.applies.latency(),
+        apply_latency: measured.applies,
         flushes: status.log.flushes,
-        flush_latency: measured.flush_times.latency(),
+        flush_latency: measured.flush_times,
         entries_flushed: status.log.entries_flushed,
         entries_per_flush: measured.flush_entries.mean(),
         entries_per_flush_max: measured.flush_entries.max(),
+        flush_entries: measured.flush_entries,
         log_bytes: status.log.bytes,
         barrier_rounds: status.barrier_rounds,
     }
@@ -457,19 +530,18 @@ fn raft(metrics: &Metrics, consensus: &Consensus) -> RaftReport {
 fn content(content: &ContentStore) -> ContentReport {
     let (chunks, bytes) = content.counts();
     let counts = content.flush_counts();
-    let times: Snapshot = content.flush_times();
     ContentReport {
         chunks,
         bytes,
         puts: counts.puts,
         flushes: counts.flushes,
-        flush_latency: times.latency(),
+        flush_latency: content.flush_times(),
         puts_per_flush: ratio(counts.puts, counts.flushes).unwrap_or_default(),
     }
 }
 
 /// Returns the number of voters of the newest configuration.
-pub fn voters(consensus: &Consensus) -> usize {
+fn voters(consensus: &Consensus) -> usize {
     consensus.voters().len().max(1)
 }
 

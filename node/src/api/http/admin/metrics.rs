@@ -8,19 +8,17 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use quorumfs_measure::Snapshot;
+use quorumfs_measure::Distribution;
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::parts;
-use crate::api::http::status::living_sessions;
 use quorumfs_node_http::files::error::{ApiError, ErrorBody};
 use quorumfs_node_parts::node::{Node, Parts};
-use quorumfs_node_parts::observe::metrics::Metrics;
-use quorumfs_node_parts::observe::metrics::exposition::{self, Standing};
-use quorumfs_node_parts::observe::metrics::kinds::{OperationKind, Origin};
-use quorumfs_node_parts::observe::metrics::report::{MetricsReport, Sources, voters};
+use quorumfs_node_parts::observe::metrics::exposition;
+use quorumfs_node_parts::observe::metrics::kinds::OperationKind;
+use quorumfs_node_parts::observe::metrics::report::MetricsReport;
 use quorumfs_node_parts::observe::metrics::tradeoffs::{self, Inputs, Tradeoffs};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
@@ -99,12 +97,11 @@ pub(super) async fn metrics(
     let Query(query) =
         query.map_err(|error| ApiError::bad_request("invalid_parameter", error.body_text()))?;
     let format = Format::select(&query, &headers)?;
-    let sources = sources(&node, parts(&node)?);
+    let report = reading(&node)?;
     let mut response = match format {
-        Format::Json => Json(MetricsReport::gather(node.metrics(), sources)).into_response(),
+        Format::Json => Json(report).into_response(),
         Format::Prometheus => {
-            let text = exposition::text(node.metrics(), sources, standing(&node, parts(&node)?))
-                .map_err(|error| ApiError::internal(error.to_string()))?;
+            let text = exposition::text(&report).map_err(|error| ApiError::internal(error.to_string()))?;
             ([(CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response()
         }
     };
@@ -130,81 +127,41 @@ pub(super) async fn metrics(
 )]
 pub(super) async fn tradeoffs(State(node): State<Arc<Node>>) -> Result<Json<Tradeoffs>, ApiError> {
     let parts = parts(&node)?;
-    Ok(Json(tradeoffs::analyse(&inputs(node.metrics(), parts))))
+    Ok(Json(tradeoffs::analyse(&inputs(reading(&node)?, parts))))
 }
 
-fn standing(node: &Node, parts: &Parts) -> Standing {
-    let recovery = parts.recovery.status();
-    let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
-    let offset_us = parts.health.clock().report().offset_us;
-    let locked_files = parts.metadata.view().ok().map(|view| view.locked_files());
-    let (leases, recalls) = parts.leases.counts();
-    Standing {
-        writable: node.judgement().is_writable(),
-        peers_away: parts
-            .survey
-            .members()
-            .iter()
-            .filter(|member| member.is_away())
-            .count(),
-        missing_chunks: recovery.missing_chunks,
-        missing_bytes: recovery.missing_bytes,
-        lost_chunks: recovery.lost_chunks,
-        corrupt_copies,
-        repaired_copies,
-        clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),
-        sessions: living_sessions(parts).unwrap_or_default(),
-        locked_files: locked_files.and_then(Result::ok).unwrap_or_default(),
-        leases,
-        recalls,
-    }
+fn reading(node: &Node) -> Result<MetricsReport, ApiError> {
+    node.reading()
+        .ok_or_else(|| ApiError::unavailable(node.not_ready()))
 }
 
-fn sources<'a>(node: &'a Node, parts: &'a Parts) -> Sources<'a> {
-    Sources {
-        consensus: &parts.consensus,
-        content: &parts.content,
-        space: &parts.space,
-        placement: &parts.placement,
-        tasks: node.tasks(),
-    }
-}
-
-fn inputs(metrics: &Metrics, parts: &Parts) -> Inputs {
-    let measured = parts.consensus.measured();
-    let counted = &metrics.replication;
-    let (own, peer) = (counted.own_copies.snapshot(), counted.peer_copies.snapshot());
-    let questions = [
-        OperationKind::Lookup,
-        OperationKind::GetAttributes,
-        OperationKind::Extents,
-    ];
+fn inputs(report: MetricsReport, parts: &Parts) -> Inputs {
+    let durations_of = |kinds: &[OperationKind]| {
+        let rows = report.operations.iter().filter(|row| row.is_of(kinds));
+        rows.fold(Distribution::new().snapshot(), |all, row| {
+            all.merged(&row.latency)
+        })
+    };
     Inputs {
-        nodes: voters(&parts.consensus),
+        nodes: report.raft.voters,
         replicas: parts.placement.replicas(),
         inline_bytes_max: INLINE_BYTES_MAX,
-        commits: metrics.commits.snapshot().durations,
-        log_flushes: measured.flush_times,
-        content_flushes: parts.content.flush_times(),
-        to_quorum: counted.to_quorum.snapshot().durations,
-        metadata_reads: merged_durations(metrics, &questions),
-        content_reads: merged_durations(metrics, &[OperationKind::Read]),
-        brought_bytes: counted.to_quorum.bytes(),
-        copied_bytes: own.bytes + peer.bytes,
-        own_copies: own.durations,
-        peer_copies: peer.durations,
-        available_bytes: parts.space.cluster_bytes().1,
+        commits: report.raft.commit_latency,
+        log_flushes: report.raft.flush_latency,
+        content_flushes: report.content.flush_latency,
+        to_quorum: report.replication.time_to_quorum,
+        metadata_reads: durations_of(&[
+            OperationKind::Lookup,
+            OperationKind::GetAttributes,
+            OperationKind::Extents,
+        ]),
+        content_reads: durations_of(&[OperationKind::Read]),
+        brought_bytes: report.replication.bytes,
+        copied_bytes: report.replication.copied_bytes,
+        own_copies: report.replication.own_copy,
+        peer_copies: report.replication.peer_copy,
+        available_bytes: report.space.cluster_available_bytes,
     }
-}
-
-/// Returns the durations of all operations of these kinds, of all origins.
-fn merged_durations(metrics: &Metrics, kinds: &[OperationKind]) -> Snapshot {
-    let counters = Origin::ALL
-        .into_iter()
-        .flat_map(|origin| kinds.iter().map(move |kind| metrics.operation(origin, *kind)));
-    let snapshots = counters.map(|counter| counter.snapshot().durations);
-    let merged = snapshots.reduce(|all, one| all.merged(&one));
-    merged.unwrap_or_else(|| quorumfs_measure::Distribution::new().snapshot())
 }
 
 #[cfg(test)]
