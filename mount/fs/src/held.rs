@@ -1,4 +1,4 @@
-//! A cluster to which the names of new files are told later.
+//! Delays creating the name of a new file until the file's first close.
 //!
 //! A program that creates a file waits for nobody: the file gets an inode that was made in advance, and its name, its
 //! attributes and its first content are one command, when the file is closed or synced, or after a second. That is
@@ -42,7 +42,7 @@ use crate::caches::held_files::{HeldFiles, OPERATIONS_PER_NAME, UNNAMED_PER_COMM
 /// Most names in one command: as many as it has room for with a change of each file.
 const NAMES_PER_COMMAND_MAX: usize = COMMAND_OPERATIONS_MAX / (2 * OPERATIONS_PER_NAME);
 
-/// A cluster to which the names of new files are told later; see the module documentation.
+/// Delays creating the name of a new file until the file's first close; see the module documentation.
 pub struct HoldsNames<C>(Arc<Shared<C>>);
 
 struct Shared<C> {

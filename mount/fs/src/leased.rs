@@ -1,4 +1,4 @@
-//! A cluster behind a cache of what the leases of this session keep true.
+//! Answers queries from memory while this session has a lease on the answer.
 //!
 //! Answers come from memory as long as the leases are held ([`crate::caches::lease_view`]). When another session changes
 //! something, the leader takes back what is outdated, and waits until this mount and its kernel have forgotten it. This

@@ -15,9 +15,8 @@ const README: &str = "README.md";
 const ADMINISTRATION: &str = "node/ADMINISTRATION.md";
 
 /// Commands that no test runs, and why.
-const NOT_RUN: [(&str, &str); 8] = [
+const NOT_RUN: [(&str, &str); 6] = [
     ("scripts/test.sh  ", "it runs this test"),
-    ("scripts/test.sh all", "it runs this test"),
     (
         "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb\n",
         "scripts/package.sh check installs the packages",
@@ -28,10 +27,6 @@ const NOT_RUN: [(&str, &str); 8] = [
     ),
     ("systemctl enable", "there is no systemd in a test"),
     ("quorumfs tls node a.example.org", "the same as for shorter names"),
-    (
-        "quorumfs --node a.example.org:8081 status",
-        "the same as for shorter names",
-    ),
     ("rsync -aHAX", "programs.rs has rsync"),
 ];
 
@@ -82,7 +77,7 @@ fn the_first_session_goes_as_the_readme_says() {
     // Where the README says /tmp/quorumfs there may be somebody's own sample; and /usr/share/doc may be large.
     let (state, documents) = (sandbox.make_folder("state"), sandbox.make_folder("share/doc"));
     shell(&format!("cp -a /usr/share/doc/[a-c]* '{}'", documents.display()));
-    let printed = block(README, "cd /tmp/quorumfs/mnt") + &block(README, "cluster.sh kill 1");
+    let printed = block(README, "cd /tmp/quorumfs/mnt");
     let printed = printed
         .replace("/tmp/quorumfs", &state.display().to_string())
         .replace("/usr/share", &sandbox.path("share").display().to_string());
@@ -126,6 +121,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     let all = machines(&sandbox, &programs, ["a", "b", "c", "d", "e", "desk"]);
     let [a, b, c, d, e, desk] = &all;
     a.run_checked(&block(ADMINISTRATION, "quorumfs tls init  "));
+    a.run_checked(&block(ADMINISTRATION, "node a --renew"));
     a.run_checked("for name in b c d e; do quorumfs tls node $name; done");
     for machine in &all {
         shell(&format!(
@@ -136,7 +132,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     }
 
     // The document has the second node; the others differ in what one expects.
-    let second = block(README, "quorumfs-node --slot 2");
+    let second = block(ADMINISTRATION, "quorumfs-node --slot 2");
     for (slot, (name, machine)) in ["a", "b", "c"].iter().zip(&all).enumerate() {
         let own = second
             .replace("--slot 2", &format!("--slot {}", slot + 1))
@@ -166,13 +162,13 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     let refused = desk.run("quorumfs-mount a:3030 /mnt/shared -o mount-timeout=2");
     assert!(!refused.status.success(), "without a certificate: {refused:?}");
     assert!(log_of("a").contains("a TLS handshake failed from=10.99.0.6"));
-    desk.run_checked(&block(README, "quorumfs-mount a:3030"));
+    desk.run_checked(&block(ADMINISTRATION, "quorumfs-mount a:3030"));
     assert_eq!(
         desk.run_checked("cat /mnt/shared/projects/plan.odt /mnt/projects/plan.odt"),
         "plan\nplan\n"
     );
     assert!(
-        desk.run_checked(&block(README, "user.quorumfs.statistics"))
+        desk.run_checked(&block(ADMINISTRATION, "user.quorumfs.statistics"))
             .starts_with('{')
     );
 
@@ -191,7 +187,8 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     run_each(
         desk,
         admin,
-        &block(README, "quorumfs members remove 4 5").replace("quorumfs top ", "timeout 3 quorumfs top "),
+        &block(ADMINISTRATION, "quorumfs members remove 4 5")
+            .replace("quorumfs top ", "timeout 3 quorumfs top "),
         |command| {
             match command.split_whitespace().nth(1) {
                 // They find that this machine does not compare its clock, for example.

@@ -1,4 +1,4 @@
-//! What a mount caches of the cluster's answers.
+//! What a mount keeps in memory: answers of the cluster, and changes that it holds back, of which there is no other copy.
 //!
 //! - [`attribute_changes`]: the rules of changes of attributes.
 //! - [`chunk_cache`]: bytes of chunks. Chunks are immutable, so entries are never stale.
@@ -10,7 +10,7 @@
 //! - [`page_tail`]: the kernel's pages beyond the end of a file.
 //! - [`page_versions`]: the content version of the kernel's pages of a file.
 //!
-//! These modules must not know handles or commands, and do no I/O.
+//! These modules do no I/O: their callers ask the cluster and send the commands.
 
 pub mod attribute_changes;
 pub mod chunk_cache;
