@@ -83,6 +83,7 @@ pub(in crate::api) struct Permitted {
     responses(
         (status = 200, description = "Its scope and its directory", body = Permitted),
         (status = 401, description = "No valid token is shown", body = ErrorBody),
+        (status = 404, description = "The node serves without tokens", body = ErrorBody),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]
