@@ -70,16 +70,25 @@ enum State {
 
 impl Judgement {
     /// Stands in for that of a node whose program makes none. It promises nothing: such a node does not tell who stands aside.
-    fn of_older_node(own: &Own, members: &[Member]) -> Judgement {
+    fn of_older_node(own: &Own, members: &[Member], health: &Value, recovery: &Value) -> Judgement {
+        let texts = |field| Vec::<String>::deserialize(&health[field]).unwrap_or_default();
+        let (mut reasons, clocks) = (texts("problems"), texts("clock_problems"));
+        reasons.retain(|problem| !clocks.contains(problem));
+        reasons.extend(own.reason.clone());
+        let lost = recovery["lost_chunks"].as_u64().filter(|lost| *lost > 0);
+        reasons.extend(lost.map(|lost| format!("{lost} chunks are on no node that answers")));
         let answering = members.iter().filter(|member| member.says.is_some()).count();
         Judgement {
-            state: match (own.writable, answering == members.len()) {
+            state: match (
+                own.writable,
+                answering == members.len().max(1) && reasons.is_empty(),
+            ) {
                 (false, _) => State::Stopped,
                 (true, false) => State::Attention,
                 (true, true) => State::Well,
             },
             sentence: format!("{answering} of {} nodes answer.", members.len()),
-            reasons: own.reason.iter().cloned().collect(),
+            reasons,
             notices: vec![
                 "this node is older than this command; an upgraded one tells how many may fail".to_string(),
             ],
@@ -94,6 +103,7 @@ pub struct Status {
     space: Option<Space>,
     nodes: Value,
     members: Vec<Member>,
+    health: Value,
     recovery: Value,
 }
 
@@ -107,15 +117,18 @@ impl Status {
         let nodes: Value = node.get("/nodes").unwrap_or_else(|_| json!([]));
         let members: Vec<Member> = Deserialize::deserialize(&nodes)?;
         let mut own: Own = node.get("/status")?;
+        let [health, recovery] =
+            ["/health/status", "/recovery/status"].map(|path| node.get(path).unwrap_or_default());
         Ok(Status {
             judgement: own
                 .judgement
                 .take()
-                .unwrap_or_else(|| Judgement::of_older_node(&own, &members)),
+                .unwrap_or_else(|| Judgement::of_older_node(&own, &members, &health, &recovery)),
             space: own.cluster_space,
             nodes,
             members,
-            recovery: node.get("/recovery/status").unwrap_or_default(),
+            health,
+            recovery,
         })
     }
 
@@ -210,10 +223,9 @@ fn row([slot, role, address, held, free, calls, version]: [&str; 7]) -> String {
 pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     let status = Status::ask(node)?;
     if json {
-        let health: Value = node.get("/health/status").unwrap_or_default();
         say!(
             "{}",
-            json!({"judgement": status.judgement, "nodes": status.nodes, "health": health, "recovery": status.recovery})
+            json!({"judgement": status.judgement, "nodes": status.nodes, "health": status.health, "recovery": status.recovery})
         );
     } else {
         crate::output::print(&status.screen());
@@ -243,13 +255,14 @@ mod tests {
         ]);
         let members: Vec<Member> = Deserialize::deserialize(&nodes).unwrap();
         let own = Own::deserialize(json!({"writable": true})).unwrap();
-        let judgement = Judgement::of_older_node(&own, &members);
+        let judgement = Judgement::of_older_node(&own, &members, &Value::Null, &Value::Null);
         assert!(matches!(judgement.state, State::Attention));
         let shown = Status {
             judgement,
             space: None,
             nodes,
             members,
+            health: Value::Null,
             recovery: Value::Null,
         }
         .screen();

@@ -151,7 +151,6 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
         for slot in cluster.slots() {
             assert!(cluster.terminate(slot).success());
             cluster.start_node(slot);
-            // As the manual says.
             cluster.wait_status(slot, "one more may fail");
             let goal = rounds.load(Ordering::Relaxed) + 6;
             wait_for("both mounts work", HANG, || {
@@ -203,8 +202,15 @@ fn a_node_that_answers_and_cannot_follow_is_not_counted() {
     let cluster = start_old(&sandbox, FIRST);
     cluster.wait_at_rest();
     [1, 2].into_iter().for_each(|slot| cluster.restart(slot));
-    let (code, shown) = cluster.wait_status(1, "node 3 stands aside");
-    assert!(code == 1 && shown.contains("none may fail now"), "{shown}");
+    // Long enough for the first node to know what the third should have applied.
+    for _ in 0..8 {
+        let (code, shown) = cluster.wait_status(1, "3 of 3 nodes answer; ");
+        assert!(
+            code == 1 && shown.contains("none may fail now") && shown.contains("node 3 stands aside"),
+            "{shown}"
+        );
+        std::thread::sleep(std::time::Duration::from_millis(500));
+    }
     cluster.restart(3);
     cluster.wait_status(1, "one more may fail");
 }

@@ -138,7 +138,8 @@ impl Facts {
                 "This node stands aside until its state is rebuilt.".to_string()
             }
             (Some(Obstacle::Undecided(_)), _) if self.voters.is_quorum(answers) => {
-                "This node finds no leader with a majority. Programs wait until there is one.".to_string()
+                "This node finds no leader with a majority. Programs wait, unless the others have one."
+                    .to_string()
             }
             (Some(Obstacle::Undecided(_)), _) => {
                 format!("{nodes}: too few. Programs wait until a majority is back.")
@@ -151,17 +152,14 @@ impl Facts {
 
     fn reasons(&self) -> Vec<String> {
         let mut reasons = Vec::new();
-        reasons.extend(self.obstacle.as_ref().map(|obstacle| {
-            match obstacle {
-                Obstacle::Removed => {
-                    "this node was removed from its cluster: stop it; its data folder is not needed any more"
-                        .to_string()
-                }
-                Obstacle::Starting(why)
-                | Obstacle::Damaged(why)
-                | Obstacle::Undecided(why)
-                | Obstacle::Full(why) => why.clone(),
+        reasons.extend(self.obstacle.as_ref().map(|obstacle| match obstacle {
+            Obstacle::Removed => {
+                "a node that was removed can be stopped; its data folder is not needed any more".to_string()
             }
+            Obstacle::Starting(why)
+            | Obstacle::Damaged(why)
+            | Obstacle::Undecided(why)
+            | Obstacle::Full(why) => why.clone(),
         }));
         if self.lost_chunks > 0 {
             reasons.push(format!(
@@ -170,6 +168,9 @@ impl Facts {
             ));
         }
         reasons.extend(self.warnings.iter().cloned());
+        if self.voters.iter().count() == 1 && self.members.len() > 1 {
+            reasons.push("only one node votes: it takes three for one of them to fail".to_string());
+        }
         // Without a leader each node stands aside, which is said already.
         let has_leader = !matches!(self.obstacle, Some(Obstacle::Undecided(_)));
         for NodeView {

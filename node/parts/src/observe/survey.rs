@@ -24,6 +24,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two rounds while all members take part, and while some do not.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
+/// Time within which a node that follows applies what is committed.
+const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// Chunks that are on their way to a node are missing there for a moment. After this time the node is healing.
 const HEALING_AFTER: Duration = Duration::from_secs(5);
 
@@ -124,20 +126,28 @@ pub struct Survey {
     transport: Arc<Transport>,
     health: Arc<HealthMonitor>,
     last: Mutex<Round>,
-    unconfirmed: Mutex<Option<Unconfirmed>>,
+    confirmation: Mutex<Option<Confirmation>>,
+    committed: Mutex<Committed>,
 }
 
 #[derive(Default)]
 struct Round {
     began: Option<Instant>,
-    /// The last entry that was committed when it began.
-    committed: u64,
     answers: BTreeMap<NodeId, Result<NodeSummary, String>>,
 }
 
-/// A confirmation that failed. Another term or a further commit shows that there is a majority again.
-struct Unconfirmed {
-    reason: String,
+/// What was committed a while ago. A node whose program does not tell whether it follows has applied that if it does.
+#[derive(Default)]
+struct Committed {
+    due: Option<u64>,
+    next: Option<(Instant, Option<u64>)>,
+}
+
+/// The last time that the leader was to confirm. After a failure, another term or a further commit shows that there is a
+/// majority again.
+struct Confirmation {
+    began: Instant,
+    failure: Option<String>,
     term: u64,
     committed: Option<u64>,
 }
@@ -150,7 +160,8 @@ impl Survey {
             transport,
             health,
             last: Mutex::default(),
-            unconfirmed: Mutex::default(),
+            confirmation: Mutex::default(),
+            committed: Mutex::default(),
         })
     }
 
@@ -166,21 +177,17 @@ impl Survey {
     /// Asks all members now, and has the leader confirmed if there is doubt. Takes at most 4 s.
     pub async fn ask_all(&self) {
         let began = Some(Instant::now());
-        let committed = self.consensus.status().committed.unwrap_or_default();
+        let due = self.index_due();
         let asked = self
             .consensus
             .members()
             .into_iter()
-            .map(|member| async move { (member.id, self.ask(&member).await) });
+            .map(|member| async move { (member.id, self.ask(&member, due).await) });
         let answers = futures::future::join_all(asked).await.into_iter().collect();
         {
             let mut last = self.last.lock();
             if last.began < began {
-                *last = Round {
-                    began,
-                    committed,
-                    answers,
-                };
+                *last = Round { began, answers };
             }
         }
         let mut sound = self.members();
@@ -193,28 +200,53 @@ impl Survey {
         }
     }
 
+    /// Returns an index that each node that follows has applied by now, once this node has followed for long enough to know one.
+    fn index_due(&self) -> Option<u64> {
+        let now = self
+            .consensus
+            .status()
+            .committed
+            .filter(|_| self.consensus.why_aside().is_none());
+        let mut committed = self.committed.lock();
+        if committed
+            .next
+            .is_none_or(|(since, _)| since.elapsed() >= APPLIED_WITHIN)
+        {
+            committed.due = committed
+                .next
+                .replace((Instant::now(), now))
+                .and_then(|(_, index)| index);
+        }
+        committed.due
+    }
+
     /// Has the leader confirm with a quorum that it leads, within 2 s; [`Survey::why_undecided`] tells the result.
     pub async fn confirm_leader(&self) {
         if self.consensus.why_aside().is_some() {
             return;
         }
-        let term = self.consensus.term();
+        let (began, term) = (Instant::now(), self.consensus.term());
         let failure = self.health.confirm_leader().await.err();
         let committed = self.consensus.status().committed;
-        *self.unconfirmed.lock() = failure.map(|reason| Unconfirmed {
-            reason,
-            term,
-            committed,
-        });
+        let mut last = self.confirmation.lock();
+        // One that timed out may end after a later one.
+        if last.as_ref().is_none_or(|last| last.began < began) {
+            *last = Some(Confirmation {
+                began,
+                failure,
+                term,
+                committed,
+            });
+        }
     }
 
     /// Returns why no command can be decided through this node now, if none can.
     pub fn why_undecided(&self) -> Option<String> {
         self.consensus.why_aside().or_else(|| {
             let now = self.consensus.status();
-            let unconfirmed = self.unconfirmed.lock();
-            let failed = unconfirmed.as_ref()?;
-            ((failed.term, failed.committed) == (now.term, now.committed)).then(|| failed.reason.clone())
+            let last = self.confirmation.lock();
+            let holds = |last: &&Confirmation| (last.term, last.committed) == (now.term, now.committed);
+            last.as_ref().filter(holds)?.failure.clone()
         })
     }
 
@@ -247,14 +279,14 @@ impl Survey {
         members.into_iter().map(view).collect()
     }
 
-    async fn ask(&self, member: &Member) -> Result<NodeSummary, String> {
-        let (committed_before, lacked) = {
+    async fn ask(&self, member: &Member, index_due: Option<u64>) -> Result<NodeSummary, String> {
+        let lacked = {
             let last = self.last.lock();
             let said = last
                 .answers
                 .get(&member.id)
                 .and_then(|answer| answer.as_ref().ok());
-            (last.committed, said.and_then(|said| said.lacks_since))
+            said.and_then(|said| said.lacks_since)
         };
         let mut peer = self
             .transport
@@ -267,8 +299,9 @@ impl Survey {
             .into_inner();
         let aside = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
-            None => (status.applied_index < committed_before)
-                .then(|| "its program is older, and is behind with the log; upgrade it".to_string()),
+            None => index_due
+                .is_none_or(|due| status.applied_index < due)
+                .then(|| "its program is older, and is not seen to follow the log; upgrade it".to_string()),
         };
         Ok(NodeSummary {
             capacity_bytes: status.capacity_bytes,
@@ -290,7 +323,8 @@ impl Survey {
             version: status.version,
             outdated_settings: Some(status.outdated_settings).filter(|text| !text.is_empty()),
             aside,
-            lacks_since: (status.chunks_missing > 0).then(|| lacked.unwrap_or_else(Instant::now)),
+            lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)
+                .then(|| lacked.unwrap_or_else(Instant::now)),
         })
     }
 }

@@ -495,6 +495,7 @@ impl Peer for PeerService {
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
             ending_certificates: self.node.ending_certificates(),
+            misses_only_new: parts.recovery.misses_only_new(),
             aside: Some(
                 self.node
                     .trouble()

@@ -19,7 +19,7 @@ const CLOCK_APART_MAX: Duration = Duration::from_secs(1);
 pub struct HealthReport {
     /// The slot of the node that answers.
     pub node: u16,
-    /// Whether there is no problem: `problems` is empty, every node was heard, and the cluster is not stopped.
+    /// Whether there is no problem: `problems` is empty, every node was heard, and the cluster is judged to be well.
     pub healthy: bool,
     /// All problems: unhealthy nodes, partitions, clocks.
     pub problems: Vec<String>,

@@ -159,6 +159,16 @@ impl Ledger {
         }
     }
 
+    /// Whether all missing chunks are probably still in transit, as some are during any long copy.
+    pub fn misses_only_new(&self, now: Instant) -> bool {
+        self.ready.is_empty()
+            && self.delayed.first().is_none_or(|(due, _)| *due > now)
+            && self
+                .missing
+                .values()
+                .all(|missing| !missing.fetching && missing.failures == 0)
+    }
+
     /// Removes `id`, which is held now or no longer needed.
     pub fn remove(&mut self, id: ChunkId) {
         if let Some(missing) = self.missing.remove(&id) {
@@ -386,5 +396,20 @@ mod tests {
         let named = ledger.named(change(0, 4, 40));
         assert_eq!(named, Some(Totals { chunks: 6, bytes: 60 }));
         assert_eq!(ledger.named(change(1, 0, 0)), None, "replaced by a snapshot");
+    }
+
+    #[test]
+    fn a_chunk_is_new_until_its_fetch_is_due() {
+        let (mut ledger, now) = (Ledger::new(), Instant::now());
+        let due = now + Duration::from_secs(1);
+        ledger.add(
+            ChunkId {
+                session: quorumfs_proto::SessionId(1),
+                counter: 1,
+            },
+            5,
+            FetchTime::NotBefore(due),
+        );
+        assert!(ledger.misses_only_new(now) && !ledger.misses_only_new(due));
     }
 }

@@ -106,6 +106,11 @@ pub struct RecoveryStatus {
 }
 
 impl Recovery {
+    /// Whether all that this node lacks was written a moment ago, and is on its way.
+    pub fn misses_only_new(&self) -> bool {
+        self.ledger.lock().misses_only_new(Instant::now())
+    }
+
     /// Returns the status. The cost does not depend on the amount of data.
     pub fn status(&self) -> RecoveryStatus {
         let (held_chunks, held_bytes) = self.content.counts();

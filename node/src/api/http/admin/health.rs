@@ -16,7 +16,7 @@ use quorumfs_node_http::files::ClientHandle;
 use quorumfs_node_http::files::error::{ApiError, ErrorBody};
 use quorumfs_node_parts::node::Node;
 use quorumfs_node_parts::observe::health::HealthReport;
-use quorumfs_node_parts::observe::judgement::Judgement;
+use quorumfs_node_parts::observe::judgement::{ClusterState, Judgement};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()
@@ -60,7 +60,7 @@ pub(super) struct Health {
 )]
 pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>, ApiError> {
     let (mut probes, judgement) = (parts(&node)?.health.report(), node.judgement());
-    probes.healthy &= judgement.is_writable();
+    probes.healthy &= judgement.state == ClusterState::Well;
     Ok(Json(Health { judgement, probes }))
 }
 
