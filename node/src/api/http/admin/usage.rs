@@ -9,8 +9,8 @@ use axum::http::{HeaderMap, Uri};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use headers::{CacheControl, HeaderMapExt as _};
-use quorumfs_metadata::{CountedTrees, Usage};
-use quorumfs_proto::Name;
+use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
+use quorumfs_proto::{InodeNumber, Name};
 use serde::Serialize;
 use tokio::sync::Mutex;
 
@@ -25,11 +25,23 @@ const REMEMBERED_FOR: Duration = Duration::from_mins(1);
 /// Most sub-directories in an answer.
 const LARGEST_MAX: usize = 10_000;
 
-/// The counts, and when the first of them was complete. Locked during a count: the next request profits from it.
-type Remembered = Arc<Mutex<Option<(Instant, CountedTrees)>>>;
+/// The answer for a directory with so many entries of its own is remembered as a whole.
+const WIDE_ENTRIES_MIN: u64 = 10_000;
+
+/// What was counted lately.
+#[derive(Default)]
+pub(super) struct Counted {
+    /// When the first of the counts was complete.
+    since: Option<Instant>,
+    trees: CountedTrees,
+    last_wide: Option<(InodeNumber, UsageReport)>,
+}
+
+/// Locked during a count: the next request profits from it.
+type Remembered = Arc<Mutex<Counted>>;
 
 /// What is below a directory.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct DirectoryUsage {
     /// Its name; empty for the root.
     name: String,
@@ -42,7 +54,7 @@ pub(super) struct DirectoryUsage {
 }
 
 /// The answer of `GET /usage/{path}`.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct UsageReport {
     /// The directory itself.
     total: DirectoryUsage,
@@ -79,7 +91,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
 
 /// Returns how much is below a directory, and below each of its sub-directories.
 ///
-/// The figures of large sub-directories are up to a minute old, unless `Cache-Control` has `max-age=0`.
+/// The figures of large directories are up to a minute old, unless `Cache-Control` has `max-age=0`.
 #[utoipa::path(
     get,
     path = "/usage/{path}",
@@ -103,28 +115,47 @@ pub(super) async fn usage(
         .typed_get::<CacheControl>()
         .and_then(|wanted| wanted.max_age());
     let age_max = wanted.unwrap_or(REMEMBERED_FOR).min(REMEMBERED_FOR);
+    // First, so that those who wait keep no view open.
+    let mut counted = remembered.lock_owned().await;
     let (view, directory) = existing_directory(parts(&node)?, &path).await?;
-    let mut remembered = remembered.lock_owned().await;
-    let count = quorumfs_tasks::blocking(move || {
-        let (since, counted) = remembered
-            .take()
-            .filter(|(since, _)| since.elapsed() < age_max)
-            .unzip();
-        let (mut counted, mut largest) = (counted.unwrap_or_default(), Vec::new());
-        let total = view.usage(directory, &mut counted, |name, usage| {
+    if counted.since.is_some_and(|since| since.elapsed() >= age_max) {
+        *counted = Counted::default();
+    }
+    let count = quorumfs_tasks::blocking(move || counted.report(&view, directory, path.last())).await;
+    count
+        .map_err(|failed| ApiError::internal(failed.to_string()))?
+        .map(Json)
+        .map_err(refusal)
+}
+
+impl Counted {
+    fn report(
+        &mut self,
+        view: &View,
+        directory: InodeNumber,
+        name: Option<&Name>,
+    ) -> Result<UsageReport, Failure> {
+        if let Some((_, report)) = self.last_wide.as_ref().filter(|(of, _)| *of == directory) {
+            return Ok(report.clone());
+        }
+        let mut largest = Vec::new();
+        let total = view.usage(directory, &mut self.trees, |name, usage| {
             largest.push(DirectoryUsage::of(Some(&name), usage));
             if largest.len() == 2 * LARGEST_MAX {
                 keep_largest(&mut largest);
             }
         });
-        *remembered = Some((since.unwrap_or_else(Instant::now), counted));
+        self.since.get_or_insert_with(Instant::now);
         keep_largest(&mut largest);
-        let total = DirectoryUsage::of(path.last(), total.map_err(refusal)?);
-        Ok(Json(UsageReport { total, largest }))
-    });
-    count
-        .await
-        .map_err(|failed| ApiError::internal(failed.to_string()))?
+        let report = UsageReport {
+            total: DirectoryUsage::of(name, total?),
+            largest,
+        };
+        if view.attributes(directory)?.size >= WIDE_ENTRIES_MIN {
+            self.last_wide = Some((directory, report.clone()));
+        }
+        Ok(report)
+    }
 }
 
 fn keep_largest(all: &mut Vec<DirectoryUsage>) {
