@@ -22,7 +22,10 @@ mkdir -p "$made"/man-{admin,mount,node} "$target/debian"
 "$programs/quorumfs" man --dir "$made/man-admin"
 for shell in bash fish zsh; do "$programs/quorumfs" completions "$shell" >"$made/quorumfs.$shell"; done
 # Makes the manual page $2 of the package $1 from the help of the command $3; $4 says what it is for.
-page() { help2man --no-info --locale C.UTF-8 --section 8 --name "$4" --output "$made/man-$1/$2.8" "$3"; }
+page() {
+  help2man --no-info --locale C.UTF-8 --section 8 --name "$4" --output "$made/man-$1/$2.8" "$3"
+  printf '.SH "SEE ALSO"\nThe manual in /usr/share/doc/quorumfs\\-%s.\n' "$1" >>"$made/man-$1/$2.8"
+}
 page node quorumfs-node "$programs/quorumfs-node" "one node of a QuorumFS cluster"
 page node quorumfs-node-recover "$programs/quorumfs-node recover" "continue from one node when a majority is lost"
 page mount quorumfs-mount "$programs/quorumfs-mount" "mount a QuorumFS cluster"

@@ -152,7 +152,7 @@ struct PlainArguments {
     verbose: bool,
 }
 
-/// The mount(8) helper of QuorumFS.
+/// The mount(8) helper of QuorumFS, for a line in /etc/fstab such as `a:3030,b:3030,c:3030 /mnt/shared quorumfs _netdev,nofail 0 0`.
 #[derive(Debug, Parser)]
 #[command(name = "mount.quorumfs", version)]
 struct HelperArguments {
@@ -172,7 +172,7 @@ struct HelperArguments {
     /// Log more
     #[arg(short = 'v')]
     verbose: bool,
-    /// Mount options, comma-separated
+    /// Mount options, comma-separated: those of quorumfs-mount(8)
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Mount in this mount namespace

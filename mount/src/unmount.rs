@@ -7,6 +7,8 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::mpsc;
+use std::time::Duration;
 
 use clap::Parser;
 use nix::errno::Errno;
@@ -14,6 +16,9 @@ use nix::mount::{MntFlags, umount2};
 
 /// The beginning of the name under which the program is called.
 const PREFIX: &[u8] = b"umount.";
+
+/// After this time somebody should know what is waited for.
+const NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 /// What umount(8) asks for.
 #[derive(Debug, Parser)]
@@ -60,6 +65,14 @@ impl UnmountRequest {
         let place = self.directory.display();
         if !self.force && !self.lazy {
             let commit = || -> io::Result<()> { File::open(&self.directory)?.sync_all() };
+            let (_committing, committed) = mpsc::channel::<()>();
+            std::thread::spawn(move || {
+                if committed.recv_timeout(NOTICE_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
+                    eprintln!(
+                        "umount: waiting until all that programs wrote is at the cluster; `umount -f` does not wait, and may lose it"
+                    );
+                }
+            });
             commit().map_err(|error| {
                 format!(
                     "{place} is still mounted, because not all that programs wrote reached the cluster: {error}; \

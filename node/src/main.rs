@@ -10,8 +10,9 @@ use anyhow::Context as _;
 use clap::Parser as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorumfs_node::server::{self, StartAgain};
-use quorumfs_node_parts::config::{Config, ConfigError, RecoverSettings, Settings};
+use quorumfs_node_parts::config::{Config, RecoverSettings, Settings};
 use quorumfs_node_parts::logging::Limited;
+use quorumfs_node_parts::membership::identity::DataFolder;
 use quorumfs_node_parts::membership::recover::{Consent, recover};
 use quorumfs_node_parts::private_files;
 use sd_notify::NotifyState;
@@ -46,7 +47,11 @@ fn main() -> ExitCode {
         arguments.remove(1);
         return recover_by_hand(RecoverSettings::parse_from(arguments));
     }
-    let config = match Settings::parse_from(arguments).resolve() {
+    let settings = Settings::parse_from(arguments);
+    if settings.check {
+        return check(settings);
+    }
+    let config = match settings.resolve() {
         Ok(config) => config,
         Err(error) => return usage(&error),
     };
@@ -82,13 +87,28 @@ fn main() -> ExitCode {
     }
 }
 
-fn usage(error: &ConfigError) -> ExitCode {
+fn usage(error: &dyn std::error::Error) -> ExitCode {
     eprintln!("quorumfs-node: {error}");
     ExitCode::from(EXIT_USAGE)
 }
 
+/// Runs `quorumfs-node --check`.
+fn check(settings: Settings) -> ExitCode {
+    match settings
+        .resolve()
+        .map(|config| DataFolder::require_slot(&config.data, config.slot))
+    {
+        Err(error) => usage(&error),
+        Ok(Err(error)) => usage(&error),
+        Ok(Ok(())) => ExitCode::SUCCESS,
+    }
+}
+
 /// Runs `quorumfs-node recover`: see [`RecoverSettings`].
 fn recover_by_hand(settings: RecoverSettings) -> ExitCode {
+    if settings.node.check {
+        return check(settings.node);
+    }
     let config = match settings.node.resolve() {
         Ok(config) => config,
         Err(error) => return usage(&error),

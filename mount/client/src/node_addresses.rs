@@ -123,7 +123,7 @@ impl NodeAddresses {
             None => self.cluster = Some(cluster),
             Some(ours) if ours != cluster => {
                 return Err(format!(
-                    "the node belongs to another cluster ({cluster}, not {ours})"
+                    "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, `umount -f` and mount again"
                 ));
             }
             Some(_) => {}

@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand};
 /// Asks and changes a QuorumFS cluster.
 ///
 /// Exit code: 0 if all is well, 1 if `status` or `verify` found something that needs attention, 2 if the command failed or the
-/// cluster cannot be used.
+/// cluster cannot be used. The manual is /usr/share/doc/quorumfs-node/ADMINISTRATION.md on a node.
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs", version, max_term_width = 100)]
 pub struct Arguments {
@@ -26,7 +26,7 @@ pub struct Arguments {
         long,
         global = true,
         env = "QUORUMFS_CONFIG",
-        default_value = "/etc/quorumfs/node.toml",
+        default_value = crate::settings::DEFAULT_FILE,
         value_name = "FILE"
     )]
     pub config: PathBuf,
@@ -129,7 +129,7 @@ pub enum Command {
     Get {
         /// Path from the root of the filesystem.
         path: String,
-        /// The path of the copy; `-`, the default, is standard output, where a directory is a tar archive.
+        /// The path of the copy, or a folder to put it in; `-`, the default, is standard output, where a directory is a tar archive.
         file: Option<PathBuf>,
     },
     /// Copy a file or a directory to the cluster.

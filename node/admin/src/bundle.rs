@@ -47,7 +47,7 @@ const COMMANDS: [(&str, &[&str]); 6] = [
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Files of this machine.
-const FILES: [&str; 2] = ["/etc/quorumfs/node.toml", "/proc/mounts"];
+const FILES: [&str; 2] = [crate::settings::DEFAULT_FILE, "/proc/mounts"];
 
 #[derive(Deserialize)]
 struct Member {

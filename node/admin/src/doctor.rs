@@ -66,6 +66,9 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     match Settings::read(file) {
         Ok(Some(settings)) => {
             node(&mut found, &settings);
+            if let Some(refusal) = refusal_of_node(file) {
+                found.note(Verdict::Problem, "settings", refusal);
+            }
             let files = [&settings.tls_ca, &settings.tls_cert, &settings.tls_key]
                 .into_iter()
                 .flatten();
@@ -112,6 +115,18 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     })
 }
 
+/// Returns why the node would not start with these settings, if its program lies beside this one and can be asked.
+fn refusal_of_node(file: &Path) -> Option<String> {
+    let program = std::env::current_exe().ok()?.with_file_name("quorumfs-node");
+    let asked = std::process::Command::new(program)
+        .args(["--check", "--config"])
+        .arg(file)
+        .output()
+        .ok()?;
+    let said = String::from_utf8_lossy(&asked.stderr);
+    Some(said.strip_prefix("quorumfs-node: ")?.trim().to_string())
+}
+
 fn node(found: &mut Examination, settings: &Settings) {
     names(found, settings);
     let own = settings.own();
@@ -132,11 +147,7 @@ fn node(found: &mut Examination, settings: &Settings) {
             ),
         }
     }
-    for member in settings
-        .members
-        .iter()
-        .filter(|member| Some(member.as_str()) != own)
-    {
+    for member in settings.nodes().filter(|member| Some(member.as_str()) != own) {
         let address = resolved(member)
             .ok()
             .and_then(|addresses| addresses.first().copied());
@@ -179,7 +190,7 @@ fn resolved(address: &str) -> std::io::Result<Vec<SocketAddr>> {
 
 fn names(found: &mut Examination, settings: &Settings) {
     let mut elsewhere = false;
-    for member in &settings.members {
+    for member in settings.nodes() {
         match resolved(member) {
             Ok(addresses) => elsewhere |= addresses.iter().any(|address| !address.ip().is_loopback()),
             Err(error) => found.note(

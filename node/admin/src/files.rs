@@ -187,6 +187,7 @@ pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<
     let mut removed = Ok(());
     for path in paths {
         let path = encoded(path.trim_end_matches('/'));
+        ensure!(!path.is_empty(), "the root cannot be removed; name what is in it");
         let done = match node.send(&Method::DELETE, &format!("/upload/{path}")) {
             Err(error) if recursive && is_refusal(&error, "directory_not_empty") => {
                 node.send(&Method::DELETE, &format!("/dav/{path}/"))

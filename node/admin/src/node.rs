@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::arguments::{Arguments, Identity};
-use crate::settings::Settings;
+use crate::settings::{DEFAULT_FILE, Settings};
 
 /// Time for a connection. Calls themselves may take long: a file is copied, or a node fetches what it will have to hold.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,6 +41,9 @@ impl std::fmt::Display for Refusal {
             "token_required" => Some(
                 "give --token-file FILE or QUORUMFS_TOKEN; on a node, root finds its own in admin-token of the data folder",
             ),
+            "token_refused" => {
+                Some("`quorumfs token create`, as root on a node, makes a token that all nodes accept")
+            }
             "https_required" => Some("give --tls-ca FILE, the authority of the cluster"),
             _ => self.hint.as_deref(),
         };
@@ -74,19 +77,37 @@ impl Node {
     /// If a file cannot be used.
     pub fn of(arguments: &Arguments) -> anyhow::Result<Node> {
         let (mut addresses, mut identity) = (arguments.node.clone(), arguments.identity.clone());
-        let own = Settings::read(&arguments.config).unwrap_or_else(|error| {
-            if addresses.is_empty() {
-                eprintln!("quorumfs: {error:#}; {DEFAULT_ADDRESS} is asked");
+        let file = &arguments.config;
+        let own = match Settings::read(file) {
+            Ok(Some(own)) => own,
+            _ if !addresses.is_empty() => Settings::default(),
+            Ok(None) if file == DEFAULT_FILE => Settings::default(),
+            Ok(None) => bail!("--config: there is no {}", file.display()),
+            Err(error) => {
+                eprintln!(
+                    "quorumfs: {error:#}; {DEFAULT_ADDRESS} is asked (run as root, or give --node and a token)"
+                );
+                Settings::default()
             }
-            None
-        });
-        let own = own.unwrap_or_default();
+        };
+        let is_own = own.http.is_some() && (addresses.is_empty() || addresses == own.http.as_slice());
         if addresses.is_empty() {
-            addresses.push(own.http.clone().unwrap_or_else(|| DEFAULT_ADDRESS.to_string()));
+            // Behind address translation a node does not reach itself as others do.
+            addresses.extend(own.http.iter().chain(&own.listen_http).cloned());
+        }
+        if addresses.is_empty() {
+            addresses.push(DEFAULT_ADDRESS.to_string());
+        }
+        let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_string());
+        if is_own
+            || addresses
+                .iter()
+                .all(|address| own.nodes().any(|member| host(member) == host(address)))
+        {
+            identity.tls_ca = identity.tls_ca.or(own.tls_ca);
         }
         // The node's token is shown to no other.
-        if addresses == own.http.as_slice() {
-            identity.tls_ca = identity.tls_ca.or(own.tls_ca);
+        if is_own {
             let token = own.data.map(|data| data.join("admin-token"));
             let token = token.filter(|file| identity.tls_cert.is_none() && std::fs::File::open(file).is_ok());
             identity.token_file = identity.token_file.or(token);
@@ -188,7 +209,10 @@ impl Node {
                 Err(error) if error.is_connect() => {
                     problems.push(format!("{address}: {}", innermost(&error)))
                 }
-                Err(error) => bail!("no answer from {address}: {}", innermost(&error)),
+                Err(error) => bail!(
+                    "no answer from {address}, which must be the HTTP port of a node: {}",
+                    innermost(&error)
+                ),
             }
         }
         bail!(
@@ -240,12 +264,12 @@ impl Node {
     }
 }
 
-/// The HTTP library would resolve them, and the request would go to another file or another endpoint.
+/// The HTTP library would resolve `..`, and the request would go to another file or another endpoint.
 fn refuse_dots(path: &str) -> anyhow::Result<()> {
     let mut names = path.split('?').next().unwrap_or_default().split('/');
     anyhow::ensure!(
-        !names.any(|name| matches!(name, "." | "..")),
-        "a path in the cluster begins at its root, and has no `.` or `..`"
+        !names.any(|name| name == ".."),
+        "a path in the cluster begins at its root, and has no `..`"
     );
     Ok(())
 }

@@ -6,12 +6,16 @@ use anyhow::Context as _;
 use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
+/// Where the package has it.
+pub const DEFAULT_FILE: &str = "/etc/quorumfs/node.toml";
+
 /// The settings that this command uses, as in the file of a node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Settings {
     pub slot: Option<usize>,
     pub members: Vec<String>,
+    pub join: Vec<String>,
     pub grpc: Option<String>,
     pub http: Option<String>,
     pub listen_grpc: Option<String>,
@@ -30,6 +34,11 @@ impl Settings {
             bytes => anyhow::Ok(Some(toml::from_str(&settings_text::decode(&bytes?)?)?)),
         };
         read().with_context(|| file.display().to_string())
+    }
+
+    /// Returns the gRPC addresses of the nodes that it names.
+    pub fn nodes(&self) -> impl Iterator<Item = &String> {
+        self.members.iter().chain(&self.join)
     }
 
     /// The address by which other nodes reach this one.

@@ -180,6 +180,10 @@ pub struct Settings {
     #[arg(long, env = "QUORUMFS_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
+    /// Only check the settings, and that the data folder is that of this slot
+    #[arg(long)]
+    #[serde(skip)]
+    pub check: bool,
 }
 
 /// An invalid setting.
@@ -266,7 +270,12 @@ pub struct Config {
 /// with which the node is started. Without --accept-loss nothing is changed: examine each remaining node this way, and
 /// choose the one with the newest last entry. The command refuses if a majority is alive.
 #[derive(Debug, Parser)]
-#[command(name = "quorumfs-node recover", version, max_term_width = 110)]
+#[command(
+    name = "quorumfs-node-recover",
+    bin_name = "quorumfs-node recover",
+    version,
+    max_term_width = 110
+)]
 pub struct RecoverSettings {
     /// Continue alone, and accept that changes may be missing
     #[arg(long)]
@@ -282,7 +291,7 @@ macro_rules! each_setting {
         impl Settings {
             /// What is set here, else what `file` sets.
             fn or(self, file: Settings) -> Settings {
-                Settings { $($field: self.$field.or(file.$field),)* config: self.config }
+                Settings { $($field: self.$field.or(file.$field),)* config: self.config, check: self.check }
             }
 
             /// Returns the names in a file of what is set here.

@@ -101,7 +101,7 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
         $q get backup/tree copy; diff -r --no-dereference copy $mnt/backup/tree
         mkdir piped; $q get backup/tree - | tar x -C piped; diff -r --no-dereference copy piped/tree"#,
     );
-    assert_eq!(run("$q get backup/tree/small -"), "text\n");
+    assert_eq!(run("$q get ./backup/tree/small -"), "text\n");
     assert_eq!(run("$q ls -C backup/tree"), "a b/    empty/  link    small\n");
     assert_eq!(
         run("$q du backup | tr -s ' '"),
@@ -120,7 +120,7 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
     run(r#"echo q | timeout 60 script -qec "$q top" /dev/null"#);
     for (wrong, words) in [
         ("rm backup", "rm -r"),
-        ("rm -r backup/tree/..", "has no `.` or `..`"),
+        ("rm -r backup/tree/..", "has no `..`"),
         ("du none", "no directory"),
     ] {
         let said = run(&format!("! $q {wrong} 2>&1"));
@@ -133,6 +133,8 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
         r#"mkdir man; $q man --dir man; named=$(cat man/* | tr -d '\\' | grep -o 'quorumfs[a-z-]*(1)')
         for page in $named; do test -f "man/${page%(1)}.1"; done"#,
     );
+    let said = run("echo 'slto = 1' >typo.toml; ! $q doctor --config typo.toml");
+    assert!(said.contains("unknown field `slto`"), "{said}");
     let said = run(r"printf 'data = \042b\374ro\042' >old.toml; ! $q doctor --config old.toml");
     assert!(
         said.contains("PROBLEM  settings: old.toml: line 1 is in an old code page"),

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use nix::unistd::{Uid, User, getgrouplist, setgid, setgroups, setuid};
+use nix::unistd::{Group, Uid, User, getgrouplist, setgid, setgroups, setuid};
 
 /// Returns what to do for each of `files` that the owner of the data folder cannot read. Only root can try it.
 pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>) -> Vec<String> {
@@ -18,11 +18,14 @@ pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>
         return Vec::new();
     };
     let refused = files.filter(|file| file.exists() && matches!(can_read(&user, file), Ok(false)));
+    let group = Group::from_gid(user.gid)
+        .ok()
+        .flatten()
+        .map_or(user.gid.to_string(), |group| group.name);
     let advice = |file: &Path| {
         let (name, file) = (&user.name, file.display());
         format!(
-            "the service runs as {name}, who cannot read {file}: `chgrp {} {file}; chmod g+r {file}`, and look at the folders above",
-            user.gid
+            "the service runs as {name}, who cannot read {file}: `chgrp {group} {file}; chmod g+r {file}`, and look at the folders above"
         )
     };
     refused.map(advice).collect()

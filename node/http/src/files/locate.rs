@@ -77,7 +77,7 @@ pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attri
                 display_names(&parents[..=existing])
             )
         }
-        Directory::Found(_) => "the file does not exist".to_string(),
+        Directory::Found(_) => "its directory has no such name".to_string(),
     };
     let message = format!("'{}' does not exist: {why}", display_names(path.names()));
     Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", message)

@@ -185,7 +185,7 @@ impl MembershipChanges {
         let found = self.who_is_at(address).await.map(|(found, _)| found.id);
         if found == Ok(known.id) {
             return Err(ChangeError::Refused(format!(
-                "slot {slot} is in use by the node at {address}, which answers; give the new node a slot of its own"
+                "slot {slot} is in use by the node at {address}, which answers; give the new node a slot of its own and an empty data folder"
             )));
         }
         // Who answers at the member's address is its machine, with a new disk or a state that was set aside.
@@ -196,7 +196,7 @@ impl MembershipChanges {
             return Ok(());
         }
         Err(ChangeError::Refused(format!(
-            "slot {slot} belongs to the node at {address}, which was alive a moment ago and may be restarting; give the new node \
+            "slot {slot} belongs to the node at {address}, which has not been seen silent for long and may be restarting; give the new node \
              another slot and an empty data folder, or start it with --replace if that node is gone for good"
         )))
     }

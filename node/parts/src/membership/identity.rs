@@ -206,6 +206,17 @@ impl DataFolder {
         })
     }
 
+    /// Refuses the folder of another slot, without locking it.
+    ///
+    /// # Errors
+    /// [`IdentityError::OtherSlot`].
+    pub fn require_slot(path: &Path, slot: u16) -> Result<(), IdentityError> {
+        match read(path, slot) {
+            Err(other @ IdentityError::OtherSlot { .. }) => Err(other),
+            _ => Ok(()),
+        }
+    }
+
     /// Refuses a folder whose layout this program does not know. Whatever else is wrong is found when it is opened.
     pub(super) fn require_known_version(path: &Path) -> Result<(), String> {
         check_version(&std::fs::read_to_string(path.join(IDENTITY_FILE)).unwrap_or_default())

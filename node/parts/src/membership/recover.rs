@@ -127,7 +127,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     writeln!(
         report,
         "This node is cluster {cluster} now, and its only voter. Start it as usual. Nodes that wait to be rebuilt join \
-         by themselves; give the others empty data folders. Mounts must be mounted anew."
+         by themselves; give the others empty data folders. Mounts wait for the old cluster: `umount -f` them, and mount again."
     )?;
     Ok(report)
 }

@@ -95,6 +95,9 @@ impl Relocations {
         let mut recorded = self.consensus.members();
         // A learner may become a voter, or not.
         recorded.retain(|member| voters.contains(&member.id));
+        if !voters.contains(&self.own.id) {
+            return None;
+        }
         outdated(self.configured.as_ref()?, &recorded)
     }
 
@@ -197,6 +200,10 @@ fn outdated(configured: &[String], recorded: &[Member]) -> Option<String> {
     }
     let list = is.values().copied().collect::<Vec<_>>().join(",");
     Some(match is.keys().copied().eq(1..=is.len() as u16) {
+        true if is.len() < configured.len() => format!(
+            "--members names {}, but the cluster has {list}: start the others, or if they are gone for good, set it so",
+            configured.join(",")
+        ),
         true => format!(
             "--members names {}, but the cluster has {list}: set it so",
             configured.join(",")
