@@ -13,7 +13,7 @@ use quorumfs_wire::UnlinkedQuestion;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::calls::describe_reply;
+use crate::calls::{describe_reply, is_unknown_call};
 use crate::connector::Backoff;
 use crate::mutation::Mutator;
 
@@ -91,6 +91,13 @@ impl KeepAlive {
                 Some((ClientResponse::Session(state), question)) => (state, question),
                 Some((ClientResponse::Refused(Refusal::UnknownSession), _)) => {
                     self.mutator.sessions.mark_lost(&epoch, "it expired");
+                    return KeepAliveOutcome::Alive;
+                }
+                // Older nodes bind a session to its first certificate.
+                Some((ClientResponse::Refused(Refusal::Invalid { reason }), _))
+                    if !is_unknown_call(&reason) =>
+                {
+                    self.mutator.sessions.mark_lost(&epoch, &reason);
                     return KeepAliveOutcome::Alive;
                 }
                 Some((reply, _)) => {

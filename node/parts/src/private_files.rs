@@ -28,13 +28,13 @@ pub fn keep_new_files_private() {
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
 }
 
-/// Makes a process of root one of the user who owns `folder`, for good: the files that root would create there, the service could
+/// Makes a process of root one of the user who owns `file`, for good: the files that root would create beside it, the service could
 /// not open.
 ///
 /// # Errors
 /// Those of the system calls.
-pub fn become_owner_of(folder: &Path) -> io::Result<()> {
-    let owner = fs::metadata(folder)?;
+pub fn become_owner_of(file: &Path) -> io::Result<()> {
+    let owner = fs::metadata(file)?;
     if Uid::effective().is_root() {
         setgid(owner.gid().into())?;
         setuid(owner.uid().into())?;

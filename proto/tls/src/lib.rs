@@ -119,6 +119,10 @@ impl Certificates {
                 anyhow::bail!("the new certificate lacks the role {lost}");
             }
             anyhow::ensure!(next.ends_unix_s > now_unix_s(), "the new certificate has ended");
+            // A client's certificate may never have been of the authority that signs the servers'.
+            if let (Some(refusal), None) = (&next.refusal, &before.refusal) {
+                anyhow::bail!("the new certificate and the authority do not fit together ({refusal})");
+            }
             *self.present.lock() = Arc::new(next);
             info!("the TLS files have changed; new connections use them");
         }

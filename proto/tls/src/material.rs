@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, anyhow};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientCertVerifierBuilder, ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -75,6 +75,8 @@ pub struct Material {
     /// The URIs among the names of the own certificate.
     pub uris: Vec<String>,
     pub ends_unix_s: i64,
+    /// Why somebody who trusts the same authority would refuse the own certificate now.
+    pub refusal: Option<rustls::Error>,
 }
 
 impl Material {
@@ -89,11 +91,18 @@ impl Material {
                 .add(certificate)
                 .map_err(|error| texts.authority.unusable(error))?;
         }
-        let (mut own, mut uris) = (None, Vec::new());
+        let authorities = Arc::new(authorities);
+        let clients = WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone());
+        let (mut own, mut uris, mut refusal) = (None, Vec::new(), None);
         if let Some((certificate, key)) = &texts.identity {
             let chain = certificate.certificates()?;
             ends_unix_s = ends_unix_s.min(end_of(&chain[0]));
             uris = uris_of(&chain[0]).unwrap_or_default();
+            refusal = clients
+                .clone()
+                .build()?
+                .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
+                .err();
             let secret = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|error| key.unusable(error))?;
             let pair = CertifiedKey::from_der(chain, secret, &provider).map_err(|error| {
                 certificate.unusable(format!("{} is not its key ({error})", key.path.display()))
@@ -101,10 +110,9 @@ impl Material {
             own = Some(Arc::new(SingleCertAndKey::from(pair)));
         }
 
-        let authorities = Arc::new(authorities);
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(authorities.clone());
+            .with_root_certificates(authorities);
         let mut client = match own.clone() {
             Some(own) => client.with_client_cert_resolver(own),
             None => client.with_no_client_auth(),
@@ -122,13 +130,13 @@ impl Material {
             server.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
             anyhow::Ok(Arc::new(server))
         };
-        let clients = WebPkiClientVerifier::builder_with_provider(authorities, provider.clone());
         Ok(Material {
             client: Arc::new(client),
             grpc: server(clients.clone(), &["h2"])?,
             http: server(clients.allow_unauthenticated(), &["h2", "http/1.1"])?,
             texts,
             uris,
+            refusal,
             ends_unix_s,
         })
     }

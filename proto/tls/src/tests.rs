@@ -19,6 +19,7 @@ fn write(folder: &Path, role: &str, last_year: i32) {
     certificate.not_after = date_time_ymd(last_year, 1, 1);
     std::fs::write(folder.join("own"), certificate.self_signed(&key).unwrap().pem()).unwrap();
     std::fs::write(folder.join("key"), key.serialize_pem()).unwrap();
+    std::fs::copy(folder.join("own"), folder.join("ca")).unwrap();
 }
 
 fn first(folder: &Path) -> Arc<Certificates> {
@@ -28,7 +29,7 @@ fn first(folder: &Path) -> Arc<Certificates> {
         key: folder.join("key"),
     });
     Certificates::read(&TlsFiles {
-        authority: folder.join("own"),
+        authority: folder.join("ca"),
         identity,
     })
     .unwrap()
@@ -52,6 +53,11 @@ fn only_files_that_can_serve_replace_those_in_use() {
     refused("lacks the role a:node");
     write(folder, "a:node", 2001);
     refused("has ended");
+    write(folder, "a:node", 3002);
+    let other = std::fs::read(folder.join("ca")).unwrap();
+    write(folder, "a:node", 3001);
+    std::fs::write(folder.join("ca"), other).unwrap();
+    refused("do not fit together");
     write(folder, "a:node", 3001);
     certificates.read_again().unwrap();
     assert!(certificates.ends_unix_s() > ends);

@@ -60,10 +60,11 @@ fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
 
     lost.iter().for_each(|slot| cluster.start_node(*slot));
     browser.wait_text("5 of 5 nodes answer; 2 more may fail.");
-    cluster
-        .http(1)
-        .post("/membership/remove", r#"{"slots": [4, 5]}"#)
-        .expect(&[200, 202]);
+    // A removal that has not taken effect ends with its leader.
+    wait_for("two nodes are removed", HANG, || {
+        cluster.http(1).post("/membership/remove", r#"{"slots": [4, 5]}"#);
+        cluster.membership(1).is_ok_and(|members| members.len() == 3)
+    });
     cluster.wait_status(1, "3 of 3 nodes answer; one more may fail.");
     let removed = "This node was removed from its cluster.";
     assert_stopped(&cluster, 5, removed);

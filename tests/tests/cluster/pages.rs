@@ -221,6 +221,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
         browser.click(step);
     }
     browser.wait_text("trip is copied.");
+    browser.wait_text("in 6 files");
     shell(&format!(
         "diff -r '{}' '{}/Copy of trip'",
         local.display(),

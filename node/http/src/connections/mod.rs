@@ -210,7 +210,9 @@ async fn serve_stream(
         .timer(TokioTimer::new())
         .keep_alive_interval(timeouts.close_after)
         .keep_alive_timeout(timeouts.close_after)
-        .max_concurrent_streams(STREAMS_MAX);
+        .max_concurrent_streams(STREAMS_MAX)
+        // As with HTTP/1: the URL of an archive names each file that was chosen.
+        .max_header_list_size(BUFFER_BYTES_MAX as u32);
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let mut checks = tokio::time::interval(timeouts.close_after / CHECKS_PER_TIMEOUT);

@@ -61,7 +61,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     let state = position_if_whole(&path).context("do not continue from this node")?;
     let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(LOG_FOLDER));
     options.had_log = folder.took_part();
-    let remains = Remains::read(options, state).context("do not continue from this node")?;
+    let remains = Remains::read(options.clone(), state.clone()).context("do not continue from this node")?;
 
     let mut report = String::new();
     let (term, index) = remains.last.unwrap_or_default();
@@ -118,8 +118,9 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         )?;
         return Ok(report);
     }
-    become_owner_of(&config.data)
-        .context("cannot act as the owner of the data folder; nothing was changed")?;
+    become_owner_of(&path).context("cannot act as the owner of the metadata; nothing was changed")?;
+    Remains::read(options, state)
+        .context("the log has another owner than the metadata: mend that with chown; nothing was changed")?;
     let cluster = ClusterId(rand::random());
     // First: if it were last, a crash in between would leave a node that alone decides for the old cluster.
     folder.replace(cluster)?;

@@ -222,11 +222,11 @@ impl Survey {
 
     /// Has the leader confirm with a quorum that it leads, within 2 s; [`Survey::why_undecided`] tells the result.
     pub async fn confirm_leader(&self) {
-        if self.consensus.why_aside().is_some() {
-            return;
-        }
         let (began, term) = (Instant::now(), self.consensus.term());
-        let failure = self.health.confirm_leader().await.err();
+        let failure = match self.consensus.why_aside() {
+            None => self.health.confirm_leader().await.err(),
+            aside => aside,
+        };
         let committed = self.consensus.status().committed;
         let mut last = self.confirmation.lock();
         // One that timed out may end after a later one.
