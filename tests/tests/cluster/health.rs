@@ -226,7 +226,7 @@ fn a_single_node_is_healthy_and_ready_however_long_it_is_idle() {
     std::thread::sleep(Duration::from_secs(4));
     assert_eq!(not_ready(&cluster, 1), None);
     assert!(cluster.status(1).expect("it answers").writable);
-    wait_healthy(&cluster, HANG);
+    assert_eq!(health(&cluster, 1)["healthy"], true);
 }
 
 #[test]

@@ -190,7 +190,10 @@ mod tests {
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(body["code"], "unavailable");
         assert_eq!(body["message"], "no leader since 12 s");
-        assert!(body["hint"].as_str().unwrap().contains("status"));
+        assert_eq!(
+            body["hint"],
+            "try again later; the status of this node shows whether it can write and why not"
+        );
     }
 
     #[test]
