@@ -25,10 +25,9 @@ use tonic::transport::CertificateDer;
 use tonic::transport::server::{Connected, TlsConnectInfo};
 use tonic::{Extensions, Request, Status};
 use tracing::warn;
-use webpki::EndEntityCert;
 
 use crate::logging::RecentMessages;
-use quorumfs_tls::{Certificates, IdentityFiles, Port};
+use quorumfs_tls::{Certificates, IdentityFiles, Port, uris_of};
 
 /// The URI in the certificate of a node.
 const NODE_URI: &str = "quorumfs:node";
@@ -53,10 +52,8 @@ pub enum Role {
 
 /// Returns the role that a certificate gives. What cannot be read gives none of its own.
 pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
-    let Ok(certificate) = EndEntityCert::try_from(certificate) else {
-        return Role::Mount;
-    };
-    let has = |role: &str| certificate.valid_uri_names().any(|uri| uri == role);
+    let uris = uris_of(certificate);
+    let has = |role: &str| uris.iter().any(|uri| uri == role);
     match (has(NODE_URI), has(ADMINISTRATOR_URI)) {
         (true, _) => Role::Node,
         (false, true) => Role::Administrator,

@@ -23,6 +23,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tracing::{info, warn};
 
+pub use self::material::uris_of;
 use self::material::{Material, Texts};
 
 /// Interval at which the files are compared with what is in use. No notification tells of all ways to replace a file.

@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientCertVerifierBuilder, ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use x509_parser::extensions::GeneralName;
+use webpki::EndEntityCert;
 use x509_parser::parse_x509_certificate;
 
 use crate::TlsFiles;
@@ -97,7 +97,7 @@ impl Material {
         if let Some((certificate, key)) = &texts.identity {
             let chain = certificate.certificates()?;
             ends_unix_s = ends_unix_s.min(end_of(&chain[0]));
-            uris = uris_of(&chain[0]).unwrap_or_default();
+            uris = uris_of(&chain[0]);
             refusal = clients
                 .clone()
                 .build()?
@@ -148,17 +148,9 @@ fn end_of(certificate: &[u8]) -> i64 {
         .map_or(i64::MAX, |(_, parsed)| parsed.validity().not_after.timestamp())
 }
 
-fn uris_of(certificate: &[u8]) -> Option<Vec<String>> {
-    let (_, parsed) = parse_x509_certificate(certificate).ok()?;
-    let names = parsed
-        .subject_alternative_name()
-        .ok()??
-        .value
-        .general_names
-        .iter();
-    let uris = names.filter_map(|name| match name {
-        GeneralName::URI(uri) => Some(uri.to_string()),
-        _ => None,
-    });
-    Some(uris.collect())
+/// Returns the URIs among the names of a certificate; none if it cannot be read.
+pub fn uris_of(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let parsed = EndEntityCert::try_from(certificate);
+    let uris = parsed.iter().flat_map(|parsed| parsed.valid_uri_names());
+    uris.map(str::to_string).collect()
 }

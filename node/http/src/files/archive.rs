@@ -26,7 +26,7 @@ use super::error::{ApiError, ErrorBody};
 use super::limiter::RequestPermit;
 use super::list::{find_directory, no_directory};
 use super::locate::find_entry;
-use super::path::{FilePath, encode_path};
+use super::path::{FilePath, encode_path, query_value};
 use super::walk::{Depth, Step, Walk, WalkEntry};
 use super::{Service, names_of};
 use crate::connections::{ClientProgress, monitored_body};
@@ -109,10 +109,7 @@ fn chosen(query: &str) -> Result<Vec<FilePath>, ApiError> {
         .filter(|parameter| !parameter.is_empty())
         .collect();
     let path = |parameter: &str| match parameter.strip_prefix("only=") {
-        // Forms encode a space as '+', and slashes too.
-        Some(path) => Ok(FilePath::from_url(
-            &path.replace('+', "%20").replace("%2F", "/").replace("%2f", "/"),
-        )?),
+        Some(path) => Ok(FilePath::from_url(&encode_path(&query_value(path)?))?),
         None => Err(ApiError::bad_request(
             "invalid_parameter",
             format!("'{parameter}' is not only=PATH"),

@@ -161,7 +161,7 @@ impl ListPrefix {
 }
 
 /// Decodes `%xx`; an invalid escape is an error.
-pub(super) fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
+fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
     let bytes = text.as_bytes();
     let escaped = |at: usize| {
         let digits = bytes.get(at + 1..at + 3);
@@ -171,6 +171,11 @@ pub(super) fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
         return Err(PathError::BadEscape);
     }
     Ok(percent_decode(bytes).collect())
+}
+
+/// Decodes the value of a parameter in a query. HTML forms encode a space as '+'.
+pub(super) fn query_value(text: &str) -> Result<Vec<u8>, PathError> {
+    percent_decoded(&text.replace('+', "%20"))
 }
 
 fn name(bytes: Bytes) -> Result<Name, PathError> {

@@ -214,7 +214,6 @@ pub fn status(node: &Node) -> StatusReport {
         is_leader: consensus.role == Role::Leader,
         leader: parts.consensus.leader().as_ref().map(about),
         members: parts.consensus.members().iter().map(about).collect(),
-
         outdated_settings: parts.relocations.outdated_settings(),
         term: Some(consensus.term),
         applied_index: consensus.applied,

@@ -11,7 +11,7 @@ use quorumfs_proto::FileKind;
 use super::sorted::{OFFSET_MAX, Sort, SortKey};
 use crate::files::error::ApiError;
 use crate::files::locate::kind_name;
-use crate::files::path::{ListPrefix, display, percent_decoded};
+use crate::files::path::{ListPrefix, display, query_value};
 use crate::files::walk::Depth;
 
 const LIMIT_DEFAULT: usize = 1000;
@@ -127,8 +127,7 @@ impl ListParameters {
         let (mut given, mut glob) = (Vec::new(), None);
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            // HTML forms encode a space as '+'.
-            let value = percent_decoded(&value.replace('+', "%20"))?;
+            let value = query_value(value)?;
             match name {
                 "glob" => glob = Some(display(&value)),
                 _ => parameters.set(name, value)?,
