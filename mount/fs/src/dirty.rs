@@ -45,7 +45,10 @@ impl<Put> DirtyBytes<Put> {
         let mut totals = self.totals.lock();
         totals.bytes = totals.bytes - state.charged_bytes + footprint_bytes;
         if state.is_clean() {
-            totals.nodes.remove(&node.inode);
+            // A late commit may still have the state of an earlier open of the file, while that of a new one is listed.
+            if state.charged_bytes > 0 {
+                totals.nodes.remove(&node.inode);
+            }
             state.mtime = None;
             state.privileges = Privileges::Keep;
             state.dirty_since = None;

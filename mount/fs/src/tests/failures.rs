@@ -62,3 +62,21 @@ async fn a_sync_tells_what_earlier_closes_of_other_files_have_lost() {
     assert_eq!(fs.fsync(other).await, Err(FsError::QuotaExceeded));
     assert_eq!(fs.fsync(other).await, Ok(()), "it was reported before");
 }
+
+#[tokio::test]
+async fn a_late_commit_of_an_earlier_open_does_not_hide_new_bytes() {
+    let cluster = MemoryCluster::new();
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    let (inode, first) = create(&fs, "file").await;
+    let earlier = fs.open.find(inode).unwrap();
+    close(&fs, first).await;
+    assert!(fs.open.is_empty());
+    let second = fs.open(inode, read_write()).await.unwrap().handle;
+    write(&fs, second, 0, b"new").await;
+    fs.commit(&earlier, crate::handles::Scope::Everything)
+        .await
+        .unwrap();
+    fs.flush_all().await.unwrap();
+    assert_eq!(fs.dirty_bytes(), 0, "writers would wait for this room for ever");
+    assert_eq!(cluster.extents_of(inode).len(), 1);
+}
