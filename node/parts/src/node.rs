@@ -262,7 +262,11 @@ impl Node {
 
     /// Reads all its counters; `None` while it is starting.
     pub fn reading(&self) -> Option<MetricsReport> {
-        let parts = self.parts()?;
+        self.parts().map(|parts| self.reading_of(parts))
+    }
+
+    /// Reads all its counters, for who has its `parts` already.
+    pub fn reading_of(&self, parts: &Parts) -> MetricsReport {
         let recovery = parts.recovery.status();
         let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
         let offset_us = parts.health.clock().report().offset_us;
@@ -280,6 +284,7 @@ impl Node {
                 .count(),
             missing_chunks: recovery.missing_chunks,
             missing_bytes: recovery.missing_bytes,
+            recovery_seconds_to_go: recovery.seconds_to_go,
             lost_chunks: recovery.lost_chunks,
             corrupt_copies,
             repaired_copies,
@@ -296,7 +301,7 @@ impl Node {
             placement: &parts.placement,
             tasks: &self.tasks,
         };
-        Some(MetricsReport::gather(&self.metrics, sources, standing))
+        MetricsReport::gather(&self.metrics, sources, standing)
     }
 
     /// Returns what it saw in the last hour.

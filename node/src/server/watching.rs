@@ -65,10 +65,10 @@ fn situation(node: &Node, parts: &Parts, members: &[NodeView]) -> Situation {
         let says = member.says.as_ref().filter(|says| says.is_healing())?;
         Some((member.slot, says.chunks_missing))
     });
-    let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
+    let reading = node.reading_of(parts);
     Situation {
-        leader: parts.consensus.leader().map(|leader| leader.id.slot),
-        term: parts.consensus.status().term,
+        leader: reading.leader_slot,
+        term: reading.raft.term,
         voters,
         away: members
             .iter()
@@ -76,9 +76,9 @@ fn situation(node: &Node, parts: &Parts, members: &[NodeView]) -> Situation {
             .map(|member| member.slot)
             .collect(),
         missing_chunks: healing.collect(),
-        lost_chunks: parts.recovery.status().lost_chunks,
-        corrupt_copies,
-        repaired_copies,
+        lost_chunks: reading.standing.lost_chunks,
+        corrupt_copies: reading.standing.corrupt_copies,
+        repaired_copies: reading.standing.repaired_copies,
         writable: node.judgement().is_writable(),
     }
 }

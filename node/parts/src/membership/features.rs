@@ -77,7 +77,7 @@ pub async fn run(
 /// Returns the level that `member`'s program knows; `None` if it does not answer.
 async fn level_of(transport: &Transport, member: &Member) -> Option<u32> {
     let mut peer = transport.peer(member, Purpose::Control).ok()?;
-    let asked = peer.node_status(wire::NodeStatusRequest {});
+    let asked = peer.node_status(wire::NodeStatusRequest { brief: true });
     let answer = tokio::time::timeout(Duration::from_millis(ANSWER_TIMEOUT_MS), asked).await;
     Some(answer.ok()?.ok()?.into_inner().feature_level)
 }

@@ -292,11 +292,14 @@ impl Survey {
             .transport
             .member(member, Purpose::Control)
             .map_err(|error| error.to_string())?;
-        let status = tokio::time::timeout(ANSWER_TIMEOUT, peer.node_status(wire::NodeStatusRequest {}))
-            .await
-            .map_err(|_| format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()))?
-            .map_err(|status| described(&status))?
-            .into_inner();
+        let status = tokio::time::timeout(
+            ANSWER_TIMEOUT,
+            peer.node_status(wire::NodeStatusRequest { brief: false }),
+        )
+        .await
+        .map_err(|_| format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()))?
+        .map_err(|status| described(&status))?
+        .into_inner();
         let aside = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
             None => index_due

@@ -405,7 +405,7 @@ impl SpaceMonitor {
 
     async fn ask(&self, member: Member) -> Option<(NodeId, wire::NodeStatusResponse)> {
         let mut peer = self.transport.peer(&member, Purpose::Control).ok()?;
-        let ask = peer.node_status(wire::NodeStatusRequest {});
+        let ask = peer.node_status(wire::NodeStatusRequest { brief: true });
         // The health monitor reports peers that are down.
         let status = tokio::time::timeout(Duration::from_millis(CHECK_INTERVAL_MS), ask)
             .await

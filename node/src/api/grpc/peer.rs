@@ -21,7 +21,6 @@ use quorumfs_node_parts::integrity::completeness::{Asked, LACKING_CHUNKS_MAX, co
 use quorumfs_node_parts::membership::changes::{ChangeError, Gone, IfSilent, Removal};
 use quorumfs_node_parts::membership::identity::Membership;
 use quorumfs_node_parts::node::{Node, NodeHandle, Parts};
-use quorumfs_node_parts::observe::metrics::report::Throughput;
 use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
 
 /// The message to other nodes while this one is starting. It does not include the reason, which may be a refusal of
@@ -471,27 +470,37 @@ impl Peer for PeerService {
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
         let parts = self.admit(&request)?;
         let room = parts.space.own();
-        let recovery = parts.recovery.status();
-        let now = Throughput::gather(self.node.metrics());
-        Ok(Response::new(wire::NodeStatusResponse {
+        let brief = wire::NodeStatusResponse {
             node: Some(self.node.own().clone().into()),
             capacity_bytes: room.capacity_bytes,
             available_bytes: room.available_bytes,
             has_room: room.has_room,
-            chunks_held: recovery.held_chunks,
-            chunk_bytes_held: recovery.held_bytes,
-            chunks_missing: recovery.missing_chunks,
+            cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_room(),
             applied_index: parts.metadata.position().index,
             feature_level: level::NEWEST,
+            ..wire::NodeStatusResponse::default()
+        };
+        if request.get_ref().brief {
+            return Ok(Response::new(brief));
+        }
+        let reading = self.node.reading_of(parts);
+        let (now, standing) = (reading.throughput, reading.standing);
+        Ok(Response::new(wire::NodeStatusResponse {
+            chunks_held: reading.content.chunks,
+            chunk_bytes_held: reading.content.bytes,
+            chunks_missing: standing.missing_chunks,
             operations_per_s: now.operations_per_s,
             read_bytes_per_s: now.read_bytes_per_s,
             written_bytes_per_s: now.written_bytes_per_s,
             commit_p50_us: now.commit_latency.p50_us,
             commit_p99_us: now.commit_latency.p99_us,
-            cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_room(),
-            mounts: self.node.metrics().mounts.descriptions(),
-            bytes_missing: recovery.missing_bytes,
-            recovery_seconds_to_go: recovery.seconds_to_go,
+            mounts: reading
+                .mounts
+                .into_iter()
+                .map(|mount| mount.description)
+                .collect(),
+            bytes_missing: standing.missing_bytes,
+            recovery_seconds_to_go: standing.recovery_seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
             ending_certificates: self.node.ending_certificates(),
@@ -502,6 +511,7 @@ impl Peer for PeerService {
                     .or_else(|| parts.consensus.why_aside())
                     .unwrap_or_default(),
             ),
+            ..brief
         }))
     }
 

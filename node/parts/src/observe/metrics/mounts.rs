@@ -88,11 +88,6 @@ impl Mounts {
         rows.sort_by(|a, b| (&a.description, &a.session).cmp(&(&b.description, &b.session)));
         rows
     }
-
-    /// Returns host, directory and process of each mount, sorted.
-    pub fn descriptions(&self) -> Vec<String> {
-        self.rows().into_iter().map(|row| row.description).collect()
-    }
 }
 
 fn is_fresh(row: &Heard) -> bool {

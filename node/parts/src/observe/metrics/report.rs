@@ -1,5 +1,5 @@
-//! One reading of all counters of a node. It is `GET /metrics` as JSON; Prometheus' text, the line in the log and the trade-offs
-//! are printed from it, and read no counter themselves.
+//! One reading of all counters of a node. It is `GET /metrics` as JSON; Prometheus' text, the line in the log, the trade-offs,
+//! and what the node tells dashboards and histories are printed from it, and read no counter themselves.
 
 use std::sync::atomic::Ordering;
 
@@ -80,7 +80,7 @@ pub struct Throughput {
 
 impl Throughput {
     /// Returns the present throughput of this node.
-    pub fn gather(metrics: &Metrics) -> Throughput {
+    fn gather(metrics: &Metrics) -> Throughput {
         let (window, rates) = metrics.rates();
         let (operation_rates, http_rates) = rates.split_at(Origin::ALL.len() * OperationKind::ALL.len());
         Throughput {
@@ -105,6 +105,8 @@ pub struct Standing {
     pub missing_chunks: u64,
     /// Their bytes.
     pub missing_bytes: u64,
+    /// Seconds until it has them, at the present rate; null if nothing is being fetched.
+    pub recovery_seconds_to_go: Option<u64>,
     /// Missing chunks that no node has, although all answered.
     pub lost_chunks: u64,
     /// Copies on this node that were found to be bad since it started.
