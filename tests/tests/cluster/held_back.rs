@@ -56,10 +56,15 @@ fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
         file.write_all(b"x").expect("write");
         file
     };
+    let known = make(FILES);
+    known.sync_all().expect("fsync");
     let files: Vec<File> = (0..FILES).map(make).collect();
     for slot in &followers {
         cluster.signal(*slot, Signal::SIGSTOP);
     }
+    // The others may be committed by now. This close is not, and needs no lease to be held back.
+    known.write_all_at(b"y", 0).expect("write");
+    drop(known);
     // The second one begins when all that was under way has been waited for as long as a call may take.
     for _ in 0..2 {
         let error = directory.sync_all().expect_err("there is no quorum");
@@ -81,6 +86,10 @@ fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
             .len()
     });
     assert_eq!(sizes.sum::<u64>(), FILES as u64);
+    assert_eq!(
+        fs::read(other.path(format!("folder/{FILES}"))).expect("read"),
+        b"y"
+    );
     drop((files, directory));
     other.unmount();
     mount.unmount();
