@@ -14,11 +14,13 @@
 mod answer;
 mod convert;
 mod edge;
+mod entrances;
 mod file_calls;
 mod groups;
 mod inode_map;
 mod kernel_caches;
 mod lock_calls;
+mod name_calls;
 mod name_times;
 mod notices;
 mod payloads;
@@ -50,8 +52,8 @@ use quorumfs_proto::query::EntryDetail;
 
 use crate::statistics::Verb;
 use answer::{
-    answer_attr, answer_changed, answer_entries, answer_entry, answer_made, answer_moved, answer_names,
-    answer_ok, answer_space, answer_xattr, open_flags,
+    answer_attr, answer_changed, answer_entries, answer_made, answer_moved, answer_names, answer_ok,
+    answer_space, answer_xattr, open_flags,
 };
 use convert::SetAttrFields;
 use edge::{close, close_directory, name_bytes};
@@ -73,13 +75,7 @@ impl<C: Cluster> fuser::Filesystem for FuseEdge<C> {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (caller, name) = (request.pid(), name_bytes(name));
-        let (place, parent) = (Place::of(parent, &name), self.cluster_inode(parent));
-        self.serve(
-            (Verb::Lookup, caller, reply),
-            move |fs| async move { fs.lookup_for(caller, parent?, &name).await },
-            answer_entry(self.view.clone(), place),
-        );
+        self.find(request, parent, name, reply);
     }
 
     fn getattr(&self, request: &Request, inode: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
@@ -204,12 +200,7 @@ impl<C: Cluster> fuser::Filesystem for FuseEdge<C> {
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
-        self.serve(
-            (Verb::Rmdir, request.pid(), reply),
-            move |fs| async move { fs.remove_directory(parent?, &name).await },
-            answer_ok,
-        );
+        self.remove_directory(request, parent, name, reply);
     }
 
     fn rename(

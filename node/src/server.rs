@@ -43,6 +43,7 @@ use quorumfs_node_parts::leader::names::NamesInUse;
 use quorumfs_node_parts::leader::read::ReadPath;
 use quorumfs_node_parts::leader::rewrite::Rewriter;
 use quorumfs_node_parts::leader::sessions::SessionTracker;
+use quorumfs_node_parts::leader::snapshots::SnapshotKeeper;
 use quorumfs_node_parts::leader::write::WritePath;
 use quorumfs_node_parts::membership::bootstrap::{find_membership, watch_members};
 use quorumfs_node_parts::membership::changes::MembershipChanges;
@@ -433,6 +434,11 @@ async fn run_parts(
         read_path.clone(),
         sessions.clone(),
     );
+    let (state, writing) = (
+        (consensus.clone(), metadata.clone()),
+        (write_path.clone(), space.clone()),
+    );
+    let snapshots = SnapshotKeeper::start(tasks, state, writing, config.usual_schedule);
     tasks.supervise("rewriting", rewriter.clone(), Rewriter::run);
     tasks.supervise("placement", placement.clone(), Placement::run);
     tasks.supervise("space", space.clone(), SpaceMonitor::run);
@@ -465,6 +471,7 @@ async fn run_parts(
         content,
         write_path,
         rewriter,
+        snapshots,
         read_path,
         recovery,
         repair,

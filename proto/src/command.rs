@@ -13,6 +13,7 @@ use crate::lock::{Lock, LockAction};
 use crate::name::{Name, XattrName};
 use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
+use crate::snapshot::SnapshotAction;
 
 mod concerns;
 mod conditions;
@@ -52,8 +53,9 @@ impl Command {
         {
             return Err(FsError::InvalidArgument);
         }
-        let is_access = |operation: &Operation| matches!(operation, Operation::Accessed { .. });
-        if self.operations.len() > 1 && self.operations.iter().any(is_access) {
+        let stands_alone =
+            |operation: &Operation| matches!(operation, Operation::Accessed { .. } | Operation::Snapshot(_));
+        if self.operations.len() > 1 && self.operations.iter().any(stands_alone) {
             return Err(FsError::InvalidArgument);
         }
         let mut extents = 0;
@@ -310,7 +312,7 @@ pub enum Operation {
     /// Makes a range of a file share the content of another range (copy_file_range(2)). What lies beyond the end of the
     /// source is left out. Answers `Processed`.
     CopyRange {
-        /// The file with the content.
+        /// The file with the content; it may be in a snapshot.
         from: Target,
         /// The range of the content.
         range: FileRange,
@@ -359,6 +361,8 @@ pub enum Operation {
         /// What is done.
         action: PathLockAction,
     },
+    /// Changes the snapshots. It is alone in its command. Answers `Snapshot`, or `Done` for a schedule.
+    Snapshot(SnapshotAction),
 }
 
 impl Operation {

@@ -24,7 +24,8 @@ pub enum RecallScope {
     Inodes(Vec<RecalledInode>),
     /// Everything that was granted before: the leader needs the memory.
     All,
-    /// The write leases on these directories: the session commits the names that it holds back there.
+    /// The write leases on these directories: the session commits the names that it holds back there. Without directories it
+    /// commits all that its programs have written: a snapshot is about to be made.
     Writes(Vec<InodeNumber>),
 }
 

@@ -28,6 +28,7 @@ pub mod path_lock;
 pub mod query;
 pub mod quota;
 pub mod settings_text;
+pub mod snapshot;
 pub mod statistics;
 pub mod steady;
 

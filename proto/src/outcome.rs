@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::Attributes;
 use crate::ids::InodeNumber;
 use crate::lock::LockResult;
+use crate::snapshot::{Snapshot, SnapshotId};
 
 /// The result of a whole command. It has the new attributes of every inode that the command changed, so that the client
 /// needs no further round trip for them.
@@ -19,6 +20,15 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    /// Returns the numbers whose leases end because the command made or deleted a snapshot: its own, and that of all lists.
+    pub fn changed_snapshots(&self) -> impl Iterator<Item = InodeNumber> + use<> {
+        let changed = match &self.results[..] {
+            [OperationResult::Snapshot(snapshot)] => Some([snapshot.id, SnapshotId::LIST]),
+            _ => None,
+        };
+        changed.into_iter().flatten().map(SnapshotId::leased_as)
+    }
+
     /// Returns the attributes of `inode` after the command, if the command changed it.
     pub fn attributes_of(&self, inode: InodeNumber) -> Option<&Attributes> {
         self.touched.iter().find(|attributes| attributes.inode == inode)
@@ -64,4 +74,6 @@ pub enum OperationResult {
         /// Number of bytes from the beginning of the range on. Of a copy 0 if its source ends before.
         bytes: u64,
     },
+    /// This snapshot was made or deleted.
+    Snapshot(Box<Snapshot>),
 }

@@ -10,6 +10,7 @@ use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
 use crate::path_lock::LockedPath;
 use crate::quota::Quota;
+use crate::snapshot::{DeletedEntries, SnapshotList, Version};
 
 /// A query. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +91,24 @@ pub enum Query {
         /// Names from the root.
         path: Vec<Name>,
     },
+    /// Asks about the snapshots. No lease covers the answer.
+    Past(PastQuery),
+}
+
+/// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PastQuery {
+    /// Asks which there are: [`Answer::Snapshots`].
+    List,
+    /// Asks what a path was in each: [`Answer::Versions`].
+    Versions {
+        /// Names from the root.
+        path: Vec<Name>,
+        /// So many of them lead to the outermost directory whose snapshots may be seen.
+        depth_min: u16,
+    },
+    /// Asks for the names that this directory has lost: [`Answer::Deleted`].
+    Deleted(InodeNumber),
 }
 
 /// The detail of the entries of a listing.
@@ -124,6 +143,12 @@ pub enum Answer {
     Quotas(Vec<Quota>),
     /// Locks on paths, those from above first; some may have ended.
     PathLocks(Vec<LockedPath>),
+    /// All snapshots.
+    Snapshots(SnapshotList),
+    /// A path in each snapshot, the newest first.
+    Versions(Vec<Version>),
+    /// The names that a directory has lost.
+    Deleted(DeletedEntries),
 }
 
 /// Part of the entries of a directory.
@@ -179,6 +204,30 @@ macro_rules! take {
 }
 
 impl Query {
+    /// Asks for all snapshots.
+    pub fn snapshots() -> TypedQuery<SnapshotList> {
+        TypedQuery {
+            query: Query::Past(PastQuery::List),
+            take: take!(Snapshots),
+        }
+    }
+
+    /// Asks what `path` was in each snapshot; see [`PastQuery::Versions`].
+    pub fn versions(path: Vec<Name>, depth_min: u16) -> TypedQuery<Vec<Version>> {
+        TypedQuery {
+            query: Query::Past(PastQuery::Versions { path, depth_min }),
+            take: take!(Versions),
+        }
+    }
+
+    /// Asks for the names that `directory` has lost.
+    pub fn deleted(directory: InodeNumber) -> TypedQuery<DeletedEntries> {
+        TypedQuery {
+            query: Query::Past(PastQuery::Deleted(directory)),
+            take: take!(Deleted),
+        }
+    }
+
     /// Asks for the attributes of the inode called `name` in `parent`.
     pub fn lookup(parent: InodeNumber, name: Name) -> TypedQuery<Attributes> {
         TypedQuery {

@@ -222,6 +222,7 @@ impl LeaderLink<Calls> {
         };
         let mut forgotten = match &recall.scope {
             RecallScope::Inodes(recalled) => holder.recall(recall.index, recalled),
+            RecallScope::Writes(none) if none.is_empty() => holder.commit_all().map(|()| Vec::new()).boxed(),
             RecallScope::Writes(directories) => {
                 let released = lease.give_up_writes(number, directories);
                 let given_up = [&directories[..], &released[..]].concat();

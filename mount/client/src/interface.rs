@@ -29,6 +29,11 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// Forgets everything, at once. The future resolves to true when nobody else uses any of it; to false if that cannot be
     /// achieved before the leases lapse.
     fn forget_all(&self) -> BoxFuture<'static, bool>;
+
+    /// Commits all that programs have written, so that a snapshot has it. Failures are told to these programs.
+    fn commit_all(&self) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 /// Names that a client holds back under its write leases. No call may block.

@@ -76,7 +76,7 @@ fn counts(attributes: &Attributes, now: Timestamp) -> bool {
 impl<C: Cluster> Filesystem<C> {
     /// Notes that a program has read the file.
     pub(super) fn note_access(&self, node: &OpenInode<C>) {
-        if !self.options.access_times {
+        if !self.options.access_times || node.inode.is_past() {
             return;
         }
         let now = self.cluster.now();

@@ -250,8 +250,8 @@ impl<C: Cluster> Filesystem<C> {
                 tracing::error!(%inode, after, "the cluster returned an empty page of a listing that has not ended");
                 Err(FsError::Io)
             }
-            // Removed while open: such a directory is empty.
-            Err(FsError::NotFound | FsError::Stale) => Ok(Page {
+            // Removed while open: such a directory is empty. One of a deleted snapshot was not, and a backup must not believe it.
+            Err(FsError::NotFound | FsError::Stale) if !inode.is_past() => Ok(Page {
                 after,
                 end: true,
                 ..Page::default()

@@ -94,6 +94,7 @@ impl Changing {
             | Query::Space
             | Query::Locks { .. }
             | Query::Quotas { .. }
+            | Query::Past(_)
             | Query::PathLocks { .. } => true,
         }
     }
@@ -157,6 +158,13 @@ impl LeaseHolder for Holder {
         match self.0.edge.get() {
             Some(edge) => edge.forget_all(),
             None => std::future::ready(true).boxed(),
+        }
+    }
+
+    fn commit_all(&self) -> BoxFuture<'static, ()> {
+        match self.0.edge.get() {
+            Some(edge) => edge.commit_all(),
+            None => std::future::ready(()).boxed(),
         }
     }
 }

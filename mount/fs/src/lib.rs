@@ -51,6 +51,7 @@ mod read;
 pub mod readahead;
 mod recent_lookups;
 mod seek;
+mod snapshots;
 mod together;
 mod unlinked;
 mod unnamed;
@@ -280,20 +281,26 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Commits all written bytes and waits for that. Every file is tried; the first failure is returned.
     pub async fn flush_all(&self) -> Result<(), FsError> {
+        let committed = self.commit_all().await;
+        self.commit_access_times(true).await;
+        self.release_unlinked().await;
+        committed.and(self.take_failure_of_changes())
+    }
+
+    /// Commits all changes and written bytes, and returns the first failure. Programs are still told of theirs.
+    pub async fn commit_all(&self) -> Result<(), FsError> {
         let changes = self.drain_changes().await;
-        let results = stream::iter(self.dirty.nodes())
-            .map(|node| async move { self.commit(&node, Scope::Everything).await })
+        let commit = |node| async move { self.commit(&node, Scope::Everything).await }.boxed();
+        // Collected, because the compiler cannot show that a stream with this closure may pass between threads.
+        let commits: Vec<_> = self.dirty.nodes().into_iter().map(commit).collect();
+        let results = stream::iter(commits)
             .buffer_unordered(CONCURRENT_COMMITS_MAX)
             .collect::<Vec<_>>()
             .await;
         let names = self.commit_names_before(Instant::now()).await;
-        self.commit_access_times(true).await;
-        self.release_unlinked().await;
-        let results: Result<(), FsError> = results.into_iter().collect();
         changes
-            .and(results)
+            .and(results.into_iter().collect::<Result<(), FsError>>())
             .and(names)
-            .and(self.take_failure_of_changes())
     }
 
     /// Commits the names of files that were created before `time`.
@@ -348,7 +355,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Queries the cluster; ends early if the caller is interrupted.
-    async fn ask<A>(&self, query: TypedQuery<A>) -> Result<A, FsError> {
+    pub async fn ask<A>(&self, query: TypedQuery<A>) -> Result<A, FsError> {
         interruptible(self.cluster.ask(query)).await
     }
 

@@ -78,6 +78,10 @@ impl<C: Cluster> Filesystem<C> {
         waits: bool,
     ) -> Result<(), FsError> {
         let node = Arc::clone(&self.file_of_request(handle)?.node);
+        // A database reads under a lock. In a snapshot there is no writer to keep away.
+        if node.inode.is_past() {
+            return Ok(());
+        }
         let file = self.locked_file(node.inode);
         self.give_up_for_conversion(&file, wanted).await?;
         let mut may_be_closing = !matches!(wanted.owner, LockOwner::Process(_));

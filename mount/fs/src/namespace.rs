@@ -37,7 +37,7 @@ impl<C: Cluster> Filesystem<C> {
                 let attributes = {
                     // Must live until the inode is recorded; before that, its use here is not reported.
                     let _pending = self.unlinked.begin_call();
-                    let attributes = self.ask(Query::lookup(parent, name)).await?;
+                    let attributes = self.find_name(parent, name).await?;
                     self.recent_lookups.add(attributes.inode);
                     attributes
                 };
@@ -50,7 +50,7 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn resolve(&self, path: &[Name]) -> Result<Attributes, FsError> {
         let attributes = {
             let _pending = self.unlinked.begin_call();
-            let attributes = self.ask(Query::resolve(self.options.root, path.to_vec())).await?;
+            let attributes = self.find_path(path).await?;
             self.recent_lookups.add(attributes.inode);
             attributes
         };

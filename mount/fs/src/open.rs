@@ -64,6 +64,9 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn open(&self, inode: InodeNumber, flags: OpenFlags) -> Result<Opened, FsError> {
         if flags.write {
             self.writable()?;
+            if inode.is_past() {
+                return Err(FsError::ReadOnly);
+            }
         }
         let node = self.open.acquire(inode);
         match self.open_acquired(&node, flags).await {

@@ -14,6 +14,7 @@ use quorumfs_proto::Attributes;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 
 use super::convert::{self, XattrFit};
+use super::entrances::{Entrances, entrance_of};
 use super::inode_map::InodeMap;
 use super::kernel_caches::{Answering, KernelCaches};
 use super::places::{Place, Places, is_tagged};
@@ -34,6 +35,8 @@ pub struct View {
     pub inodes: InodeMap,
     /// The directories that the kernel knows.
     pub places: Arc<Places>,
+    /// Those of snapshots.
+    pub entrances: Arc<Entrances>,
     /// What the kernel may keep.
     pub caches: Arc<KernelCaches>,
 }
@@ -50,13 +53,16 @@ impl View {
     ) -> (FileAttr, Duration, Duration) {
         let keep_name = match &place {
             Place::In(parent, name) => answering.keep_name(*parent, name, attributes),
-            Place::Itself(_) | Place::Anywhere => Duration::ZERO,
+            Place::Itself(_) | Place::Above(_) => Duration::ZERO,
         };
         let mut attr = self.attr(attributes);
         if attr.kind == FileType::Directory {
-            attr.ino = self.places.number(attr.ino, place);
+            attr.ino = match attributes.inode.is_past() {
+                true => self.entrances.number(attributes.inode, &place),
+                false => self.places.number(attr.ino, place),
+            };
         }
-        let keep_attributes = match is_tagged(attr.ino) {
+        let keep_attributes = match is_tagged(attr.ino) || entrance_of(attr.ino).is_some() {
             true => Duration::ZERO,
             false => answering.keep_attributes(attributes),
         };

@@ -8,23 +8,21 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use fuser::{Errno, INodeNo, ReplyEntry, ReplyWrite, ReplyXattr, Request};
+use fuser::{Errno, INodeNo, ReplyWrite, ReplyXattr, Request};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorumfs_client::LeaseHolder;
 use quorumfs_measure::Ending;
-use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, SessionId};
 use quorumfs_tasks::Tasks;
 
-use super::answer::{View, answer_made, answer_xattr};
+use super::answer::{View, answer_xattr};
 use super::convert;
 use super::inode_map::InodeMap;
 use super::kernel_caches::{KernelCaches, KernelLeases};
 use super::notices::Notices;
 use super::payloads::WaitingPayloads;
-use super::places::Place;
 use crate::errno::errno;
 use crate::statistics::{Statistics, Verb, attribute_value};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
@@ -117,6 +115,13 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
         let (caches, places) = (Arc::clone(&self.view.caches), Arc::clone(&self.view.places));
         caches.forget_all(places, Arc::clone(&self.kernel)).boxed()
     }
+
+    fn commit_all(&self) -> BoxFuture<'static, ()> {
+        let filesystem = self.filesystem.upgrade();
+        // In a task of its own: a commit must not be dropped half way.
+        let committing = quorumfs_tasks::spawn(async move { filesystem?.commit_all().await.ok() });
+        committing.map(drop).boxed()
+    }
 }
 
 /// A request being served: its verb, the waiting thread, and its reply.
@@ -140,6 +145,7 @@ impl<C: Cluster> FuseEdge<C> {
             view: View {
                 inodes,
                 places: Arc::default(),
+                entrances: Arc::default(),
                 caches: Arc::new(KernelCaches::new(leases, inodes, cache)),
             },
             callers: Callers::start(&tasks),
@@ -193,7 +199,8 @@ impl<C: Cluster> FuseEdge<C> {
 
     /// Returns the cluster's number of the kernel's `inode`.
     pub(super) fn cluster_inode(&self, inode: INodeNo) -> Result<InodeNumber, FsError> {
-        self.view.inodes.to_cluster(inode)
+        let in_snapshot = self.view.entrances.to_cluster(inode);
+        in_snapshot.unwrap_or_else(|| self.view.inodes.to_cluster(inode))
     }
 
     /// Runs `work` and gives its result to `answer`, or its error to the kernel.
@@ -301,35 +308,6 @@ impl<C: Cluster> FuseEdge<C> {
             |written: &u32| u64::from(*written),
             move |fs| payload.pass_to(move |data| work(fs, data)),
             |reply, written: u32| reply.written(written),
-        );
-    }
-
-    /// Serves mknod, mkdir and symlink.
-    pub(super) fn make(
-        &self,
-        request: &Request,
-        (parent, name): (INodeNo, &OsStr),
-        kind: Result<NewKind, FsError>,
-        (mode, umask): (u32, u32),
-        (verb, reply): (Verb, ReplyEntry),
-    ) {
-        let name = name_bytes(name);
-        let place = Place::In(parent, name.clone());
-        let parent = self.cluster_inode(parent);
-        let (uid, gid) = (request.uid(), request.gid());
-        self.serve(
-            (verb, request.pid(), reply),
-            move |fs| async move {
-                let inode = NewInode {
-                    kind: kind?,
-                    mode: convert::permissions(mode),
-                    uid,
-                    gid,
-                };
-                fs.make_node(parent?, &name, inode, convert::permissions(umask))
-                    .await
-            },
-            answer_made(self.view.clone(), place),
         );
     }
 }

@@ -5,20 +5,26 @@
 //! inverse, but the kernel is never given the exchanged number of the cluster's root, which is outside of such a mount:
 //! a forged number in a file handle must not lead there.
 //!
-//! The kernel may know a directory by several numbers (`places`): they differ in a tag above the inode's own bits.
+//! The kernel may know a directory by several numbers (`places`, `entrances`): they differ in a tag above the inode's
+//! own bits.
 //!
 //! This module does not count the kernel's look-ups: cluster numbers are never reused, so forgetting one early does no
 //! harm.
 
 use fuser::INodeNo;
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FsError, InodeNumber};
 
-/// Bits of an inode's own number. A cluster numbers its inodes from 1 and never creates that many.
-pub const INODE_BITS: u32 = 48;
+/// The upper bits of the numbers of moved directories begin here, above those of all snapshots.
+pub const MOVED_TAGS_FROM: u32 = 0xFF_0000;
 
-/// Returns the kernel's `inode` without the tag that says where it was found.
+/// Returns the kernel's `inode` without the tag that says where it was found after a move.
 pub fn untagged(inode: INodeNo) -> INodeNo {
-    INodeNo(inode.0 & ((1 << INODE_BITS) - 1))
+    let number = InodeNumber(inode.0);
+    match number.snapshot() {
+        Some(SnapshotId(MOVED_TAGS_FROM..)) => INodeNo(number.in_present().0),
+        _ => inode,
+    }
 }
 
 /// The mapping of one mount.
@@ -63,12 +69,14 @@ impl InodeMap {
 
 #[cfg(test)]
 mod tests {
+    use quorumfs_proto::snapshot::INODE_BITS;
+
     use super::*;
 
     #[test]
     fn a_whole_mount_changes_no_number() {
         let map = InodeMap::new(InodeNumber::ROOT);
-        for number in [1, 2, 7, (1 << INODE_BITS) - 1] {
+        for number in [1, 2, 7, (1 << INODE_BITS) - 1, 7 | 256 << INODE_BITS] {
             assert_eq!(map.to_kernel(InodeNumber(number)), INodeNo(number));
             assert_eq!(map.to_cluster(INodeNo(number)), Ok(InodeNumber(number)));
         }
@@ -80,7 +88,10 @@ mod tests {
         assert_eq!(map.to_kernel(InodeNumber(7)), INodeNo::ROOT);
         assert_eq!(map.to_cluster(INodeNo::ROOT), Ok(InodeNumber(7)));
         assert_eq!(map.to_cluster(INodeNo(8)), Ok(InodeNumber(8)));
-        assert_eq!(map.to_cluster(INodeNo(8 | 3 << INODE_BITS)), Ok(InodeNumber(8)));
+        assert_eq!(
+            map.to_cluster(INodeNo(8 | 0xFF_0003 << INODE_BITS)),
+            Ok(InodeNumber(8))
+        );
         assert_eq!(
             map.to_cluster(INodeNo(7)),
             Err(FsError::Stale),

@@ -28,6 +28,7 @@ use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
+use super::entrances::entrance_of;
 use super::inode_map::InodeMap;
 use super::name_times::NameTimes;
 use super::notices::Notices;
@@ -230,10 +231,13 @@ impl Answering<'_> {
     /// that it may know the name.
     pub fn keep_name(&self, parent: INodeNo, name: &[u8], attributes: &Attributes) -> Duration {
         let caches = self.caches;
-        let (Ok(directory), Ok(name)) = (
-            caches.inodes.to_cluster(parent),
-            Name::new(Bytes::copy_from_slice(name)),
-        ) else {
+        let directory = match (attributes.inode.snapshot(), entrance_of(parent)) {
+            (None, _) => caches.inodes.to_cluster(parent),
+            (Some(id), Some(_)) => Ok(InodeNumber(parent.0).in_snapshot(id)),
+            // The kernel is not told when a snapshot goes, so it asks for the way in each time.
+            (Some(_), None) => return Duration::ZERO,
+        };
+        let (Ok(directory), Ok(name)) = (directory, Name::new(Bytes::copy_from_slice(name))) else {
             return caches.least;
         };
         let inode = (attributes.inode, attributes.kind);

@@ -22,8 +22,9 @@ use bytes::Bytes;
 use fuser::INodeNo;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
+use quorumfs_proto::snapshot::INODE_BITS;
 
-use super::inode_map::{INODE_BITS, untagged};
+use super::inode_map::{MOVED_TAGS_FROM, untagged};
 
 /// Most directories remembered: about 4 MiB.
 const DIRECTORIES_MAX: usize = 64 << 10;
@@ -39,8 +40,8 @@ pub enum Place {
     In(INodeNo, Bytes),
     /// As the directory of the request, ".".
     Itself(INodeNo),
-    /// As the parent directory, "..", or an inode that is not a directory.
-    Anywhere,
+    /// As the parent of the directory of the request, "..".
+    Above(INodeNo),
 }
 
 impl Place {
@@ -48,7 +49,7 @@ impl Place {
     pub fn of(parent: INodeNo, name: &Bytes) -> Place {
         match &name[..] {
             b"." => Place::Itself(parent),
-            b".." => Place::Anywhere,
+            b".." => Place::Above(parent),
             _ => Place::In(parent, name.clone()),
         }
     }
@@ -113,7 +114,7 @@ impl Places {
         let known = state.directories.get(&plain);
         let (parent, name) = match place {
             Place::Itself(number) => return number,
-            Place::Anywhere => return known.map_or(plain, |known| known.number(plain)),
+            Place::Above(_) => return known.map_or(plain, |known| known.number(plain)),
             Place::In(parent, name) => (parent, name),
         };
         let known = match known {
@@ -194,7 +195,7 @@ fn push_bounded<T>(items: &mut Vec<T>, item: T) {
 }
 
 fn tagged(plain: INodeNo, tag: u16) -> INodeNo {
-    INodeNo(plain.0 | u64::from(tag) << INODE_BITS)
+    INodeNo(plain.0 | u64::from(MOVED_TAGS_FROM | u32::from(tag)) << INODE_BITS)
 }
 
 /// Whether `number` has the tag of a directory that was moved.
@@ -218,7 +219,7 @@ mod tests {
         assert_ne!(second, directory);
         assert_eq!(untagged(second), directory);
         assert_eq!(places.number(directory, NEW), second);
-        assert_eq!(places.number(directory, Place::Anywhere), second);
+        assert_eq!(places.number(directory, Place::Above(INodeNo(99))), second);
         assert_eq!(places.number(directory, Place::Itself(directory)), directory);
         let third = places.number(directory, OLD);
         assert!(

@@ -564,6 +564,8 @@ fn takes_space(command: &LogCommand) -> bool {
         | LogBody::Reclaim { .. }
         | LogBody::NoteSilences { .. }
         | LogBody::CountForQuotas { .. }
+        | LogBody::Snapshot(_)
+        | LogBody::PruneHistory { .. }
         | LogBody::SetToken { .. } => false,
     }
 }

@@ -12,6 +12,17 @@ pub fn changes_of(
     command: &LogCommand,
     result: &ApplyResult,
 ) -> Option<(SessionId, Vec<ChangedInode>)> {
+    if let ApplyResult::Outcome(Ok(outcome)) = result
+        && outcome.changed_snapshots().next().is_some()
+    {
+        return Some((
+            SessionId(0),
+            outcome
+                .changed_snapshots()
+                .map(ChangedInode::without_names)
+                .collect(),
+        ));
+    }
     let LogBody::Call(mutation) = &command.body else {
         // Of the other entries a rewrite changes what clients know: the chunks of a file. Attributes that the cluster adjusts by
         // itself are among the effects.

@@ -7,6 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
     ChunkId, FsError, InodeNumber, NewChunk, Outcome, RequestId, SessionId, Sha256, Timestamp,
 };
@@ -149,6 +150,13 @@ pub enum LogBody {
         /// The token, whose time of creation is that of the command; `None` removes it.
         token: Option<Token>,
     },
+    /// What the leader does to the snapshots by itself. The result is an outcome, as for a client.
+    Snapshot(SnapshotAction),
+    /// Removes the earlier values of rows that no snapshot needs.
+    PruneHistory {
+        /// The rows, from [`super::View::garbage`].
+        rows: Vec<Bytes>,
+    },
 }
 
 /// A session's answer about inodes that lost their last name in a range of the log: those it holds.
@@ -265,6 +273,8 @@ impl fmt::Display for LogCommand {
             LogBody::Reclaim { work_max } => write!(f, "reclaim {work_max} rows"),
             LogBody::NoteSilences { silences } => write!(f, "{} sessions are silent", silences.len()),
             LogBody::CountForQuotas { .. } => f.write_str("count for quotas"),
+            LogBody::Snapshot(action) => write!(f, "snapshots: {action:?}"),
+            LogBody::PruneHistory { rows } => write!(f, "prune the history of {} rows", rows.len()),
             LogBody::SetToken { id, token: None } => write!(f, "remove token {:016x}", id.0),
             LogBody::SetToken { id, .. } => write!(f, "set token {:016x}", id.0),
         }

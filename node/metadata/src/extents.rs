@@ -4,13 +4,15 @@ use std::ops::Range;
 
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::chunk::Extent;
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
 use super::fault::{Failure, StorageFault};
 use super::overlay::{Direction, KeyRange, Layers};
+use super::past::Moment;
 use super::tables::{Extents, InodeRecord, NO_CHUNK, Rows as _};
 use super::view::View;
 
-/// Most cut-off extents that are skipped at once.
+/// Most extents that are skipped at once, because they are cut off or belong to other moments.
 const CUT_OFF_EXTENTS_PASSED_MAX: usize = 100_000;
 
 impl Layers {
@@ -18,11 +20,12 @@ impl Layers {
     /// there are no others.
     pub(super) fn content_within(
         &self,
+        moment: Option<Moment>,
         record: &InodeRecord,
         range: Range<u64>,
         max: usize,
     ) -> Result<(Vec<Extent>, u64), StorageFault> {
-        let (mut extents, known_to) = self.extents_within(record, range, max)?;
+        let (mut extents, known_to) = self.extents_within(moment, record, range, max)?;
         extents.retain(|extent| extent.chunk != NO_CHUNK);
         Ok((extents, known_to))
     }
@@ -30,6 +33,7 @@ impl Layers {
     /// Like [`Layers::content_within`], with the extents that have no content.
     pub(super) fn extents_within(
         &self,
+        moment: Option<Moment>,
         record: &InodeRecord,
         range: Range<u64>,
         max: usize,
@@ -38,19 +42,33 @@ impl Layers {
         if range.is_empty() || record.attributes.allocated_bytes == 0 {
             return Ok((extents, range.end));
         }
-        let inode = record.attributes.inode;
-        let of_inode = || KeyRange::prefix(&inode.0.to_be_bytes());
-        let below = of_inode().before(&Extents::key(&(inode, range.start)));
-        let before = self.scan::<Extents>(below, Direction::Down)?.next();
-        let within = of_inode()
-            .starting_at(&Extents::key(&(inode, range.start)))
-            .before(&Extents::key(&(inode, range.end)));
+        let inode = record.attributes.inode.in_present();
+        let below = |offset| KeyRange::prefix(&inode.0.to_be_bytes()).before(&Extents::key(&(inode, offset)));
+        let (before, from, to) = match moment {
+            None => (
+                self.scan::<Extents>(below(range.start), Direction::Down)?.next(),
+                range.start,
+                range.end,
+            ),
+            // A snapshot is read upwards only. No extent with content is longer than a chunk.
+            Some(_) => (
+                None,
+                range.start.saturating_sub(CHUNK_BYTES_MAX.into()),
+                range.end.min(record.attributes.size),
+            ),
+        };
+        let before = before.map(|row| row.map(|(key, extent)| (key, Some(extent))));
+        let within = below(to).starting_at(&Extents::key(&(inode, from)));
         let mut passed_over = 0;
-        for row in before
-            .into_iter()
-            .chain(self.scan::<Extents>(within, Direction::Up)?)
-        {
+        for row in before.into_iter().chain(self.scan_at::<Extents>(moment, within)?) {
             let ((_, offset), row) = row?;
+            let Some(row) = row else {
+                if passed_over == CUT_OFF_EXTENTS_PASSED_MAX {
+                    return Ok((extents, offset));
+                }
+                passed_over += usize::from(offset >= range.start);
+                continue;
+            };
             let extent = Extent {
                 file_offset: offset,
                 length: row.length,
@@ -82,9 +100,12 @@ impl View {
     pub fn is_set_aside(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
         /// More are not looked at: the space may be refused.
         const EXTENTS_MAX: usize = 64;
-        let (extents, known_to) =
-            self.layers
-                .extents_within(&self.inode(inode)?, range.clone(), EXTENTS_MAX)?;
+        let (extents, known_to) = self.layers.extents_within(
+            self.summary.moment_of(inode)?,
+            &self.inode(inode)?,
+            range.clone(),
+            EXTENTS_MAX,
+        )?;
         let mut at = range.start;
         for extent in extents {
             if extent.chunk != NO_CHUNK || extent.file_offset > at {

@@ -9,9 +9,11 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::time::Duration;
 
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
+use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{InodeNumber, Sha256, codec};
 
 use super::fault::Failure;
@@ -24,6 +26,8 @@ use super::view::View;
 pub(super) const SMALL_EXTENT_BYTES_MAX: u32 = CHUNK_BYTES_MAX / 2;
 /// Most extents examined by one call: a few milliseconds.
 const LOOKED_EXTENTS_MAX: usize = 16 << 10;
+/// Time for which extents that have come into a snapshot are not combined.
+const RECENT_FOR: Duration = Duration::from_hours(1);
 /// Fewer extents are not worth a chunk and a command.
 const RUN_EXTENTS_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
@@ -72,6 +76,8 @@ pub struct Runs {
     pub goes_on_at: Option<u64>,
     /// Whether cut-off extents of a truncation are left; while they are, there are no runs.
     pub has_cuts: bool,
+    /// Whether small extents were left for later, because snapshots would keep them beside their replacement.
+    pub has_recent: bool,
     /// Number of extents that were examined.
     pub extents: usize,
 }
@@ -87,6 +93,22 @@ impl View {
         Ok(rows.take(max).collect::<Result<Vec<_>, _>>()?)
     }
 
+    /// Returns the versions of a file's content that are in snapshots of the last hour only. What is newer can be rewritten at no
+    /// cost; what is older is rewritten once, and not for each snapshot again.
+    fn recent_versions(&self, inode: InodeNumber) -> Result<Range<u64>, Failure> {
+        let after = |snapshot: Option<&Snapshot>| -> Result<u64, Failure> {
+            let then =
+                snapshot.map(|snapshot| Failure::split(self.attributes(inode.in_snapshot(snapshot.id))));
+            Ok(then
+                .transpose()?
+                .and_then(Result::ok)
+                .map_or(0, |then| then.content_version + 1))
+        };
+        let is_old = |snapshot: &&Snapshot| snapshot.time.plus(RECENT_FOR) <= self.last_stamp();
+        let newest_first = || self.summary.snapshots.values().rev();
+        Ok(after(newest_first().find(is_old))?..after(newest_first().next())?)
+    }
+
     /// Returns the runs of extents of a file that begin in `from..to`.
     ///
     /// # Errors
@@ -98,6 +120,7 @@ impl View {
             content_version: record.attributes.content_version,
             goes_on_at: None,
             has_cuts: !record.cuts.is_empty(),
+            has_recent: false,
             extents: 0,
         };
         if found.has_cuts || from >= to {
@@ -106,6 +129,7 @@ impl View {
         let range = KeyRange::prefix(&inode.0.to_be_bytes())
             .starting_at(&Extents::key(&(inode, from)))
             .before(&Extents::key(&(inode, to)));
+        let recent = self.recent_versions(inode)?;
         let mut gathered = Gathered::default();
         for row in self.layers.scan::<Extents>(range, Direction::Up)? {
             let row = row?;
@@ -115,7 +139,9 @@ impl View {
                 return Ok(found);
             }
             found.extents += 1;
-            if row.1.is_set_aside() && terms == RunTerms::Worthwhile {
+            let is_recent = recent.contains(&row.1.version) && row.1.length <= SMALL_EXTENT_BYTES_MAX;
+            if (row.1.is_set_aside() || is_recent) && terms == RunTerms::Worthwhile {
+                found.has_recent |= is_recent;
                 found.runs.extend(gathered.close(terms));
                 continue;
             }

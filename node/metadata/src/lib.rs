@@ -18,8 +18,8 @@
 //!   are equal at equal indexes.
 //! - A verdict ([`quorumfs_proto::FsError`]) is an answer and is stored; a [`StorageFault`] stops the node and never
 //!   becomes an answer.
-//! - `chunks` counts exactly the extents that refer to a chunk. At zero the row is removed and the chunk is dead for
-//!   ever.
+//! - `chunks` counts exactly the extents that refer to a chunk, in the present and in the history. At zero the row is
+//!   removed and the chunk is dead for ever.
 //! - The work of one command is bounded by its own contents and [`COMMAND_FREED_EXTENTS_MAX`]: an unlink leaves an
 //!   orphan and a long truncation a cut, both freed in steps. A write over more extents than that is answered with
 //!   [`ApplyResult::Crowded`] and proposed again when the leader has combined the extents.
@@ -42,9 +42,12 @@ mod marks;
 mod names;
 mod options;
 mod overlay;
+mod past;
+mod pruning;
 mod query_cost;
 mod quotas;
 mod snapshot;
+mod snapshot_directories;
 mod state;
 mod store;
 mod summary;
@@ -52,6 +55,7 @@ mod tables;
 mod tokens;
 mod unlinked;
 mod usage;
+mod versions;
 mod view;
 
 #[cfg(test)]
@@ -67,6 +71,7 @@ pub use fragments::{Run, RunTerms, Runs};
 pub use limits::{COMMAND_FREED_EXTENTS_MAX, level};
 pub use names::{ChunkFiles, NamedFile};
 pub use options::MetadataOptions;
+pub use pruning::Garbage;
 pub use snapshot::{Installation, Received, Row, Snapshot};
 pub use store::{Batch, MetadataStore};
 pub use summary::{NamedChange, Position};

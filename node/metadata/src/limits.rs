@@ -32,8 +32,10 @@ pub mod level {
     /// [`Operation::Remove`](quorumfs_proto::Operation::Remove), [`Operation::CreateApart`](quorumfs_proto::Operation::CreateApart),
     /// [`Operation::Require`](quorumfs_proto::Operation::Require) and [`Operation::LockPath`](quorumfs_proto::Operation::LockPath).
     pub const CONDITIONS: u32 = 8;
+    /// Snapshots ([`Operation::Snapshot`](quorumfs_proto::Operation::Snapshot)); no new entry is called `.snapshots`.
+    pub const SNAPSHOTS: u32 = 9;
     /// The highest that this program knows.
-    pub const NEWEST: u32 = CONDITIONS;
+    pub const NEWEST: u32 = SNAPSHOTS;
 }
 
 /// Most locks on paths: taking one looks at all, to remove those that have ended.

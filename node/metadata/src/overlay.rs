@@ -9,6 +9,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use imbl::OrdMap;
 use imbl::ordmap::RangedIter;
 use imbl::shared_ptr::DefaultSharedPtr;
@@ -177,6 +178,26 @@ impl KeyRange {
         }
     }
 
+    /// Returns the range of the history that has the entries of these rows of `table`.
+    pub(super) fn in_history(&self, table: Table) -> KeyRange {
+        let of_table = |key: &[u8], end: &[u8]| [&[table.number()], key, end].concat();
+        // A NUL follows the key in each of its entries.
+        let from = match &self.from {
+            Bound::Included(key) => of_table(key, &[]),
+            Bound::Excluded(key) => of_table(key, &[1]),
+            Bound::Unbounded => vec![table.number()],
+        };
+        let to = match &self.to {
+            Bound::Included(key) => of_table(key, &[1]),
+            Bound::Excluded(key) => of_table(key, &[]),
+            Bound::Unbounded => vec![table.number() + 1],
+        };
+        KeyRange {
+            from: Bound::Included(from),
+            to: Bound::Excluded(to),
+        }
+    }
+
     /// Whether the range can contain no key; the maps would panic for such a range.
     fn is_void(&self) -> bool {
         match (&self.from, &self.to) {
@@ -223,6 +244,11 @@ impl Layers {
         Ok(self.read(R::TABLE, &R::key(key), |_| ())?.is_some())
     }
 
+    /// Returns the value of a row as it is encoded.
+    pub(super) fn encoded(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFault> {
+        self.read(table, key, Bytes::copy_from_slice)
+    }
+
     fn read<T>(
         &self,
         table: Table,
@@ -258,7 +284,7 @@ impl Layers {
         self.scan_with(R::TABLE, range, direction, |key, _| parse_key::<R>(key))
     }
 
-    fn scan_with<T>(
+    pub(super) fn scan_with<T>(
         &self,
         table: Table,
         range: KeyRange,
@@ -302,7 +328,7 @@ fn decode_row<R: Rows>(key: &[u8], value: &[u8]) -> Result<RowOf<R>, StorageFaul
     Ok((parse_key::<R>(key)?, decode(value)?))
 }
 
-fn parse_key<R: Rows>(key: &[u8]) -> Result<R::Key, StorageFault> {
+pub(super) fn parse_key<R: Rows>(key: &[u8]) -> Result<R::Key, StorageFault> {
     R::parse(key).ok_or_else(|| {
         StorageFault::inconsistent(format!("key {} of table {:?}", key.escape_ascii(), R::TABLE))
     })

@@ -15,6 +15,9 @@ impl View {
     pub fn is_long(&self, query: &Query) -> bool {
         let attributes = |inode| self.attributes(inode).ok();
         match query {
+            Query::Past(_) => true,
+            // They pass the rows of other moments.
+            Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } if inode.is_past() => true,
             Query::ReadDirectory { inode, .. } => {
                 attributes(*inode).is_some_and(|directory| directory.size > SHORT_QUERY_ROWS_MAX)
             }

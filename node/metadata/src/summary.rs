@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use imbl::OrdMap;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use super::fault::StorageFault;
@@ -10,7 +11,7 @@ use super::marks::MarkTable;
 use super::overlay::{Direction, KeyRange, Layers};
 use super::tables::{
     FORMAT, Format, Marks, Meta, MetaRecord, QuotaCount, QuotaRecord, Quotas, Replicas, Sessions, SetAside,
-    Silences,
+    Silences, SnapshotCounter, SnapshotState, Snapshots,
 };
 
 /// The log position of a state. The consensus layer's part is stored as opaque bytes.
@@ -59,6 +60,9 @@ pub(super) struct Summary {
     pub(super) quotas: OrdMap<InodeNumber, QuotaRecord>,
     /// Whether inodes are being counted for quotas: meanwhile some count towards another one than they state.
     pub(super) counts_for_quotas: bool,
+    /// The snapshots, the oldest first.
+    pub(super) snapshots: OrdMap<SnapshotId, Snapshot>,
+    pub(super) snapshot_counter: SnapshotCounter,
     /// Below these keys the tables of unlinked inodes are empty, so a scan need not start there: rows that were removed
     /// since the last flush are still in the overlays, marked as removed. The keys determine where a scan begins, never
     /// what it finds, so they may differ between nodes; after a start they are lowest.
@@ -82,6 +86,7 @@ impl Summary {
         let silences = silences.collect::<Result<OrdMap<_, _>, _>>()?;
         let quotas = layers.scan::<Quotas>(KeyRange::prefix(&[]), Direction::Up)?;
         let quotas = quotas.collect::<Result<OrdMap<_, _>, _>>()?;
+        let snapshots = layers.scan::<Snapshots>(KeyRange::prefix(&[]), Direction::Up)?;
         Ok(Summary {
             position: position_of(&meta),
             last_stamp: meta.last_stamp,
@@ -96,6 +101,8 @@ impl Summary {
             set_aside_bytes: layers.get::<SetAside>(&())?.unwrap_or(0),
             quotas,
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,
+            snapshots: snapshots.collect::<Result<OrdMap<_, _>, _>>()?,
+            snapshot_counter: layers.get::<SnapshotState>(&())?.unwrap_or_default(),
             queue_from: (0, InodeNumber(0)),
             reclaimable_from: InodeNumber(0),
         })

@@ -10,14 +10,17 @@ use bytes::Bytes;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::PathLock;
+use quorumfs_proto::snapshot::Schedule;
 use quorumfs_proto::{ChunkId, InodeNumber, Lane, Name, SessionId, SymlinkTarget, XattrName};
 
 use super::command::SessionKey;
 use super::tokens::{Token, TokenId};
 
+mod past;
 mod records;
 mod versions;
 
+pub(super) use past::{History, HistoryKey, SnapshotCounter, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
 pub(super) use records::{
     Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, OrphanRecord,
@@ -62,10 +65,12 @@ pub(super) enum Table {
     Quotas = 23,
     Tokens = 24,
     PathLocks = 25,
+    Snapshots = 26,
+    History = 27,
 }
 
 impl Table {
-    pub(super) const COUNT: usize = 26;
+    pub(super) const COUNT: usize = 28;
     pub(super) const ALL: [Table; Table::COUNT] = [
         Table::Meta,
         Table::Inodes,
@@ -93,6 +98,8 @@ impl Table {
         Table::Quotas,
         Table::Tokens,
         Table::PathLocks,
+        Table::Snapshots,
+        Table::History,
     ];
 
     pub(super) fn number(self) -> u8 {
@@ -131,6 +138,8 @@ impl Table {
             Table::Quotas => "quotas",
             Table::Tokens => "tokens",
             Table::PathLocks => "path_locks",
+            Table::Snapshots => "snapshots",
+            Table::History => "history",
         })
     }
 }
@@ -274,6 +283,18 @@ row_of_meta!(
     SetAside,
     b"set_aside",
     u64
+);
+row_of_meta!(
+    /// Absent until the first snapshot is made.
+    SnapshotState,
+    b"snapshots",
+    SnapshotCounter
+);
+row_of_meta!(
+    /// Absent until a schedule is set.
+    SnapshotSchedule,
+    b"schedule",
+    Schedule
 );
 
 /// The locks on paths, by path: a slash, and each name from the root with a slash after it, so that a path

@@ -1,7 +1,8 @@
 //! Reading: one moment of the state, and its answers to queries.
 //!
 //! A view never changes and never waits. Its verdicts ([`Failure::Verdict`]) are those of every node at this index;
-//! faults of this node are distinguished from them.
+//! faults of this node are distinguished from them. The number of an inode says whether it is read in the present or in a
+//! snapshot.
 
 use bytes::Bytes;
 use quorumfs_proto::limits::{DIRECTORY_ANSWER_BYTES_MAX, EXTENTS_ANSWER_MAX};
@@ -13,13 +14,14 @@ use quorumfs_proto::{
     Timestamp, XattrName,
 };
 
-use super::fault::Failure;
+use super::fault::{Failure, StorageFault};
 use super::limits::level;
 use super::overlay::{Direction, KeyRange, Layers};
+use super::snapshot_directories::is_list;
 use super::summary::{NamedChange, Position, Summary};
 use super::tables::{
-    ChunkRecord, Chunks, DirentKey, Dirents, InodeRecord, Inodes, Locks, OpenUntilToken, PathLocks, Pins,
-    Reclaimable, Replicas, Rows as _, SessionRecord, Sessions, Symlinks, Tokens, Xattrs,
+    ChunkRecord, Chunks, DirentKey, DirentRecord, Dirents, InodeRecord, Locks, OpenUntilToken, PathLocks,
+    Pins, Reclaimable, Replicas, Rows as _, SessionRecord, Sessions, Symlinks, Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
 
@@ -27,6 +29,9 @@ use super::tokens::{Token, TokenId};
 const ENTRY_BYTES: usize = 24;
 /// Bytes of an entry's attributes.
 const ENTRY_ATTRIBUTES_BYTES: usize = 104;
+
+/// Entries of a directory in the order of their cookies, without attributes.
+type Entries<'a> = Box<dyn Iterator<Item = Result<DirectoryEntry, StorageFault>> + 'a>;
 
 /// The state at one moment. Cheap to make and to clone.
 #[derive(Clone)]
@@ -68,8 +73,10 @@ impl View {
                 .map(Answer::Extents),
             Query::Space => Err(FsError::NotSupported.into()),
             Query::Locks { inode } => Ok(Answer::Locks(self.locks(*inode)?)),
+            Query::Quotas { inode } if inode.is_past() => Ok(Answer::Quotas(Vec::new())),
             Query::Quotas { inode } => Ok(Answer::Quotas(self.quotas(*inode)?)),
             Query::PathLocks { path } => Ok(Answer::PathLocks(self.path_locks(path)?)),
+            Query::Past(query) => self.answer_past(query),
         }
     }
 
@@ -84,11 +91,19 @@ impl View {
     /// Returns the attributes of the inode with this name in the directory.
     pub fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, Failure> {
         self.directory(parent)?;
+        if is_list(parent) {
+            let snapshot = self.summary.snapshot_named(name).ok_or(FsError::NotFound)?;
+            return Ok(self.layers.listed(parent, snapshot)?.ok_or(FsError::NotFound)?);
+        }
+        let (moment, key) = (
+            self.summary.moment_of(parent)?,
+            DirentKey::new(parent.in_present(), name),
+        );
         let entry = self
             .layers
-            .get::<Dirents>(&DirentKey::new(parent, name))?
+            .get_at::<Dirents>(moment, &key)?
             .ok_or(FsError::NotFound)?;
-        self.attributes(entry.inode)
+        Ok(self.layers.inode_at(moment, entry.inode)?.attributes)
     }
 
     /// Returns the attributes of the inode at this path, starting at `from`; symbolic links are not followed.
@@ -115,37 +130,51 @@ impl View {
             entries: Vec::new(),
             end: true,
         };
-        let mut range = KeyRange::prefix(&directory.0.to_be_bytes());
-        if after > 0 {
-            let Some(next) = after.checked_add(1) else {
-                return Ok(page);
-            };
-            let first = [directory.0.to_be_bytes(), next.to_be_bytes()].concat();
-            range = range.starting_at(&first);
-        }
         let mut bytes = 0;
-        for row in self.layers.scan::<Dirents>(range, Direction::Up)? {
-            let (key, record) = row?;
-            let same_as_last = page.entries.last().is_some_and(|last| last.cookie == key.cookie);
+        for entry in self.entries_after(directory, after)? {
+            let mut entry = entry?;
+            let same_as_last = page
+                .entries
+                .last()
+                .is_some_and(|last| last.cookie == entry.cookie);
             if bytes >= bytes_max && !page.entries.is_empty() && !same_as_last {
                 page.end = false;
                 break;
             }
-            let attributes = match detail {
-                EntryDetail::Name => None,
-                EntryDetail::Attributes => Some(self.named(record.inode)?),
-            };
-            bytes += ENTRY_BYTES + key.name.as_bytes().len();
-            bytes += attributes.as_ref().map_or(0, |_| ENTRY_ATTRIBUTES_BYTES);
-            page.entries.push(DirectoryEntry {
-                name: key.name,
-                inode: record.inode,
-                kind: record.kind,
-                cookie: key.cookie,
-                attributes,
-            });
+            bytes += ENTRY_BYTES + entry.name.as_bytes().len();
+            if detail == EntryDetail::Attributes {
+                entry.attributes = Some(self.named(entry.inode)?);
+                bytes += ENTRY_ATTRIBUTES_BYTES;
+            }
+            page.entries.push(entry);
         }
         Ok(page)
+    }
+
+    fn entries_after(&self, directory: InodeNumber, after: u64) -> Result<Entries<'_>, Failure> {
+        if is_list(directory) {
+            let entries = self.layers.list_entries(&self.summary, directory, after)?;
+            return Ok(Box::new(entries.into_iter().map(Ok)));
+        }
+        let (moment, number) = (
+            self.summary.moment_of(directory)?,
+            directory.in_present().0.to_be_bytes(),
+        );
+        // No cookie is as high as the last number.
+        let first = [number, after.saturating_add(1).to_be_bytes()].concat();
+        let rows = self
+            .layers
+            .scan_at::<Dirents>(moment, KeyRange::prefix(&number).starting_at(&first))?;
+        let entry = move |(key, record): (DirentKey, Option<DirentRecord>)| {
+            record.map(|DirentRecord { inode, kind }| DirectoryEntry {
+                name: key.name,
+                inode: moment.map_or(inode, |moment| inode.in_snapshot(moment.id)),
+                kind,
+                cookie: key.cookie,
+                attributes: None,
+            })
+        };
+        Ok(Box::new(rows.filter_map(move |row| row.map(entry).transpose())))
     }
 
     /// Returns the target of a symbolic link.
@@ -156,14 +185,19 @@ impl View {
         if self.attributes(inode)?.kind != FileKind::Symlink {
             return Err(FsError::InvalidArgument.into());
         }
-        let target = self.layers.get::<Symlinks>(&inode)?;
+        let target = self
+            .layers
+            .get_at::<Symlinks>(self.summary.moment_of(inode)?, &inode.in_present())?;
         Ok(target.ok_or_else(|| inconsistent(format!("symbolic link {inode} has no target")))?)
     }
 
     /// Returns the value of an extended attribute.
     pub fn xattr(&self, inode: InodeNumber, name: &XattrName) -> Result<Bytes, Failure> {
-        self.inode(inode)?;
-        let value = self.layers.get::<Xattrs>(&(inode, name.clone()))?;
+        if self.attributes(inode)?.xattr_count == 0 {
+            return Err(FsError::NoAttribute.into());
+        }
+        let (moment, key) = (self.summary.moment_of(inode)?, (inode.in_present(), name.clone()));
+        let value = self.layers.get_at::<Xattrs>(moment, &key)?;
         Ok(value.ok_or(FsError::NoAttribute)?)
     }
 
@@ -172,7 +206,13 @@ impl View {
         if self.attributes(inode)?.xattr_count == 0 {
             return Ok(Vec::new());
         }
-        let range = KeyRange::prefix(&inode.0.to_be_bytes());
+        let range = KeyRange::prefix(&inode.in_present().0.to_be_bytes());
+        if let moment @ Some(_) = self.summary.moment_of(inode)? {
+            let rows = self.layers.scan_at::<Xattrs>(moment, range)?;
+            let names =
+                rows.filter_map(|row| row.map(|((_, name), value)| value.and(Some(name))).transpose());
+            return Ok(names.collect::<Result<_, _>>()?);
+        }
         let keys = self.layers.scan_keys::<Xattrs>(range, Direction::Up)?;
         Ok(keys
             .map(|key| key.map(|(_, name)| name))
@@ -194,7 +234,9 @@ impl View {
             _ => return Err(FsError::InvalidArgument.into()),
         }
         let extents_max = extents_max.clamp(1, EXTENTS_ANSWER_MAX) as usize;
-        let (extents, known_to) = self.layers.content_within(&record, from..to, extents_max)?;
+        let (extents, known_to) =
+            self.layers
+                .content_within(self.summary.moment_of(inode)?, &record, from..to, extents_max)?;
         Ok(ExtentsPage {
             attributes: record.attributes,
             extents,
@@ -375,17 +417,24 @@ impl View {
 
     /// Returns the attributes of an inode that an entry refers to, so it must exist.
     pub(super) fn named(&self, inode: InodeNumber) -> Result<Attributes, Failure> {
-        match self.layers.get::<Inodes>(&inode)? {
-            Some(record) => Ok(record.attributes),
-            None => Err(inconsistent(format!("an entry names inode {inode}, which is missing")).into()),
+        match Failure::split(self.inode(inode))? {
+            Ok(record) => Ok(record.attributes),
+            Err(_) => Err(inconsistent(format!("an entry names inode {inode}, which is missing")).into()),
         }
     }
 
     pub(super) fn inode(&self, inode: InodeNumber) -> Result<InodeRecord, Failure> {
-        Ok(self.layers.get::<Inodes>(&inode)?.ok_or(FsError::Stale)?)
+        if !is_list(inode) {
+            return self.layers.inode_at(self.summary.moment_of(inode)?, inode);
+        }
+        Ok(InodeRecord {
+            attributes: self.summary.list_attributes(inode)?,
+            cuts: Vec::new(),
+            trim_cursor: 0,
+        })
     }
 }
 
-fn inconsistent(what: String) -> super::fault::StorageFault {
-    super::fault::StorageFault::inconsistent(what)
+fn inconsistent(what: String) -> StorageFault {
+    StorageFault::inconsistent(what)
 }

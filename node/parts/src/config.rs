@@ -170,6 +170,9 @@ pub struct Settings {
     /// that (for tests of a cluster that keeps its leader on a busy machine)
     #[arg(long, env = "QUORUMFS_ELECTION_MS", value_name = "MS", hide = true)]
     election_ms: Option<Number<200, 50, 60_000>>,
+    /// Give a cluster without a schedule of snapshots the usual one (false in tests that count entries or space)
+    #[arg(long, env = "QUORUMFS_USUAL_SCHEDULE", hide = true)]
+    usual_schedule: Option<bool>,
     /// File with the cluster's secret, the same for every node; it is required for /replicate and /delete-content
     #[arg(long, env = "QUORUMFS_SECRET_FILE", value_name = "FILE")]
     secret_file: Option<PathBuf>,
@@ -258,6 +261,8 @@ pub struct Config {
     pub probe_interval_ms: u64,
     /// Least time without a heartbeat after which a follower stands for election, in milliseconds, if it is set.
     pub election_ms: Option<u64>,
+    /// Whether a cluster without a schedule of snapshots gets the usual one.
+    pub usual_schedule: bool,
     /// The secret of the internal endpoints; without it they are closed.
     pub secret: Option<ClusterSecret>,
     /// Interval of the summary in the log, in seconds.
@@ -308,7 +313,7 @@ each_setting!(
     slot members join grpc replace data http listen_grpc listen_http tls_ca tls_cert tls_key
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
-    metrics_summary_s
+    metrics_summary_s usual_schedule
 );
 
 impl Settings {
@@ -434,6 +439,7 @@ impl Settings {
             ntp_interval_ms: Number::of(self.ntp_interval_ms),
             probe_interval_ms: Number::of(self.probe_interval_ms),
             election_ms: self.election_ms.map(|Number(ms)| ms),
+            usual_schedule: self.usual_schedule.unwrap_or(true),
             secret,
             metrics_summary_s: Number::of(self.metrics_summary_s),
         })

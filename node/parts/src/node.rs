@@ -16,6 +16,7 @@ use crate::leader::names::NamesInUse;
 use crate::leader::read::ReadPath;
 use crate::leader::rewrite::Rewriter;
 use crate::leader::sessions::SessionTracker;
+use crate::leader::snapshots::SnapshotKeeper;
 use crate::leader::write::WritePath;
 use crate::membership::bootstrap::{Invitation, WaitReason};
 use crate::membership::changes::MembershipChanges;
@@ -74,6 +75,8 @@ pub struct Parts {
     pub write_path: Arc<WritePath>,
     /// Combines small extents, so that writes are not refused.
     pub rewriter: Arc<Rewriter>,
+    /// Makes snapshots by the schedule, and frees them.
+    pub snapshots: Arc<SnapshotKeeper>,
     /// The read path.
     pub read_path: Arc<ReadPath>,
     /// Fetches missing chunks.
@@ -162,6 +165,7 @@ impl Node {
         };
         let health = parts.health.report();
         let of_members = self.waiting_for.lock().clone();
+        let open = self.is_open_until_token().then(|| OPEN_WARNING.to_string());
         judge(Facts {
             obstacle,
             members: parts.survey.members(),
@@ -169,7 +173,7 @@ impl Node {
             lost_chunks: parts.recovery.status().lost_chunks,
             warnings: of_members.into_iter().chain(health.partitions).collect(),
             clock_problems: health.clock_problems,
-            notices: Vec::from_iter(self.is_open_until_token().then(|| OPEN_WARNING.to_string())),
+            notices: open.into_iter().chain(parts.snapshots.why_paused()).collect(),
         })
     }
 

@@ -53,7 +53,11 @@ impl RecentChanges {
 
     /// Whether the state at `index` shows the last change of `inode`.
     pub fn is_current(&self, inode: InodeNumber, index: u64) -> bool {
-        index >= self.floor && self.last.get(&inode).is_none_or(|last| *last <= index)
+        index >= self.floor
+            && self
+                .last
+                .get(&inode.leased_as())
+                .is_none_or(|last| *last <= index)
     }
 }
 

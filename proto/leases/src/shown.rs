@@ -17,16 +17,23 @@ impl ShownInodes {
     pub fn by_query(query: &Query, answer: Option<&Answer>) -> ShownInodes {
         let (asked, found) = match (query, answer) {
             (Query::Lookup { parent, .. }, Some(Answer::Attributes(found))) => {
-                return ShownInodes::These(vec![*parent, found.inode]);
+                return ShownInodes::These(vec![parent.leased_as(), found.inode.leased_as()]);
             }
             // The directories on the way are not in the answer.
             (Query::Resolve { .. }, _) => return ShownInodes::Any,
-            (Query::Space | Query::Locks { .. } | Query::Quotas { .. } | Query::PathLocks { .. }, _) => {
+            (
+                Query::Space
+                | Query::Locks { .. }
+                | Query::Quotas { .. }
+                | Query::PathLocks { .. }
+                | Query::Past(_),
+                _,
+            ) => {
                 return ShownInodes::These(Vec::new());
             }
             (Query::ReadDirectory { inode, .. }, Some(Answer::Entries(page))) => {
                 let detailed = page.entries.iter().filter(|entry| entry.attributes.is_some());
-                (*inode, detailed.map(|entry| entry.inode).collect())
+                (*inode, detailed.map(|entry| entry.inode.leased_as()).collect())
             }
             (Query::Lookup { parent: inode, .. }, _)
             | (
@@ -40,7 +47,8 @@ impl ShownInodes {
             ) => (*inode, Vec::new()),
         };
         let mut inodes: Vec<InodeNumber> = found;
-        inodes.push(asked);
+        inodes.push(asked.leased_as());
+        inodes.dedup();
         ShownInodes::These(inodes)
     }
 
@@ -53,7 +61,7 @@ impl ShownInodes {
     /// Returns what the outcome of a command shows.
     pub fn by_outcome(outcome: &Outcome) -> ShownInodes {
         let touched = outcome.touched.iter().map(|attributes| attributes.inode);
-        ShownInodes::These(touched.collect())
+        ShownInodes::These(touched.chain(outcome.changed_snapshots()).collect())
     }
 
     /// Returns those of the inodes that other sessions than the sender of `operations` may know from before: what the sender

@@ -72,7 +72,9 @@ impl WantedWrites {
 /// what is in it.
 pub fn directory_of_query(query: &Query, holding: Holding) -> Option<InodeNumber> {
     match query {
-        Query::ReadDirectory { inode, .. } if holding == Holding::AllChanges => Some(*inode),
+        Query::ReadDirectory { inode, .. } if holding == Holding::AllChanges && !inode.is_past() => {
+            Some(*inode)
+        }
         _ => None,
     }
 }

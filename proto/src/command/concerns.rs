@@ -56,6 +56,7 @@ impl Operation {
             | Operation::SetQuota { .. }
             | Operation::CreateApart { .. }
             | Operation::Require(_)
+            | Operation::Snapshot(_)
             | Operation::LockPath { .. } => [None, None],
         };
         names.into_iter().flatten()
@@ -92,6 +93,7 @@ impl Operation {
             | Operation::Rename { .. }
             // No mount keeps them.
             | Operation::Require(Condition::Unlocked { .. })
+            | Operation::Snapshot(_)
             | Operation::LockPath { .. } => [None, None],
         };
         let inodes = inodes.into_iter().flatten();

@@ -51,6 +51,7 @@ impl Operation {
                 | Operation::SetQuota { .. }
                 | Operation::Remove { .. }
                 | Operation::Require(_)
+                | Operation::Snapshot(_)
         )
     }
 }

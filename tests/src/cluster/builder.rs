@@ -156,6 +156,8 @@ impl<'a> ClusterBuilder<'a> {
                     .iter()
                     .filter(|(of, _, _)| *of == slot)
                     .map(|(_, name, value)| (name.clone(), value.clone()))
+                    // What a snapshot keeps would depend on the second in which a test begins. The flag overrides this.
+                    .chain([("QUORUMFS_USUAL_SCHEDULE".into(), "false".into())])
                     .chain(
                         self.guard
                             .is_none()

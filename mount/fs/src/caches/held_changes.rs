@@ -225,7 +225,11 @@ impl HeldChanges {
                 | Query::ListXattrs { inode }
                 | Query::Extents { inode, .. }
                 | Query::Locks { inode } => has(inode),
-                Query::Resolve { .. } | Query::Space | Query::Quotas { .. } | Query::PathLocks { .. } => true,
+                Query::Resolve { .. }
+                | Query::Space
+                | Query::Quotas { .. }
+                | Query::PathLocks { .. }
+                | Query::Past(_) => true,
             }
     }
 
@@ -266,6 +270,9 @@ impl HeldChanges {
         unnamed: Option<InodeNumber>,
         at: Timestamp,
     ) -> Option<Plan> {
+        if operation.names().any(|(_, name)| name.is_of_snapshots()) {
+            return None;
+        }
         let entries = |count, directories| Effect::Entries { count, directories };
         match operation {
             Operation::Create {

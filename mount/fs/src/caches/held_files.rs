@@ -200,6 +200,7 @@ impl HeldFiles {
             | Query::Locks { .. }
             | Query::Quotas { .. }
             | Query::PathLocks { .. }
+            | Query::Past(_)
             | Query::Space => None,
         }
     }

@@ -159,6 +159,7 @@ impl LeaseView {
             | Query::Locks { .. }
             | Query::Quotas { .. }
             | Query::PathLocks { .. }
+            | Query::Past(_)
             | Query::Space => None,
         }
     }
@@ -342,12 +343,27 @@ impl LeaseView {
         }
     }
 
+    /// Forgets a snapshot, or the lists of snapshots, whose lease on `leased` has ended at `index`.
+    pub fn forget_past(&mut self, index: u64, leased: InodeNumber) {
+        self.changes.record(leased, index);
+        self.attributes.retain(|inode, _| inode.leased_as() != leased);
+        self.extents.retain(|inode, _| inode.leased_as() != leased);
+        let directories = self
+            .directories
+            .extract_if(|inode, _| inode.leased_as() == leased);
+        self.names_bytes -= directories.map(|(_, names)| names.bytes()).sum::<usize>();
+    }
+
     /// Forgets what another session has changed at `index`. Returns the directories that were forgotten as a whole, because nothing of
     /// them was used since the last change: the leader need not tell of further ones.
     pub fn recall(&mut self, index: u64, inodes: &[RecalledInode]) -> Vec<InodeNumber> {
         let mut released = Vec::new();
         for recalled in inodes {
             let inode = recalled.inode;
+            if inode.is_past() {
+                self.forget_past(index, inode);
+                continue;
+            }
             self.changes.record(inode, index);
             self.recalls.record(inode, index);
             let is_kept = recalled.other_names == OtherNames::Kept

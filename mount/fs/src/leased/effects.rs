@@ -91,6 +91,9 @@ impl Effects {
     pub fn record(&self, view: &mut LeaseView, lease: Option<LeaseNumber>, outcome: &Outcome) {
         let index = outcome.index;
         view.changed(lease, index, &outcome.touched);
+        outcome
+            .changed_snapshots()
+            .for_each(|leased| view.forget_past(index, leased));
         for (parent, name, at, change) in &self.names {
             let result = outcome.results.get(*at);
             if matches!(result, Some(OperationResult::Renamed { inode, other }) if *other == Some(*inode)) {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorumfs_client::Client;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle};
-use quorumfs_proto::query::DirectoryPage;
+use quorumfs_proto::query::{DirectoryPage, TypedQuery};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName};
 use tokio::runtime;
 
@@ -84,6 +84,11 @@ impl Access {
             Some(reason) if !reason.is_empty() => reason.to_string(),
             _ => format!("no quorum answered in {} ms", self.timeout.as_millis()),
         }
+    }
+
+    pub(super) async fn ask<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
+        self.call(|filesystem| async move { filesystem.ask(query).await })
+            .await
     }
 
     pub(super) async fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, CallError> {

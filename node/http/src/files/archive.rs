@@ -33,7 +33,7 @@ use crate::connections::{ClientProgress, monitored_body};
 
 const BLOCK_BYTES: u64 = 512;
 /// What ends an archive, and fills the last block of a file.
-static ZEROS: [u8; 1024] = [0; 1024];
+pub(super) static ZEROS: [u8; 1024] = [0; 1024];
 /// A walk needs a time limit; an archive takes as long as its client reads.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 
@@ -182,7 +182,7 @@ fn member(
                     for await bytes in content.stream() {
                         yield bytes?;
                     }
-                    yield Bytes::from_static(&ZEROS[..(size.next_multiple_of(BLOCK_BYTES) - size) as usize]);
+                    yield padding(size);
                 }
             }
             _ => {}
@@ -212,6 +212,11 @@ async fn open(
         }
     }
     Err(ApiError::unavailable("a file was replaced during each attempt"))
+}
+
+/// Returns what follows a content of `size` bytes.
+pub(super) fn padding(size: u64) -> Bytes {
+    Bytes::from_static(&ZEROS[..(size.next_multiple_of(BLOCK_BYTES) - size) as usize])
 }
 
 /// Returns what precedes the content of an entry: its header, after those that carry a long path or target.

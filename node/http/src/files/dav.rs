@@ -33,8 +33,6 @@ use http_body_util::BodyExt as _;
 use http_body_util::Limited;
 use quorumfs_proto::{FileKind, Name, Timestamp};
 
-pub(super) use self::copies::Copies;
-pub use self::copies::StatusCopy;
 pub use self::place::{PermittedDirectory, destination, is_same_name};
 use super::Service;
 use super::access::Access;

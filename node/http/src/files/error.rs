@@ -139,7 +139,7 @@ impl From<FsError> for ApiError {
             FsError::FileTooLarge | FsError::TooBig => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
             FsError::NoSpace => {
                 return ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "no_space", error.to_string())
-                    .hint("delete files or give the nodes more disk; deleting works on a full cluster");
+                    .hint("delete files and the snapshots that have them, or give the nodes more disk; deleting works on a full cluster");
             }
             FsError::QuotaExceeded => {
                 return ApiError::new(

@@ -19,3 +19,20 @@ pub fn json_body<T: DeserializeOwned>(
             .hint(format!("send {example}"))
     })
 }
+
+/// Like [`json_body`], for a request whose fields are all optional: no body is an empty object.
+pub fn json_body_or_none<T: DeserializeOwned>(
+    body: Result<Bytes, BytesRejection>,
+    example: &str,
+) -> Result<T, ApiError> {
+    json_body(
+        body.map(|body| {
+            if body.is_empty() {
+                Bytes::from_static(b"{}")
+            } else {
+                body
+            }
+        }),
+        example,
+    )
+}

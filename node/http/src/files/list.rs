@@ -202,7 +202,7 @@ pub(super) async fn find_directory(access: &Access, path: &[Name]) -> Result<Opt
     }
 }
 
-fn file_entry(found: &WalkEntry) -> FileEntry {
+pub(super) fn file_entry(found: &WalkEntry) -> FileEntry {
     let attributes = &found.attributes;
     FileEntry {
         path: display(&found.path).to_string(),

@@ -38,6 +38,7 @@ mod access;
 mod archive;
 mod conditional;
 mod content;
+mod copying;
 pub mod dav;
 mod delete;
 mod download;
@@ -53,6 +54,7 @@ pub mod origin;
 pub mod path;
 mod quota;
 mod range;
+mod snapshots;
 mod store;
 pub mod times;
 mod upload;
@@ -81,11 +83,13 @@ use tower_http::catch_panic::CatchPanicLayer;
 use utoipa::ToSchema;
 
 use access::Access;
-use dav::{Copies, StatusCopy};
+use copying::Copies;
+pub use copying::StatusCopy;
 use error::{ApiError, ErrorBody};
 use idempotency::IdempotencyCache;
 use limiter::{RequestLimiter, RequestPermit};
 use path::FilePath;
+pub use snapshots::Unprivileged;
 use store::Stored;
 
 use super::connections::{ClientProgress, ClientTimeouts};
@@ -168,7 +172,7 @@ pub fn router(state: RestState) -> Router {
         small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
         lists: RequestLimiter::new("listings", LISTINGS_MAX),
         archives: RequestLimiter::new("archives", ARCHIVES_MAX),
-        copies: Copies::default(),
+        copies: Arc::default(),
     });
     // `get` also answers HEAD. For files the routes without a path report that it is missing instead of 404.
     let file = get(download::download)
@@ -201,6 +205,7 @@ pub fn router(state: RestState) -> Router {
         .route("/quota/", quota.clone())
         .route("/quota/{*path}", quota)
         .route("/status", get(status))
+        .merge(snapshots::routes().layer(DefaultBodyLimit::max(4 * JSON_BYTES_MAX)))
         .with_state(service)
         .merge(state.admin)
         .fallback(not_found)
@@ -224,7 +229,7 @@ struct Service {
     small_downloads: Arc<RequestLimiter>,
     lists: Arc<RequestLimiter>,
     archives: Arc<RequestLimiter>,
-    copies: Copies,
+    copies: Arc<Copies>,
 }
 
 impl Service {

@@ -14,5 +14,13 @@ use utoipa::OpenApi;
     super::quota::show,
     super::quota::set,
     super::quota::remove,
+    super::snapshots::manage::list,
+    super::snapshots::manage::create,
+    super::snapshots::manage::show,
+    super::snapshots::manage::delete,
+    super::snapshots::manage::set_schedule,
+    super::snapshots::send::send,
+    super::snapshots::versions::versions,
+    super::snapshots::restore::restore,
 ))]
 pub struct FilesDocument;

@@ -9,6 +9,7 @@ use super::super::fault::{Failure, StorageFault};
 use super::super::limits::level;
 use super::super::overlay::{Direction, KeyRange};
 use super::super::tables::{Inodes, Xattrs};
+use super::saving::KeptFor;
 use super::transaction::Transaction;
 
 const SET_USER_ID: u16 = 0o4000;
@@ -77,6 +78,7 @@ impl Transaction<'_> {
         if self.writer.summary.feature_level < level::RANGES {
             return Err(FsError::NotSupported.into());
         }
+        self.writer.saving.kept_for = KeptFor::None;
         for (inode, time) in files {
             let time = valid_time(*time)?.min(self.now);
             let record = self.writer.get::<Inodes>(inode)?;

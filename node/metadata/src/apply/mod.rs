@@ -18,7 +18,9 @@ mod quotas;
 mod ranges;
 mod rename;
 mod rewrite;
+mod saving;
 mod sessions;
+mod snapshots;
 mod tokens;
 mod transaction;
 mod trees;
@@ -33,6 +35,7 @@ use super::fault::{Failure, StorageFault};
 use super::limits::{check_feature_level, level};
 use super::tables::{LaneRecord, Lanes, OpenUntilToken, Replicas, Sessions};
 use rewrite::Replaced;
+use saving::Saving;
 use transaction::Transaction;
 use writer::without_effects;
 
@@ -50,6 +53,12 @@ impl RowWriter {
     /// Applies one entry as a whole, or returns a verdict and changes nothing. After a fault the writer and the node
     /// must stop.
     pub(super) fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
+        self.saving = Saving::default();
+        let applied = self.apply_body(index, entry);
+        self.saving.fault.take().map_or(applied, Err)
+    }
+
+    fn apply_body(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
         let now = entry.stamp.max(self.summary.last_stamp.plus_nanoseconds(1));
         self.summary.last_stamp = now;
         self.index = index;
@@ -164,6 +173,18 @@ impl RowWriter {
                 Ok(without_effects(ApplyResult::Done))
             }
             LogBody::SetToken { id, token } => self.set_token(now, *id, token.as_ref()).map(without_effects),
+            LogBody::Snapshot(action) => {
+                let outcome = Failure::split(self.change_snapshots(now, action))?.map(|result| Outcome {
+                    results: vec![result],
+                    touched: Vec::new(),
+                    index,
+                });
+                Ok(without_effects(ApplyResult::Outcome(outcome)))
+            }
+            LogBody::PruneHistory { rows } => Ok(Applied {
+                result: ApplyResult::Done,
+                effects: Transaction::prune_history(self, index, now, rows)?,
+            }),
         }
     }
 

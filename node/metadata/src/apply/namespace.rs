@@ -39,6 +39,7 @@ impl Transaction<'_> {
                 }
             };
         }
+        self.require_unreserved(name)?;
         let inode = self.make_inode(new, Some(parent))?;
         let kind = self.inode(inode)?.attributes.kind;
         self.add_entry(parent, name, DirentRecord { inode, kind })?;
@@ -101,7 +102,8 @@ impl Transaction<'_> {
             (Some(entry), IfExists::Open) if entry.kind == FileKind::Directory => {
                 return Err(FsError::IsDirectory.into());
             }
-            _ => {}
+            (Some(_), IfExists::Open) => {}
+            (None, _) => self.require_unreserved(name)?,
         }
         if links >= LINKS_MAX {
             return Err(FsError::TooManyLinks.into());

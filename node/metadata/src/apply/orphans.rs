@@ -18,6 +18,7 @@ use super::super::overlay::KeyRange;
 use super::super::tables::{
     Extents, InodeRecord, OrphanRecord, Orphans, Pins, Reclaimable, Rows as _, Symlinks, Unlinked, Xattrs,
 };
+use super::saving::KeptFor;
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 
@@ -133,10 +134,12 @@ impl Transaction<'_> {
             self.writer.remove::<Reclaimable>(&inode);
             return Ok(());
         }
+        let mut kept_for = KeptFor::All;
         let held = match self.writer.get::<Orphans>(&inode)? {
             Some(orphan) => self.still_held(inode, orphan)?,
             None => match self.writer.get::<Unlinked>(&inode)? {
                 Some(record) => {
+                    kept_for = KeptFor::Before(record.since);
                     let is_kept = self.is_kept(inode, &record)?;
                     // Whoever is in a removed directory keeps only the directory.
                     let is_removed = self.inode(inode)?.attributes.links == 0;
@@ -148,10 +151,13 @@ impl Transaction<'_> {
                 None => true,
             },
         };
-        match held {
-            true => self.trim(inode),
-            false => self.dissolve(inode),
+        if held {
+            return self.trim(inode);
         }
+        self.writer.saving.kept_for = kept_for;
+        let dissolved = self.dissolve(inode);
+        self.writer.saving.kept_for = KeptFor::All;
+        dissolved
     }
 
     /// Removes ended sessions from the orphan, and returns whether another session may hold it.

@@ -26,6 +26,7 @@ use super::super::limits::{QUOTAS_MAX, level};
 use super::super::overlay::KeyRange;
 use super::super::quotas::Counted;
 use super::super::tables::{Dirents, QuotaCount, QuotaRecord, Quotas, Rows as _};
+use super::saving::KeptFor;
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 
@@ -213,6 +214,7 @@ impl Transaction<'_> {
         let Some(after) = writer.get::<QuotaCount>(&())? else {
             return Ok(Effects::default());
         };
+        writer.saving.kept_for = KeptFor::None;
         let mut step = Transaction::of_the_cluster(writer, now, 0);
         let done = step.count_some(&after, entries_max.max(1) as usize);
         step.finish_step(done, index, "counting for quotas")

@@ -5,11 +5,12 @@
 
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{FileRange, Privileges, Target};
-use quorumfs_proto::{FsError, InodeNumber, OperationResult};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult};
 
 use super::super::fault::Failure;
 use super::super::limits::level;
-use super::super::tables::ExtentRecord;
+use super::super::past::Moment;
+use super::super::tables::{ExtentRecord, InodeRecord};
 use super::transaction::Transaction;
 
 /// Most extents that one command copies: those of 1 GiB that was written sequentially, some 10 ms of work.
@@ -51,7 +52,7 @@ impl Transaction<'_> {
         let record = self.inode(inode)?.clone();
         let version = record.attributes.content_version;
         let layers = &self.writer.layers;
-        let (extents, known_to) = layers.extents_within(&record, from..to, COPIED_EXTENTS_MAX)?;
+        let (extents, known_to) = layers.extents_within(None, &record, from..to, COPIED_EXTENTS_MAX)?;
         let known = extents
             .iter()
             .map(|extent| (extent.file_offset, extent.file_end()));
@@ -80,8 +81,8 @@ impl Transaction<'_> {
         (to, to_offset): (Target, u64),
         privileges: Privileges,
     ) -> Result<OperationResult, Failure> {
-        let (source, copy) = (self.file_with_ranges(from)?, self.file_with_ranges(to)?);
-        let source_record = self.inode(source)?.clone();
+        let (moment, source_record) = self.source(from)?;
+        let (source, copy) = (source_record.attributes.inode, self.file_with_ranges(to)?);
         let source_end = range.end()?.min(source_record.attributes.size);
         let length = source_end.saturating_sub(range.offset);
         if length == 0 {
@@ -96,8 +97,12 @@ impl Transaction<'_> {
             return Err(FsError::InvalidArgument.into());
         }
         let layers = &self.writer.layers;
-        let (extents, known_to) =
-            layers.content_within(&source_record, range.offset..source_end, COPIED_EXTENTS_MAX)?;
+        let (extents, known_to) = layers.content_within(
+            moment,
+            &source_record,
+            range.offset..source_end,
+            COPIED_EXTENTS_MAX,
+        )?;
         let length = known_to.min(source_end) - range.offset;
         let copy_end = self.clear_some(copy, to_offset, to_offset + length)?;
         let length = copy_end - to_offset;
@@ -117,6 +122,20 @@ impl Transaction<'_> {
         }
         self.note_fragments(copy, &parts, version);
         Ok(OperationResult::Processed { bytes: length })
+    }
+
+    /// Returns the file from which a copy is made, and its snapshot, if it is in one.
+    fn source(&mut self, from: Target) -> Result<(Option<Moment>, InodeRecord), Failure> {
+        let Some(past) = from.number().filter(|inode| inode.is_past()) else {
+            let source = self.file_with_ranges(from)?;
+            return Ok((None, self.inode(source)?.clone()));
+        };
+        let moment = self.writer.summary.moment_of(past)?;
+        let record = self.writer.layers.inode_at(moment, past)?;
+        match record.attributes.kind {
+            FileKind::File => Ok((moment, record)),
+            _ => Err(FsError::InvalidArgument.into()),
+        }
     }
 
     fn file_with_ranges(&mut self, target: Target) -> Result<InodeNumber, Failure> {

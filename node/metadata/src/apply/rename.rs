@@ -22,6 +22,7 @@ impl Transaction<'_> {
         match (mode, &other) {
             (RenameMode::NoReplace, Some(_)) => return Err(FsError::Exists.into()),
             (RenameMode::Exchange, None) => return Err(FsError::NotFound.into()),
+            (_, None) => self.require_unreserved(to_name)?,
             _ => {}
         }
         let moves = from_parent != to_parent || !self.bounded_work();

@@ -163,7 +163,12 @@ impl<'w> Transaction<'w> {
         for (inode, loaded) in std::mem::take(&mut self.inodes) {
             match loaded.state {
                 LoadedState::AsStored => {}
-                LoadedState::Changed => self.writer.put::<Inodes>(&inode, &loaded.record),
+                LoadedState::Changed => {
+                    if self.session.is_some() && loaded.record.attributes.links > 0 {
+                        self.writer.note_change();
+                    }
+                    self.writer.put::<Inodes>(&inode, &loaded.record);
+                }
                 LoadedState::Gone => {
                     self.writer.remove::<Inodes>(&inode);
                     continue;
@@ -177,9 +182,15 @@ impl<'w> Transaction<'w> {
             self.writer.summary.set_aside_bytes = bytes;
             self.writer.put::<SetAside>(&(), &bytes);
         }
+        for saved in std::mem::take(&mut self.writer.saving.extents) {
+            self.refer(&saved);
+        }
         let mut effects = Effects::default();
         for (chunk, change) in std::mem::take(&mut self.references) {
-            self.count(chunk, change, &mut effects)?;
+            // An extent that has moved to the history changes no count.
+            if change != 0 || self.fresh.contains_key(&chunk) {
+                self.count(chunk, change, &mut effects)?;
+            }
         }
         let outcome = Outcome {
             results: self.results,
@@ -277,6 +288,7 @@ impl<'w> Transaction<'w> {
             Operation::CreateApart { parent, inode } => self.create_apart(*parent, inode),
             Operation::Require(condition) => self.require(condition),
             Operation::LockPath { path, action } => self.change_path_locks(path, action),
+            Operation::Snapshot(action) => self.writer.change_snapshots(self.now, action),
         }
     }
 
@@ -340,10 +352,10 @@ impl<'w> Transaction<'w> {
     ) -> Result<InodeNumber, StorageFault> {
         let summary = &mut self.writer.summary;
         let inode = InodeNumber(summary.next_inode);
-        summary.next_inode = summary
-            .next_inode
-            .checked_add(1)
-            .ok_or_else(|| StorageFault::inconsistent("inode numbers are used up"))?;
+        if inode.is_past() {
+            return Err(StorageFault::inconsistent("inode numbers are used up"));
+        }
+        summary.next_inode += 1;
         summary.inode_count += 1;
         let loaded = Loaded {
             record: InodeRecord {
@@ -384,6 +396,9 @@ impl<'w> Transaction<'w> {
     }
 
     fn load(&mut self, inode: InodeNumber) -> Result<&mut Loaded, Failure> {
+        if inode.is_past() && self.writer.summary.feature_level >= level::SNAPSHOTS {
+            return Err(FsError::ReadOnly.into());
+        }
         let loaded = match self.inodes.entry(inode) {
             std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
             std::collections::btree_map::Entry::Vacant(entry) => {

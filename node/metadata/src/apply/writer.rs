@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
+use super::saving::Saving;
 use crate::command::{Applied, ApplyResult, Crowded, Effects};
 use crate::fault::StorageFault;
 use crate::overlay::{Cell, Direction, KeyRange, Layers};
 use crate::summary::Summary;
-use crate::tables::{Inodes, RowKey, RowOf, Rows, Table, encode};
+use crate::tables::{History, Inodes, RowKey, RowOf, Rows, Table, encode};
 
 /// A row that was written, and its previous cell in the active overlay.
 pub(crate) struct Change {
@@ -29,6 +30,8 @@ pub(crate) struct RowWriter {
     pub(crate) crowded: Option<Crowded>,
     /// Sessions that must look at the locks on a file: theirs was granted or refused, or another session wants one.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
+    /// What the present entry keeps for snapshots.
+    pub(in crate::apply) saving: Saving,
 }
 
 /// A moment of a [`RowWriter`] to which it can be rolled back.
@@ -47,6 +50,7 @@ impl RowWriter {
             journal: Vec::new(),
             crowded: None,
             lock_news: Vec::new(),
+            saving: Saving::default(),
         }
     }
 
@@ -83,6 +87,14 @@ impl RowWriter {
     }
 
     pub(in crate::apply) fn set(&mut self, table: Table, key: RowKey, cell: Cell) {
+        if table.has_history()
+            && !self.summary.snapshots.is_empty()
+            && let Some((key, before)) =
+                self.saving
+                    .entry_for(&self.layers, &self.summary, (table, &key), &cell)
+        {
+            self.put::<History>(&key, &before);
+        }
         let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
         self.journal.push(Change { table, key, previous });
     }

@@ -12,9 +12,11 @@ use quorumfs_proto::SymlinkTarget;
 use quorumfs_proto::codec::{self, DecodeError};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::PathLock;
+use quorumfs_proto::snapshot::{Schedule, Snapshot};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::past::SnapshotCounter;
 use super::records::{
     ChunkRecord, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, OrphanRecord, QuotaRecord,
     SessionRecord, UnlinkedRecord,
@@ -54,6 +56,10 @@ records_in_their_first_version!(
     MetaRecord,
     OrphanRecord,
     QuotaRecord,
+    Option<Bytes>,
+    Schedule,
+    Snapshot,
+    SnapshotCounter,
     SessionKey,
     SessionRecord,
     SymlinkTarget,

@@ -11,7 +11,8 @@
 //! - `held_back` checks changes that a session has shown before.
 //! - `quotas` checks quotas.
 //! - `tokens` checks the tokens of the REST interface.
-//! - `full_disk` checks snapshots without space.
+//! - `snapshots` checks earlier states, and their history.
+//! - `full_disk` checks Raft's snapshots without space.
 //! - `damage` checks damage on disk.
 
 mod against_model;
@@ -33,6 +34,7 @@ mod model_sessions;
 mod quotas;
 mod ranges;
 mod rewriting;
+mod snapshots;
 mod stories;
 pub(crate) mod support;
 mod tokens;

@@ -254,7 +254,10 @@ impl Model {
             Operation::Remove { .. }
             | Operation::CreateApart { .. }
             | Operation::Require(_)
-            | Operation::LockPath { .. } => unreachable!("`tests::trees` and `tests::conditions` have them"),
+            | Operation::Snapshot(_)
+            | Operation::LockPath { .. } => {
+                unreachable!("`tests::trees`, `conditions` and `snapshots` have them")
+            }
         }
     }
 

@@ -315,6 +315,9 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<Quotas>(view, b"", &mut rows);
     dump_table::<Tokens>(view, b"", &mut rows);
     dump_table::<PathLocks>(view, b"", &mut rows);
+    dump_table::<Snapshots>(view, b"", &mut rows);
+    dump_table::<History>(view, b"", &mut rows);
+    dump_table::<SnapshotState>(view, b"snapshots", &mut rows);
     dump_table::<QuotaCount>(view, b"quota_count", &mut rows);
     dump_table::<SetAside>(view, b"set_aside", &mut rows);
     dump_table::<OpenUntilToken>(view, b"open_until_token", &mut rows);
@@ -352,6 +355,12 @@ pub fn check_invariants(view: &View) {
         *allocated.entry(inode).or_default() += u64::from(extent.length);
     }
     assert_eq!(view.set_aside_bytes(), set_aside);
+    for entry in view.layers.scan::<History>(all(), Direction::Up).unwrap() {
+        let (key, value) = entry.unwrap();
+        if let Some(extent) = crate::pruning::kept_extent(key.table, value.as_deref()).unwrap() {
+            *references.entry(extent.chunk).or_default() += 1;
+        }
+    }
     let chunks = view.chunks_after(None, usize::MAX).unwrap();
     let counted: BTreeMap<ChunkId, u32> = chunks.iter().map(|(id, c)| (*id, c.references)).collect();
     assert_eq!(counted, references, "references of chunks");

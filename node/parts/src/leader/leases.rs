@@ -13,7 +13,7 @@
 //!
 //! The lock is held for one decision, never across an await.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::{InodeNumber, SessionId};
 use quorumfs_wire::LeaseGrant;
 use tokio::sync::{Notify, mpsc};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::call_stream::{CallStream, Notice};
 use quorumfs_consensus::Observer;
@@ -43,6 +43,9 @@ const OPTIONS: LeaseOptions = LeaseOptions {
     contended_for: Duration::from_secs(1),
 };
 
+/// Longest time that a snapshot waits for the mounts: as long as any call may wait for a recall.
+const COMMIT_TIME_MAX: Duration = Duration::from_millis(2 * LEASE_MS as u64);
+
 /// See the module documentation.
 pub struct Leases {
     state: Mutex<State>,
@@ -57,6 +60,8 @@ struct State {
     streams: HashMap<SessionId, mpsc::WeakSender<Notice>>,
     /// Number of recalls that were sent.
     recalls: u64,
+    /// The numbers of the requests to commit that are not answered.
+    committing: HashSet<u64>,
 }
 
 /// A call of a session that takes leases.
@@ -88,6 +93,7 @@ impl Default for Leases {
                 table: LeaseTable::new(OPTIONS),
                 streams: HashMap::new(),
                 recalls: 0,
+                committing: HashSet::new(),
             }),
             returned: Notify::new(),
             began: Instant::now(),
@@ -156,8 +162,44 @@ impl Leases {
 
     /// Notes that `session` has answered a recall, and has given up the directories `released` as well.
     pub fn returned(&self, session: SessionId, number: u64, released: &[InodeNumber]) {
-        self.state.lock().table.returned(session, number, released);
+        {
+            let mut state = self.state.lock();
+            state.committing.remove(&number);
+            state.table.returned(session, number, released);
+        }
         self.returned.notify_waiters();
+    }
+
+    /// Has every mount that is connected commit what its programs have written, and waits for that at most 4 s.
+    /// No other call waits because of it.
+    pub async fn have_all_commit(&self) {
+        // A new leader has heard of all mounts after this.
+        self.settle(SessionId(0), &ShownInodes::These(Vec::new()), 0)
+            .await;
+        let mut asked = Vec::new();
+        {
+            let state = &mut *self.state.lock();
+            for stream in state.streams.values().filter_map(mpsc::WeakSender::upgrade) {
+                let request = state.table.request_to_commit();
+                let number = request.number;
+                asked.extend(stream.try_send(Notice::Recall(request)).ok().map(|()| number));
+            }
+            state.committing.extend(&asked);
+        }
+        let until = self.now() + COMMIT_TIME_MAX;
+        let is_open = |state: &State| asked.iter().any(|number| state.committing.contains(number));
+        self.wait(|state| (is_open(state) && self.now() < until).then_some(until))
+            .await;
+        let mounts = asked
+            .iter()
+            .filter(|number| self.state.lock().committing.remove(number))
+            .count();
+        if mounts > 0 {
+            warn!(
+                mounts,
+                "a snapshot is made without the last writes of mounts that did not commit them in time"
+            );
+        }
     }
 
     /// Returns when no other session can answer with an older state than an answer to `session` that shows `shown` as of

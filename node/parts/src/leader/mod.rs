@@ -1,12 +1,14 @@
 //! The tasks of the leader: accepting content and commands, answering queries behind a barrier, maintaining sessions
-//! and their leases, and combining small extents.
+//! and their leases, combining small extents, and keeping snapshots.
 //!
 //! Followers use this module to read chunks and to report the leader's address.
 
 pub mod leases;
 pub mod names;
 pub mod read;
+mod retention;
 pub mod rewrite;
 pub mod sessions;
+pub mod snapshots;
 mod support;
 pub mod write;

@@ -51,6 +51,8 @@ const FILES_PER_ROUND_MAX: usize = 64;
 const DEFER_MS_MIN: u64 = 5_000;
 const DEFER_MS_MAX: u64 = 600_000;
 const DEFER_PER_SEARCH: u32 = 20;
+/// The shortest for a file whose small extents are in recent snapshots. What it gets meanwhile is combined before the next one.
+const DEFER_RECENT_MS: u64 = 20_000;
 /// Bytes of one file rewritten before the other files have their turn.
 const TURN_BYTES_MAX: u64 = 256 << 20;
 /// Pause after one page of extents, as a multiple of the time to read it.
@@ -233,12 +235,13 @@ impl Rewriter {
                     return Ok(());
                 }
                 let began = Instant::now();
-                if let Err(reason) = self.rewrite_file(inode).await {
+                let defer_ms_min = self.rewrite_file(inode).await.unwrap_or_else(|reason| {
                     // A problem with one file must not stop the rewriting of others.
                     debug!(%inode, reason, "cannot rewrite a fragmented file now; a later round tries again");
-                }
+                    DEFER_MS_MIN
+                });
                 let defer = (began.elapsed() * DEFER_PER_SEARCH).clamp(
-                    Duration::from_millis(DEFER_MS_MIN),
+                    Duration::from_millis(defer_ms_min),
                     Duration::from_millis(DEFER_MS_MAX),
                 );
                 deferred.insert(inode, Instant::now() + defer);
@@ -246,22 +249,24 @@ impl Rewriter {
         }
     }
 
-    /// Rewrites the runs of one file that are worth it; if there are none, removes its note.
-    async fn rewrite_file(&self, inode: InodeNumber) -> Result<(), String> {
+    /// Rewrites the runs of one file that are worth it; if there are none, removes its note. Returns the least time until
+    /// the next search, in milliseconds.
+    async fn rewrite_file(&self, inode: InodeNumber) -> Result<u64, String> {
         let (mut at, mut through_version) = (0, None);
-        let (mut rewritten, mut turn_bytes) = (0, 0);
+        let (mut rewritten, mut turn_bytes, mut has_recent) = (0, 0, false);
         loop {
             let began = Instant::now();
             let Some(found) = self.runs(inode, at, u64::MAX, RunTerms::Worthwhile).await? else {
                 // The file is gone, and so is any later note of it.
-                return self.settle(inode, u64::MAX).await;
+                return self.settle(inode, u64::MAX).await.map(|()| DEFER_MS_MIN);
             };
             let pause = began.elapsed() * PAUSE_PER_PAGE;
             if found.has_cuts {
-                return Ok(());
+                return Ok(DEFER_MS_MIN);
             }
             // A note made after the first search is not covered by all of them.
             let through = *through_version.get_or_insert(found.content_version);
+            has_recent |= found.has_recent;
             for run in &found.runs {
                 let bytes = run.to() - run.from() + COMMAND_COST_BYTES;
                 turn_bytes += bytes;
@@ -273,13 +278,14 @@ impl Rewriter {
                 }
             }
             match found.goes_on_at {
-                Some(_) if turn_bytes >= TURN_BYTES_MAX => return Ok(()),
+                Some(_) if turn_bytes >= TURN_BYTES_MAX => return Ok(DEFER_MS_MIN),
                 Some(next) => at = next,
                 None if rewritten > 0 || !found.runs.is_empty() => {
                     debug!(%inode, extents = rewritten, "small extents were combined");
-                    return Ok(());
+                    return Ok(DEFER_MS_MIN);
                 }
-                None => return self.settle(inode, through).await,
+                None if has_recent => return Ok(DEFER_RECENT_MS),
+                None => return self.settle(inode, through).await.map(|()| DEFER_MS_MIN),
             }
             tokio::time::sleep(pause).await;
         }

@@ -36,6 +36,9 @@ pub fn support_of(command: &Command, level: u32) -> Support {
         || is_missing(level::QUOTAS, |operation| {
             matches!(operation, Operation::SetQuota { .. })
         })
+        || is_missing(level::SNAPSHOTS, |operation| {
+            matches!(operation, Operation::Snapshot(_))
+        })
         || is_missing(level::CONDITIONS, |operation| {
             matches!(
                 operation,

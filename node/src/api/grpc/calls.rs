@@ -8,6 +8,7 @@ use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites, directory_of_query};
 use quorumfs_metadata::{Failure, SessionKey, UnlinkedAnswer, level};
 use quorumfs_proto::call::{Mutation, SessionState};
+use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
     Answer, ClientRequest, ClientResponse, FileKind, InodeNumber, Name, Operation, Query, Refusal, SessionId,
     Timestamp, codec,
@@ -380,6 +381,9 @@ fn without_quotas(parts: &Parts, mut directories: Vec<InodeNumber>, holding: Hol
 
 async fn mutate(parts: &Parts, mutation: Mutation, call: Option<LeaseCall>, holding: Holding) -> CallResult {
     let operations = &mutation.command.operations;
+    if let [Operation::Snapshot(SnapshotAction::Create(..))] = operations[..] {
+        parts.leases.have_all_commit().await;
+    }
     let sets_quota = |operation: &Operation| matches!(operation, Operation::SetQuota { .. });
     let (session, named) = match operations.iter().any(sets_quota) {
         // Nobody holds anything back when a quota begins to count, not even the sender.
@@ -458,6 +462,7 @@ async fn answer_query(
     call: Option<LeaseCall>,
     holding: Holding,
 ) -> Result<CallResult, Refusal> {
+    parts.snapshots.note_read(query);
     let mut _needed = None;
     let (answer, as_of, shown) = loop {
         let (answer, as_of) = parts.read_path.query(query).await?;

@@ -7,7 +7,8 @@ use utoipa::ToSchema;
 use quorumfs_consensus::Role;
 use quorumfs_metadata::Failure;
 use quorumfs_node_http::files::StatusClient;
-use quorumfs_node_http::files::dav::StatusCopy;
+use quorumfs_node_http::files::StatusCopy;
+use quorumfs_node_parts::leader::snapshots::SnapshotUse;
 use quorumfs_node_parts::node::{Node, OPEN_WARNING, Parts};
 use quorumfs_node_parts::observe::clock::ClockReport;
 use quorumfs_node_parts::observe::judgement::Judgement;
@@ -142,6 +143,8 @@ pub struct StatusReport {
     space: Option<StatusSpace>,
     /// The space of the whole cluster for files, with each byte counted once.
     cluster_space: Option<StatusClusterSpace>,
+    /// The snapshots, and the part of the used space that they keep.
+    snapshots: Option<SnapshotUse>,
     /// Number of live sessions: mounts, and nodes that serve HTTP.
     sessions: Option<usize>,
     /// The clock of this node.
@@ -192,6 +195,7 @@ pub fn status(node: &Node) -> StatusReport {
         content: None,
         space: None,
         cluster_space: None,
+        snapshots: None,
         sessions: None,
         clock: None,
         client: None,
@@ -244,6 +248,7 @@ pub fn status(node: &Node) -> StatusReport {
             capacity_bytes,
             available_bytes,
         }),
+        snapshots: Some(parts.snapshots.in_use()),
         sessions: parts.living_sessions().ok(),
         clock: Some(parts.health.clock().report()),
         frees_directories: frees_directories(parts).ok(),

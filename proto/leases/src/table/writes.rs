@@ -191,6 +191,16 @@ impl LeaseTable {
         self.next_recall
     }
 
+    /// Returns a recall that takes no lease back, and has a session commit all that it holds back. No call waits for it here.
+    pub fn request_to_commit(&mut self) -> Recall {
+        self.next_recall += 1;
+        Recall {
+            number: self.next_recall - 1,
+            index: self.through,
+            scope: RecallScope::Writes(Vec::new()),
+        }
+    }
+
     /// Recalls the write leases of other sessions on what a call of `session` needs; adds the recalls to send to
     /// `recalls`. Returns the time at which to ask again, if nothing is returned before; `None` if there are none (any
     /// more).

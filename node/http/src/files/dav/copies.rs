@@ -7,100 +7,32 @@
 //! A copy of a tree is no picture of one moment: it has each directory as it was when it was read. If the tree, or a directory in it, is
 //! removed meanwhile, there is no copy.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
-use parking_lot::Mutex;
 use quorumfs_client::Client;
 use quorumfs_fs::{Apart, Destination, NewFile};
 use quorumfs_node_dav::headers::Depth;
-use quorumfs_proto::command::{
-    AttributeChanges, FileRange, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
-};
+use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target, XattrMode};
 use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult};
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::super::access::{OpenFile, verdict};
+use super::super::copying::{
+    COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, kind_like, processed, share, share_rest,
+};
 use super::super::error::ApiError;
 use super::super::guard::{Version, needs_newer_nodes};
 use super::super::locate::display_names;
 use super::Call;
 use super::changes::{Places, changed_each_time, is_outdated, removal};
 
-/// Most copies at once. Each is a chain of commands, beside which others must get their turn.
-const COPIES_MAX: usize = 16;
-/// Operations after which a command is sent.
-const OPERATIONS_MAX: usize = 200;
-/// Bytes of files after which a command is sent: some milliseconds of work on each node.
-const COMMAND_BYTES_MAX: u64 = 64 << 20;
 /// Attempts if a file is written while it is copied, or others change the names.
 const ATTEMPTS_MAX: usize = 20;
 
-/// The copies in progress.
-#[derive(Debug, Default)]
-pub(in super::super) struct Copies {
-    running: Mutex<BTreeMap<u64, Arc<Progress>>>,
-    began: AtomicU64,
-}
-
-#[derive(Debug)]
-struct Progress {
-    from: Vec<Name>,
-    to: Vec<Name>,
-    began: Instant,
-    entries: AtomicU64,
-    bytes: AtomicU64,
-}
-
-/// A copy of files in progress.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct StatusCopy {
-    /// The path that is copied.
-    from: String,
-    /// The path of the copy, which appears when it is complete.
-    to: String,
-    /// Files and directories so far.
-    entries: u64,
-    /// Bytes of files so far.
-    bytes: u64,
-    /// Seconds since it began.
-    seconds: u64,
-}
-
-impl Copies {
-    /// Returns what is in progress within `directory`.
-    pub(in super::super) fn running(&self, directory: &[Name]) -> Vec<StatusCopy> {
-        let running = self.running.lock();
-        let status = |progress: &Arc<Progress>| StatusCopy {
-            from: display_names(&progress.from),
-            to: display_names(&progress.to),
-            entries: progress.entries.load(Ordering::Relaxed),
-            bytes: progress.bytes.load(Ordering::Relaxed),
-            seconds: progress.began.elapsed().as_secs(),
-        };
-        running
-            .values()
-            .filter(|copy| copy.from.starts_with(directory) && copy.to.starts_with(directory))
-            .map(status)
-            .collect()
-    }
-}
-
-/// Removes a copy from the list when it ends.
+/// A copy in progress.
 struct Running {
     call: Arc<Call>,
-    number: u64,
-    progress: Arc<Progress>,
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.call.service.copies.running.lock().remove(&self.number);
-    }
+    listed: Listed,
 }
 
 /// What a command is about to make in a directory.
@@ -119,28 +51,8 @@ enum Unnamed {
 impl Call {
     /// Copies; returns whether the destination named nothing before.
     pub(super) async fn copy(self: Arc<Self>, places: Places, depth: Depth) -> Result<bool, ApiError> {
-        let copies = &self.service.copies;
-        let progress = Arc::new(Progress {
-            from: places.from.names.clone(),
-            to: places.to.names.clone(),
-            began: Instant::now(),
-            entries: AtomicU64::new(0),
-            bytes: AtomicU64::new(0),
-        });
-        let number = copies.began.fetch_add(1, Ordering::Relaxed);
-        {
-            let mut running = copies.running.lock();
-            if running.len() >= COPIES_MAX {
-                let message = format!("this node makes {COPIES_MAX} copies already");
-                return Err(ApiError::unavailable(message));
-            }
-            running.insert(number, Arc::clone(&progress));
-        }
-        let running = Running {
-            call: Arc::clone(&self),
-            number,
-            progress,
-        };
+        let listed = self.service.copies.begin(&places.from.names, &places.to.names)?;
+        let running = Running { call: self, listed };
         // A separate task: it goes on when the client is gone.
         let copied = quorumfs_tasks::spawn(async move { running.run(places, depth).await });
         copied
@@ -237,36 +149,16 @@ impl Running {
             let file = file.await?;
             let copy = file.attributes()?.inode;
             let before = access.attributes(source.inode).await?;
-            self.copy_content(source.inode, copy, 0, before.size).await?;
+            share_rest(&self.call.access, source.inode, copy, 0, before.size).await?;
             self.copy_attributes(&before, copy).await?;
             if access.attributes(source.inode).await?.content_version == before.content_version {
-                self.progress.entries.fetch_add(1, Ordering::Relaxed);
+                self.listed.count(1, 0);
                 return Ok(Unnamed::File(file, new));
             }
         }
         Err(ApiError::unavailable(
             "the file was written during each attempt to copy it",
         ))
-    }
-
-    /// Shares the content of a file with another from `offset` on, as far as it has `size` bytes.
-    async fn copy_content(
-        &self,
-        from: InodeNumber,
-        to: InodeNumber,
-        mut offset: u64,
-        size: u64,
-    ) -> Result<(), ApiError> {
-        while offset < size {
-            let share = share(from, Target::Inode(to), offset, size);
-            let outcome = self.call.access.together(vec![share]).await?;
-            let Some(OperationResult::Processed { bytes: 1.. }) = outcome.results.first() else {
-                // It has become shorter.
-                return Ok(());
-            };
-            offset += processed(outcome.results.first());
-        }
-        Ok(())
     }
 
     /// Copies what programs have set, and the access control lists.
@@ -308,7 +200,7 @@ impl Running {
             .change(move |filesystem| async move { filesystem.create_apart(place, new).await })
             .await?;
         self.copy_attributes(source, tree.inode).await?;
-        self.progress.entries.fetch_add(1, Ordering::Relaxed);
+        self.listed.count(1, 0);
         let mut left = vec![(source.inode, tree.inode)];
         while let (Some((from, to)), Depth::Infinity) = (left.pop(), depth) {
             let mut after = 0;
@@ -345,21 +237,10 @@ impl Running {
         for entry in entries {
             let Some(source) = entry.attributes else { continue };
             let index = operations.len() as u16;
-            let kind = match source.kind {
-                FileKind::File => NewKind::File,
-                FileKind::Directory => NewKind::Directory,
-                FileKind::Symlink => {
-                    let target = self.call.access.read_link(source.inode);
-                    NewKind::Symlink(target.await?)
-                }
-                FileKind::Fifo => NewKind::Fifo,
-                FileKind::Socket => NewKind::Socket,
-                FileKind::CharacterDevice => NewKind::CharacterDevice(source.rdev),
-                FileKind::BlockDevice => NewKind::BlockDevice(source.rdev),
-            };
+            let kind = kind_like(&self.call.access, &source).await?;
             operations.push(Operation::Create {
                 parent: Target::Inode(to),
-                name: entry.name,
+                name: entry.name.for_copy(),
                 inode: new_inode(kind, &source, owner),
                 existing: IfExists::Refuse,
             });
@@ -396,9 +277,7 @@ impl Running {
             return Ok(());
         }
         let outcome = self.call.access.together(operations).await?;
-        self.progress
-            .entries
-            .fetch_add(made.len() as u64, Ordering::Relaxed);
+        self.listed.count(made.len() as u64, 0);
         for (index, kind, source) in made {
             let Some(OperationResult::Entry { inode: copy, .. }) = outcome.results.get(index).cloned() else {
                 return Err(ApiError::internal("the outcome of a creation has no entry"));
@@ -408,10 +287,10 @@ impl Running {
                 Made::Directory => left.push((source.inode, copy)),
                 Made::File => {
                     let shared = processed(outcome.results.get(index + 1));
-                    self.progress.bytes.fetch_add(source.size, Ordering::Relaxed);
+                    self.listed.count(0, source.size);
                     // A command shares a bounded number of extents.
                     if shared < source.size {
-                        self.copy_content(source.inode, copy, shared, source.size).await?;
+                        share_rest(&self.call.access, source.inode, copy, shared, source.size).await?;
                         let written = written_at(Target::Inode(copy), &source);
                         self.call.access.together(vec![written]).await?;
                     }
@@ -440,28 +319,6 @@ fn written_at(copy: Target, source: &Attributes) -> Operation {
         ..AttributeChanges::default()
     };
     Operation::SetAttributes { inode: copy, changes }
-}
-
-fn processed(result: Option<&OperationResult>) -> u64 {
-    match result {
-        Some(OperationResult::Processed { bytes }) => *bytes,
-        _ => 0,
-    }
-}
-
-/// Returns the operation by which `to` has the content of `from` between two offsets.
-fn share(from: InodeNumber, to: Target, offset: u64, end: u64) -> Operation {
-    Operation::CopyRange {
-        from: Target::Inode(from),
-        range: FileRange {
-            offset,
-            // An empty range is none; beyond the end there is nothing.
-            length: (end - offset).max(1),
-        },
-        to,
-        to_offset: offset,
-        privileges: Privileges::Keep,
-    }
 }
 
 /// Returns an inode like `source`, which belongs to `owner`.

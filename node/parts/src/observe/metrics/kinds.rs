@@ -103,6 +103,8 @@ kinds! {
         Lock "lock" "locks taken, released and handed over; while one mount alone uses a file, it needs no command for them",
         GetLocks "getlocks" "locks asked for",
         SetQuota "setquota" "quotas of directories set and removed",
+        Snapshot "snapshot" "snapshots made and deleted on request, and schedules set",
+        Versions "versions" "lists of snapshots, of earlier versions and of deleted names",
         Read "read" "ranges of chunks read; bytes: what was sent",
         PutChunk "put_chunk" "chunks received; bytes: their payload, each once",
         Session "session" "sessions opened, kept alive, closed",
@@ -169,6 +171,7 @@ impl OperationKind {
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::Remove { .. } => OperationKind::Delete,
             Operation::CreateApart { .. } => OperationKind::Mkdir,
+            Operation::Snapshot(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,
             Operation::HeldBack { .. } | Operation::Require(_) => return None,
         })
@@ -184,6 +187,7 @@ impl OperationKind {
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,
             Query::Extents { .. } => OperationKind::Extents,
+            Query::Past(_) => OperationKind::Versions,
             Query::Space | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } => OperationKind::GetLocks,
         }

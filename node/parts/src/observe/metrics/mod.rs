@@ -247,7 +247,7 @@ impl Metrics {
 }
 
 /// The countable parts of a command, kept while the command itself is processed.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct CountedCommand {
     /// Number of operations of each kind; a command has at most 256.
     counts: [u16; OperationKind::ALL.len()],
@@ -258,7 +258,11 @@ pub struct CountedCommand {
 impl CountedCommand {
     /// Counts the operations of `command`.
     pub fn of(command: &Command) -> CountedCommand {
-        let mut counted = CountedCommand::default();
+        let mut counted = CountedCommand {
+            counts: [0; _],
+            written_bytes: 0,
+            appended_bytes: 0,
+        };
         for operation in &command.operations {
             let Some(kind) = OperationKind::of_operation(operation) else {
                 continue;

@@ -59,6 +59,7 @@ use quorumfs_node_parts::node::Node;
     components(schemas(ErrorBody)),
     tags(
         (name = "files", description = "Files and directories"),
+        (name = "snapshots", description = "Files and directories as they were"),
         (name = "node", description = "Status of this node"),
         (name = "membership", description = "Members of the cluster"),
         (name = "healing", description = "Missing and damaged content, and its repair"),
@@ -140,7 +141,7 @@ mod tests {
 
     /// Routes without a path, which report that it is missing, or stand for the root; WebDAV, which has a description of its
     /// own (RFC 4918); and what only the dashboard asks for.
-    const BARE: [&str; 17] = [
+    const BARE: [&str; 19] = [
         "/assets/{name}",
         "/browse",
         "/browse/",
@@ -158,6 +159,8 @@ mod tests {
         "/usage/",
         "/archive/",
         "/copies/",
+        "/versions/",
+        "/restore/",
     ];
 
     /// The literal first arguments of `.route(` in the sources below `folder`, tests left out.

@@ -33,6 +33,7 @@ use tracing::{error, warn};
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, requirement_of};
 use self::token_text::TokenText;
+use quorumfs_node_http::files::Unprivileged;
 use quorumfs_node_http::files::dav::{PermittedDirectory, is_same_name};
 use quorumfs_node_http::files::error::ApiError;
 use quorumfs_node_http::files::path::{display, joined};
@@ -197,6 +198,9 @@ async fn check(
     let permission = authority.permission(&token)?;
     if !permission.covers(&requirement) {
         return Err(not_permitted(&permission, &requirement));
+    }
+    if permission.scope < TokenScope::Admin {
+        request.extensions_mut().insert(Unprivileged);
     }
     if !permission.directory.is_empty() {
         request

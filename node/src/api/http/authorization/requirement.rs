@@ -54,7 +54,7 @@ pub(super) fn requirement_of(
     let scope = |to_change| if is_read { TokenScope::Read } else { to_change };
     Ok(match endpoint {
         free if is_free(free) => Requirement::Nothing,
-        "upload" | "download" => Requirement::Files(scope(TokenScope::Write), names_of(uri)?),
+        "upload" | "download" | "restore" => Requirement::Files(scope(TokenScope::Write), names_of(uri)?),
         "dav" => match method.as_str() {
             "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => {
                 Requirement::FilesInAnyForm(TokenScope::Read, names_of(uri)?)
@@ -65,7 +65,7 @@ pub(super) fn requirement_of(
             }
             _ => Requirement::FilesInAnyForm(TokenScope::Write, names_of(uri)?),
         },
-        "archive" | "copies" | "usage" => Requirement::Files(TokenScope::Read, names_of(uri)?),
+        "archive" | "copies" | "usage" | "versions" => Requirement::Files(TokenScope::Read, names_of(uri)?),
         "quota" => Requirement::Files(scope(TokenScope::Admin), names_of(uri)?),
         "files" => Requirement::Files(
             TokenScope::Read,

@@ -1,0 +1,31 @@
+//! Snapshots over HTTP: managing them, the versions of a path, restoring, and streams for backups.
+//!
+//! Their files need no endpoints: every path may lead through `.snapshots/NAME`.
+
+mod catalog;
+pub(super) mod manage;
+mod pairs;
+mod rebuild;
+pub(super) mod restore;
+pub(super) mod send;
+pub(super) mod versions;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::routing::{get, post, put};
+
+pub use self::restore::Unprivileged;
+use super::Service;
+
+pub(super) fn routes() -> Router<Arc<Service>> {
+    Router::new()
+        .route("/snapshots", get(manage::list).post(manage::create))
+        .route("/snapshots/{name}", get(manage::show).delete(manage::delete))
+        .route("/snapshots/{name}/stream", get(send::send))
+        .route("/snapshot-schedule", put(manage::set_schedule))
+        .route("/versions/", get(versions::versions))
+        .route("/versions/{*path}", get(versions::versions))
+        .route("/restore/", post(restore::restore))
+        .route("/restore/{*path}", post(restore::restore))
+}

@@ -1,0 +1,142 @@
+//! Finding, making and deleting snapshots by name, with refusals for people.
+
+use axum::http::{StatusCode, Uri};
+use jiff::tz::TimeZone;
+use quorumfs_proto::snapshot::{
+    SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
+};
+use quorumfs_proto::{FsError, InodeNumber, Name, Query};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::files::access::{Access, verdict};
+use crate::files::error::{ApiError, CallError};
+use crate::files::guard::needs_newer_nodes;
+use crate::files::times::rfc3339;
+use crate::files::{Service, names_of};
+
+/// A snapshot.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(in crate::files) struct SnapshotView {
+    /// Its name below `.snapshots` of every directory.
+    name: String,
+    /// When it was made (RFC 3339).
+    time: String,
+    /// `manual`, `automatic` or `before_restore`. Only the first kind never goes by itself.
+    kind: &'static str,
+}
+
+impl From<&Snapshot> for SnapshotView {
+    fn from(snapshot: &Snapshot) -> SnapshotView {
+        SnapshotView {
+            name: snapshot.name.to_string(),
+            time: rfc3339(snapshot.time),
+            kind: match snapshot.kind {
+                SnapshotKind::Manual => "manual",
+                SnapshotKind::Automatic => "automatic",
+                SnapshotKind::BeforeRestore => "before_restore",
+            },
+        }
+    }
+}
+
+impl Service {
+    /// Returns the filesystem; 501 while the cluster has no snapshots. An earlier leader would not even understand the questions.
+    pub(super) async fn access_to_snapshots(&self) -> Result<Access, ApiError> {
+        let access = self.access().await?;
+        match verdict(
+            access
+                .attributes(InodeNumber::ROOT.in_snapshot(SnapshotId::LIST))
+                .await,
+        )? {
+            Err(FsError::Stale) => Err(needs_newer_nodes("snapshots")),
+            found => Ok(found.map(|_| access)?),
+        }
+    }
+}
+
+impl Access {
+    pub(super) async fn change_snapshots(
+        &self,
+        action: SnapshotAction,
+    ) -> Result<Option<Snapshot>, CallError> {
+        self.change(|filesystem| async move { filesystem.change_snapshots(action).await })
+            .await
+    }
+
+    pub(super) async fn snapshot(&self, name: &Name) -> Result<Snapshot, ApiError> {
+        let mut all = self.ask(Query::snapshots()).await?.snapshots.into_iter();
+        all.find(|snapshot| snapshot.name == *name)
+            .ok_or_else(|| no_snapshot(name))
+    }
+
+    pub(super) async fn create_snapshot(&self, name: Name, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
+        match verdict(
+            self.change_snapshots(SnapshotAction::Create(name.clone(), kind))
+                .await,
+        )? {
+            Err(FsError::Exists) => Err(ApiError::conflict(
+                "exists",
+                format!("there is a snapshot '{name}' already"),
+            )
+            .hint("choose another name")),
+            Err(FsError::TooManyLinks) => {
+                let message = format!("there are {SNAPSHOTS_MAX} snapshots, as many as there can be");
+                Err(ApiError::conflict("too_many_snapshots", message)
+                    .hint("`quorumfs snapshot delete` makes room"))
+            }
+            made => made?.ok_or_else(|| ApiError::internal("the outcome has no snapshot")),
+        }
+    }
+
+    /// Makes a snapshot that is named after the local time, with `ending`.
+    pub(super) async fn create_dated(&self, ending: &str, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
+        let zone = self.ask(Query::snapshots()).await?.schedule.time_zone;
+        let zone = zone
+            .and_then(|name| TimeZone::get(&name).ok())
+            .unwrap_or_else(TimeZone::system);
+        let first = format!(
+            "{}{ending}",
+            jiff::Timestamp::now().to_zoned(zone).strftime("%Y-%m-%dT%H%M%S")
+        );
+        let (mut name, mut number) = (first.clone(), 1);
+        loop {
+            match self.create_snapshot(snapshot_name(name.as_bytes())?, kind).await {
+                Err(error) if error.code == "exists" => number += 1,
+                made => return made,
+            }
+            name = format!("{first}-{number}");
+        }
+    }
+}
+
+/// Checks the name of a snapshot.
+pub(super) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
+    let name = Name::new(text.to_vec())
+        .ok()
+        .filter(|name| name.require_fit_for_snapshot().is_ok());
+    name.ok_or_else(|| {
+        ApiError::bad_request(
+            "invalid_name",
+            format!("no snapshot can be called '{}'", String::from_utf8_lossy(text)),
+        )
+        .hint(format!(
+            r#"a name has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes, and none of / \ : * ? " < > |"#
+        ))
+    })
+}
+
+/// Returns the name after `/snapshots/`.
+pub(super) fn named_in(uri: &Uri) -> Result<Name, ApiError> {
+    snapshot_name(names_of(uri)?.first().map_or(b"", Name::as_bytes))
+}
+
+/// Creates a 404.
+pub(super) fn no_snapshot(name: &Name) -> ApiError {
+    ApiError::new(
+        StatusCode::NOT_FOUND,
+        "no_snapshot",
+        format!("there is no snapshot '{name}'"),
+    )
+    .hint("`quorumfs snapshot list` shows those that there are")
+}

@@ -1,0 +1,229 @@
+//! `/snapshots` and `/snapshot-schedule`.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::extract::rejection::BytesRejection;
+use axum::http::{StatusCode, Uri};
+use bytes::Bytes;
+use jiff::tz::TimeZone;
+use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
+use quorumfs_proto::{FsError, Query};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::catalog::{SnapshotView, named_in, no_snapshot, snapshot_name};
+use crate::files::Service;
+use crate::files::access::verdict;
+use crate::files::error::{ApiError, ErrorBody};
+use crate::files::json_body::{json_body, json_body_or_none};
+
+/// How far back automatic snapshots reach. If all three numbers are 0, none are made, and none expire.
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(in crate::files) struct ScheduleView {
+    /// The state at the beginning of each of so many minutes is kept.
+    minutes: u16,
+    /// The same for hours.
+    hours: u16,
+    /// The same for days.
+    days: u16,
+    /// The time zone of names and days, such as `Europe/Berlin`; null for that of the leader's machine.
+    time_zone: Option<String>,
+}
+
+/// All snapshots.
+#[derive(Debug, Serialize, ToSchema)]
+pub(in crate::files) struct SnapshotsView {
+    /// The oldest first.
+    snapshots: Vec<SnapshotView>,
+    /// When automatic ones are made.
+    schedule: ScheduleView,
+}
+
+/// A snapshot to make.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(in crate::files) struct NewSnapshot {
+    /// Its name; the local time by default.
+    name: Option<String>,
+}
+
+/// Lists the snapshots, and their schedule.
+#[utoipa::path(
+    get,
+    path = "/snapshots",
+    tag = "snapshots",
+    responses(
+        (status = 200, description = "The snapshots", body = SnapshotsView),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+    )
+)]
+pub(in crate::files) async fn list(
+    State(service): State<Arc<Service>>,
+) -> Result<Json<SnapshotsView>, ApiError> {
+    let all = service
+        .access_to_snapshots()
+        .await?
+        .ask(Query::snapshots())
+        .await?;
+    let Schedule {
+        minutes,
+        hours,
+        days,
+        time_zone,
+    } = all.schedule;
+    Ok(Json(SnapshotsView {
+        snapshots: all.snapshots.iter().map(SnapshotView::from).collect(),
+        schedule: ScheduleView {
+            minutes,
+            hours,
+            days,
+            time_zone,
+        },
+    }))
+}
+
+/// Makes a snapshot of everything, with all that programs have written to mounts.
+#[utoipa::path(
+    post,
+    path = "/snapshots",
+    tag = "snapshots",
+    request_body = NewSnapshot,
+    responses(
+        (status = 201, description = "It is made", body = SnapshotView),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 409, description = "The name is taken, or there are 4,096 snapshots", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+    )
+)]
+pub(in crate::files) async fn create(
+    State(service): State<Arc<Service>>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<(StatusCode, Json<SnapshotView>), ApiError> {
+    let NewSnapshot { name } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
+    let access = service.access_to_snapshots().await?;
+    let made = match name {
+        Some(name) => {
+            access
+                .create_snapshot(snapshot_name(name.as_bytes())?, SnapshotKind::Manual)
+                .await?
+        }
+        None => access.create_dated("", SnapshotKind::Manual).await?,
+    };
+    Ok((StatusCode::CREATED, Json((&made).into())))
+}
+
+/// Returns one snapshot.
+#[utoipa::path(
+    get,
+    path = "/snapshots/{name}",
+    tag = "snapshots",
+    params(("name" = String, Path, description = "The name of the snapshot")),
+    responses(
+        (status = 200, description = "The snapshot", body = SnapshotView),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 404, description = "There is no such snapshot", body = ErrorBody),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+    )
+)]
+pub(in crate::files) async fn show(
+    State(service): State<Arc<Service>>,
+    uri: Uri,
+) -> Result<Json<SnapshotView>, ApiError> {
+    let found = service
+        .access_to_snapshots()
+        .await?
+        .snapshot(&named_in(&uri)?)
+        .await?;
+    Ok(Json((&found).into()))
+}
+
+/// Deletes a snapshot. What only it has kept is freed in the background.
+#[utoipa::path(
+    delete,
+    path = "/snapshots/{name}",
+    tag = "snapshots",
+    params(("name" = String, Path, description = "The name of the snapshot")),
+    responses(
+        (status = 204, description = "It is deleted"),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 404, description = "There is no such snapshot", body = ErrorBody),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+    )
+)]
+pub(in crate::files) async fn delete(
+    State(service): State<Arc<Service>>,
+    uri: Uri,
+) -> Result<StatusCode, ApiError> {
+    let (name, access) = (named_in(&uri)?, service.access_to_snapshots().await?);
+    match verdict(
+        access
+            .change_snapshots(SnapshotAction::Delete(name.clone()))
+            .await,
+    )? {
+        Err(FsError::NotFound) => Err(no_snapshot(&name)),
+        deleted => Ok(deleted.map(|_| StatusCode::NO_CONTENT)?),
+    }
+}
+
+/// Sets the schedule of automatic snapshots. Those beyond it are deleted within a minute.
+#[utoipa::path(
+    put,
+    path = "/snapshot-schedule",
+    tag = "snapshots",
+    request_body = ScheduleView,
+    responses(
+        (status = 204, description = "It is set"),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+    )
+)]
+pub(in crate::files) async fn set_schedule(
+    State(service): State<Arc<Service>>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<StatusCode, ApiError> {
+    let ScheduleView {
+        minutes,
+        hours,
+        days,
+        time_zone,
+    } = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
+    if let Some(unknown) = time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
+        return Err(ApiError::bad_request(
+            "invalid_schedule",
+            format!("this node knows no time zone '{unknown}'"),
+        )
+        .hint("name one of /usr/share/zoneinfo, such as Europe/Berlin; the package tzdata has them"));
+    }
+    let action = SnapshotAction::SetSchedule(Schedule {
+        minutes,
+        hours,
+        days,
+        time_zone,
+    });
+    match verdict(
+        service
+            .access_to_snapshots()
+            .await?
+            .change_snapshots(action)
+            .await,
+    )? {
+        Err(FsError::Range) => {
+            let message = format!(
+                "minutes, hours and days together can be at most {}",
+                Schedule::COUNT_MAX
+            );
+            Err(ApiError::bad_request("invalid_schedule", message))
+        }
+        set => Ok(set.map(|_| StatusCode::NO_CONTENT)?),
+    }
+}

@@ -1,0 +1,90 @@
+//! Two states of one directory side by side, with a page of each in memory.
+
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+
+use quorumfs_proto::query::DirectoryEntry;
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
+
+use crate::files::access::Access;
+use crate::files::error::CallError;
+
+/// What one name has in the two states; in one at least.
+pub(super) struct Pair {
+    pub(super) name: Name,
+    /// In the state that is to be reached.
+    pub(super) wanted: Option<Attributes>,
+    /// In the other.
+    pub(super) other: Option<Attributes>,
+}
+
+impl Pair {
+    /// Returns the two if both are directories: then what is in them decides.
+    pub(super) fn directories(&self) -> Option<(&Attributes, &Attributes)> {
+        let both = self.wanted.as_ref().zip(self.other.as_ref());
+        both.filter(|(wanted, other)| [wanted.kind, other.kind] == [FileKind::Directory; 2])
+    }
+
+    pub(super) fn is_unchanged(&self) -> bool {
+        self.wanted
+            .as_ref()
+            .is_some_and(|wanted| is_unchanged(wanted, self.other.as_ref()))
+    }
+}
+
+/// Whether the two are one inode, to which nothing has happened in between.
+pub(super) fn is_unchanged(one: &Attributes, other: Option<&Attributes>) -> bool {
+    let state = |of: &Attributes| (of.inode.in_present(), of.ctime, of.content_version);
+    other.is_some_and(|other| state(one) == state(other))
+}
+
+struct Listing {
+    /// The directory and the cookie of the next page, if there is one.
+    next: Option<(InodeNumber, u64)>,
+    entries: VecDeque<DirectoryEntry>,
+}
+
+impl Listing {
+    async fn first(&mut self, access: &Access) -> Result<Option<(u64, &Name)>, CallError> {
+        if let Some((directory, after)) = self.next.filter(|_| self.entries.is_empty()) {
+            let page = access.list_directory(directory, after).await?;
+            self.next = page
+                .entries
+                .last()
+                .filter(|_| !page.end)
+                .map(|last| (directory, last.cookie));
+            self.entries = page.entries.into();
+        }
+        Ok(self.entries.front().map(|entry| (entry.cookie, &entry.name)))
+    }
+}
+
+/// The names of both states, in the order of their cookies. Those that were returned may be changed meanwhile.
+pub(super) struct Pairs([Listing; 2]);
+
+impl Pairs {
+    /// Without `other`, that state is empty.
+    pub(super) fn of(wanted: InodeNumber, other: Option<InodeNumber>) -> Pairs {
+        Pairs([Some(wanted), other].map(|directory| Listing {
+            next: directory.map(|directory| (directory, 0)),
+            entries: VecDeque::new(),
+        }))
+    }
+
+    pub(super) async fn next(&mut self, access: &Access) -> Result<Option<Pair>, CallError> {
+        let [wanted, other] = &mut self.0;
+        let (order, name) = match (wanted.first(access).await?, other.first(access).await?) {
+            (None, None) => return Ok(None),
+            (Some((_, name)), None) => (Ordering::Less, name.clone()),
+            (None, Some((_, name))) => (Ordering::Greater, name.clone()),
+            (Some(wanted), Some(other)) => (wanted.cmp(&other), wanted.min(other).1.clone()),
+        };
+        let take =
+            |listing: &mut Listing, has_it: bool| has_it.then(|| listing.entries.pop_front())??.attributes;
+        Ok(Some(Pair {
+            name,
+            wanted: take(wanted, order.is_le()),
+            other: take(other, order.is_ge()),
+        }))
+    }
+}

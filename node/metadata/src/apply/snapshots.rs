@@ -1,0 +1,151 @@
+//! Making and deleting snapshots, which is one row each, and removing what they no longer need.
+
+use bytes::Bytes;
+use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind};
+use quorumfs_proto::{FsError, Name, OperationResult, Timestamp};
+
+use super::transaction::Transaction;
+use super::writer::RowWriter;
+use crate::command::Effects;
+use crate::fault::{Failure, StorageFault};
+use crate::limits::level;
+use crate::overlay::KeyRange;
+use crate::pruning::kept_extent;
+use crate::tables::{History, HistoryKey, SnapshotCounter, SnapshotSchedule, SnapshotState, Snapshots};
+
+impl RowWriter {
+    /// Changes nothing if it returns a verdict.
+    pub(super) fn change_snapshots(
+        &mut self,
+        now: Timestamp,
+        action: &SnapshotAction,
+    ) -> Result<OperationResult, Failure> {
+        if self.summary.feature_level < level::SNAPSHOTS {
+            return Err(FsError::NotSupported.into());
+        }
+        let snapshot = match action {
+            SnapshotAction::Create(name, kind) => self.create_snapshot(now, name, *kind)?,
+            SnapshotAction::Delete(name) => self.delete_snapshot(name)?,
+            SnapshotAction::BeginSchedule(_) if self.layers.contains::<SnapshotSchedule>(&())? => {
+                return Ok(OperationResult::Done);
+            }
+            SnapshotAction::SetSchedule(schedule) | SnapshotAction::BeginSchedule(schedule) => {
+                if schedule.count() > Schedule::COUNT_MAX {
+                    return Err(FsError::Range.into());
+                }
+                self.put::<SnapshotSchedule>(&(), schedule);
+                return Ok(OperationResult::Done);
+            }
+        };
+        Ok(OperationResult::Snapshot(Box::new(snapshot)))
+    }
+
+    fn create_snapshot(
+        &mut self,
+        now: Timestamp,
+        name: &Name,
+        kind: SnapshotKind,
+    ) -> Result<Snapshot, FsError> {
+        name.require_fit_for_snapshot()?;
+        let counter = self.summary.snapshot_counter;
+        let id = SnapshotId(counter.last.0 + 1);
+        if self.summary.snapshot_named(name).is_some() {
+            return Err(FsError::Exists);
+        }
+        if self.summary.snapshots.len() >= SNAPSHOTS_MAX || id == SnapshotId::LIST {
+            return Err(FsError::TooManyLinks);
+        }
+        let snapshot = Snapshot {
+            id,
+            name: name.clone(),
+            kind,
+            time: now,
+            index: self.index,
+            next_inode: self.summary.next_inode,
+        };
+        self.put::<Snapshots>(&id, &snapshot);
+        self.summary.snapshots.insert(id, snapshot.clone());
+        self.put_counter(SnapshotCounter {
+            last: id,
+            like_present: (kind == SnapshotKind::Automatic)
+                .then_some(id)
+                .or(counter.like_present),
+        });
+        Ok(snapshot)
+    }
+
+    fn delete_snapshot(&mut self, name: &Name) -> Result<Snapshot, FsError> {
+        let snapshot = self
+            .summary
+            .snapshot_named(name)
+            .ok_or(FsError::NotFound)?
+            .clone();
+        self.remove::<Snapshots>(&snapshot.id);
+        self.summary.snapshots.remove(&snapshot.id);
+        if self.summary.snapshot_counter.like_present == Some(snapshot.id) {
+            self.note_change();
+        }
+        Ok(snapshot)
+    }
+
+    /// Notes that no automatic snapshot is like the present.
+    pub(super) fn note_change(&mut self) {
+        let mut counter = self.summary.snapshot_counter;
+        if counter.like_present.take().is_some() {
+            self.put_counter(counter);
+        }
+    }
+
+    fn put_counter(&mut self, counter: SnapshotCounter) {
+        self.put::<SnapshotState>(&(), &counter);
+        self.summary.snapshot_counter = counter;
+    }
+}
+
+impl Transaction<'_> {
+    /// Refuses a new entry that would hide the snapshots of its directory, unless the programs of an earlier mount have seen it.
+    pub(super) fn require_unreserved(&self, name: &Name) -> Result<(), FsError> {
+        match name.is_of_snapshots()
+            && self.writer.summary.feature_level >= level::SNAPSHOTS
+            && !self.was_shown
+        {
+            true => Err(FsError::Exists),
+            false => Ok(()),
+        }
+    }
+
+    /// Applies [`crate::LogBody::PruneHistory`].
+    pub(super) fn prune_history(
+        writer: &mut RowWriter,
+        index: u64,
+        now: Timestamp,
+        rows: &[Bytes],
+    ) -> Result<Effects, StorageFault> {
+        let mut step = Transaction::of_the_cluster(writer, now, 0);
+        rows.iter().try_for_each(|row| step.prune(row))?;
+        step.finish_step(Ok(()), index, "pruning the history")
+    }
+
+    fn prune(&mut self, beginning: &[u8]) -> Result<(), StorageFault> {
+        let Some(history) = self
+            .writer
+            .layers
+            .histories(KeyRange::prefix(beginning))?
+            .next()
+            .transpose()?
+        else {
+            return Ok(());
+        };
+        for (until, value) in history.garbage(&self.writer.layers, &self.writer.summary)? {
+            self.writer.remove::<History>(&HistoryKey {
+                table: history.table,
+                row: history.row.clone(),
+                until: *until,
+            });
+            if let Some(extent) = kept_extent(history.table, value.as_deref())? {
+                self.unrefer(&extent);
+            }
+        }
+        Ok(())
+    }
+}

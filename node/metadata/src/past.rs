@@ -1,0 +1,218 @@
+//! Rows as a snapshot has them.
+//!
+//! The first change of a row after a snapshot copies its old value into the table `history`, under the number of the newest
+//! snapshot (`apply::saving`). So a snapshot has, of each row, the first entry whose number is not below its own, or else the
+//! present value.
+//!
+//! Rows of inodes that were made after a snapshot, and names that lead to such inodes, are absent in it whatever the tables
+//! say. So temporary files leave no history.
+//!
+//! This module does not know what rows mean beyond that.
+
+use std::iter::Peekable;
+
+use bytes::Bytes;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
+use quorumfs_proto::{FileKind, FsError, InodeNumber};
+
+use super::fault::{Failure, StorageFault};
+use super::overlay::{Direction, KeyRange, Layers, parse_key};
+use super::summary::Summary;
+use super::tables::{
+    DirentRecord, History, HistoryKey, InodeRecord, Inodes, RowKey, RowOf, Rows, Table, decode,
+};
+
+/// What reading needs to know of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Moment {
+    pub(super) id: SnapshotId,
+    next_inode: u64,
+}
+
+impl Moment {
+    pub(super) fn of(snapshot: &Snapshot) -> Moment {
+        Moment {
+            id: snapshot.id,
+            next_inode: snapshot.next_inode,
+        }
+    }
+
+    /// Whether the inode to which the row of `key` belongs was made before the snapshot.
+    pub(super) fn knows_owner(self, key: &[u8]) -> bool {
+        key.first_chunk()
+            .is_some_and(|inode| u64::from_be_bytes(*inode) < self.next_inode)
+    }
+
+    /// Whether the snapshot has a row if this is its value.
+    pub(super) fn shows(self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageFault> {
+        Ok(match value.filter(|_| self.knows_owner(key)) {
+            Some(entry) if table == Table::Dirents => {
+                decode::<DirentRecord>(entry)?.inode.0 < self.next_inode
+            }
+            value => value.is_some(),
+        })
+    }
+
+    fn decoded<R: Rows>(self, key: &[u8], value: Option<Bytes>) -> Result<Option<R::Value>, StorageFault> {
+        let is_shown = self.shows(R::TABLE, key, value.as_deref())?;
+        Ok(value
+            .filter(|_| is_shown)
+            .map(|value| decode(&value))
+            .transpose()?)
+    }
+}
+
+impl Summary {
+    /// Returns the moment to which `inode` belongs; `None` for the present.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if its snapshot is deleted.
+    pub(super) fn moment_of(&self, inode: InodeNumber) -> Result<Option<Moment>, FsError> {
+        let living = |id| self.snapshots.get(&id).map(Moment::of).ok_or(FsError::Stale);
+        inode.snapshot().map(living).transpose()
+    }
+
+    /// Returns the newest snapshot that an entry of the history serves: it has the number `until`, and the entry before it
+    /// has `after`.
+    pub(super) fn newest_between(&self, after: SnapshotId, until: SnapshotId) -> Option<&Snapshot> {
+        let (id, newest) = self.snapshots.get_prev(&until)?;
+        (*id > after).then_some(newest)
+    }
+}
+
+/// Rows in the order of their keys. A key without a value belongs to other moments only; it is told so that a reader can bound
+/// its work.
+pub(super) type RowsAt<'a, R> =
+    Box<dyn Iterator<Item = Result<(<R as Rows>::Key, Option<<R as Rows>::Value>), StorageFault>> + 'a>;
+
+/// The entries of one row, the oldest first.
+pub(super) struct RowHistory {
+    pub(super) table: Table,
+    pub(super) row: RowKey,
+    pub(super) entries: Vec<(SnapshotId, Option<Bytes>)>,
+}
+
+impl Layers {
+    /// Returns the first entry of the row of `from` whose number is not below that of `from`.
+    pub(super) fn saved(&self, from: &HistoryKey) -> Result<Option<RowOf<History>>, StorageFault> {
+        let of_row = KeyRange::prefix(&HistoryKey::beginning(from.table, &from.row));
+        self.scan::<History>(of_row.starting_at(&History::key(from)), Direction::Up)?
+            .next()
+            .transpose()
+    }
+
+    /// Returns the row of `key` at a moment; `None` stands for the present.
+    pub(super) fn get_at<R: Rows>(
+        &self,
+        moment: Option<Moment>,
+        key: &R::Key,
+    ) -> Result<Option<R::Value>, StorageFault> {
+        let Some(moment) = moment else {
+            return self.get::<R>(key);
+        };
+        let key = HistoryKey {
+            table: R::TABLE,
+            row: R::key(key),
+            until: moment.id,
+        };
+        let value = match self.saved(&key)? {
+            Some((_, saved)) => saved,
+            None => self.encoded(R::TABLE, &key.row)?,
+        };
+        moment.decoded::<R>(&key.row, value)
+    }
+
+    /// Returns the record of an inode at a moment, with the numbers that it has there.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if there is none.
+    pub(super) fn inode_at(
+        &self,
+        moment: Option<Moment>,
+        inode: InodeNumber,
+    ) -> Result<InodeRecord, Failure> {
+        let mut record = self
+            .get_at::<Inodes>(moment, &inode.in_present())?
+            .ok_or(FsError::Stale)?;
+        if let Some(Moment { id, .. }) = moment {
+            let attributes = &mut record.attributes;
+            // What had no name is not kept whole.
+            if attributes.links == 0 {
+                return Err(FsError::Stale.into());
+            }
+            attributes.inode = inode.in_snapshot(id);
+            attributes.parent = match attributes.kind {
+                FileKind::Directory => attributes.parent.in_snapshot(id),
+                // It counts towards no quota.
+                _ => InodeNumber(0),
+            };
+        }
+        Ok(record)
+    }
+
+    /// Returns a range of the history, row by row.
+    pub(super) fn histories(
+        &self,
+        range: KeyRange,
+    ) -> Result<impl Iterator<Item = Result<RowHistory, StorageFault>> + use<'_>, StorageFault> {
+        let mut all = self.scan::<History>(range, Direction::Up)?.peekable();
+        let mut next = move || {
+            let Some((HistoryKey { table, row, until }, value)) = all.next().transpose()? else {
+                return Ok(None);
+            };
+            let mut entries = vec![(until, value)];
+            while let Some((key, value)) = next_if(&mut all, |(key, _)| key.table == table && key.row == row)?
+            {
+                entries.push((key.until, value));
+            }
+            Ok(Some(RowHistory { table, row, entries }))
+        };
+        Ok(std::iter::from_fn(move || next().transpose()))
+    }
+
+    /// Returns the rows of `range` at a moment.
+    pub(super) fn scan_at<R: Rows + 'static>(
+        &self,
+        moment: Option<Moment>,
+        range: KeyRange,
+    ) -> Result<RowsAt<'_, R>, StorageFault> {
+        let Some(moment) = moment else {
+            let rows = self.scan::<R>(range, Direction::Up)?;
+            return Ok(Box::new(
+                rows.map(|row| row.map(|(key, value)| (key, Some(value)))),
+            ));
+        };
+        let mut changed = self.histories(range.in_history(R::TABLE))?.peekable();
+        let copied = |key: &[u8], value: &[u8]| Ok((RowKey::from(key), Bytes::copy_from_slice(value)));
+        let mut present = self.scan_with(R::TABLE, range, Direction::Up, copied)?.peekable();
+        let mut next = move || {
+            let is_due =
+                |history: &RowHistory| !matches!(present.peek(), Some(Ok((key, _))) if *key < history.row);
+            let history = next_if(&mut changed, is_due)?;
+            let now = next_if(&mut present, |(key, _)| {
+                history.as_ref().is_none_or(|history| history.row == *key)
+            })?;
+            let (key, value) = match (history, now) {
+                (None, None) => return Ok(None),
+                (None, Some((key, value))) => (key, Some(value)),
+                (Some(history), now) => {
+                    match history.entries.into_iter().find(|(until, _)| *until >= moment.id) {
+                        Some((_, saved)) => (history.row, saved),
+                        None => (history.row, now.map(|(_, value)| value)),
+                    }
+                }
+            };
+            Ok(Some((parse_key::<R>(&key)?, moment.decoded::<R>(&key, value)?)))
+        };
+        Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+    }
+}
+
+/// Takes the next row if it is wanted, or a fault.
+fn next_if<T>(
+    rows: &mut Peekable<impl Iterator<Item = Result<T, StorageFault>>>,
+    is_wanted: impl FnOnce(&T) -> bool,
+) -> Result<Option<T>, StorageFault> {
+    rows.next_if(|row| row.as_ref().map_or(true, is_wanted))
+        .transpose()
+}

@@ -1,0 +1,131 @@
+//! Which entries of the history no snapshot needs, and how much content the others keep.
+//!
+//! Deleting a snapshot removes its own row and nothing else. The leader then looks through the history, and proposes the rows
+//! with garbage in bounded lists; `apply` decides again with the same function. So a crash leaves nothing half done.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use quorumfs_proto::snapshot::SnapshotId;
+
+use super::fault::StorageFault;
+use super::overlay::{Direction, KeyRange, Layers};
+use super::past::{Moment, RowHistory};
+use super::summary::Summary;
+use super::tables::{Chunks, ExtentRecord, History, HistoryKey, Table, decode};
+use super::view::View;
+
+/// Entries after which one search ends: some ten milliseconds.
+const SEARCHED_ENTRIES_MAX: usize = if cfg!(test) { 7 } else { 16 << 10 };
+/// Entries of the rows of one command, after which no row is added: a few milliseconds of `apply`.
+const PRUNED_ENTRIES_MAX: usize = if cfg!(test) { 3 } else { 512 };
+/// Most chunks with several references that a count follows, in some 24 MiB.
+const SHARED_CHUNKS_MAX: usize = 1 << 19;
+
+/// The result of one search for garbage.
+#[derive(Clone, Debug, Default)]
+pub struct Garbage {
+    /// The rows that have some, for [`crate::LogBody::PruneHistory`].
+    pub rows: Vec<Bytes>,
+    /// Where the next search begins; `None` after the last row.
+    pub goes_on_at: Option<Bytes>,
+    /// The part of the search, 0 to 1, that met rows without garbage: the next one reads them again.
+    pub needed_part: f64,
+}
+
+impl RowHistory {
+    /// Returns the entries without which each snapshot reads the same.
+    pub(super) fn garbage(
+        &self,
+        layers: &Layers,
+        summary: &Summary,
+    ) -> Result<Vec<&(SnapshotId, Option<Bytes>)>, StorageFault> {
+        let mut garbage = Vec::new();
+        // From the newest on: in place of an entry that goes, snapshots read the next one that stays, or the present.
+        let mut later: Option<&Option<Bytes>> = None;
+        for (at, entry) in self.entries.iter().enumerate().rev() {
+            let after = at
+                .checked_sub(1)
+                .map_or(SnapshotId(0), |before| self.entries[before].0);
+            // Older snapshots know fewer inodes, so they show nothing that this one does not.
+            let Some(moment) = summary.newest_between(after, entry.0).map(Moment::of) else {
+                garbage.push(entry);
+                continue;
+            };
+            let shows = |value: &Option<Bytes>| moment.shows(self.table, &self.row, value.as_deref());
+            let hides_later = || match later {
+                Some(later) => shows(later),
+                None => shows(&layers.encoded(self.table, &self.row)?),
+            };
+            match shows(&entry.1)? || hides_later()? {
+                true => later = Some(&entry.1),
+                false => garbage.push(entry),
+            }
+        }
+        Ok(garbage)
+    }
+}
+
+/// Returns the extent in an entry of the history, if it refers to a chunk. Space that was set aside is not kept.
+pub(super) fn kept_extent(table: Table, value: Option<&[u8]>) -> Result<Option<ExtentRecord>, StorageFault> {
+    let extent = value
+        .filter(|_| table == Table::Extents)
+        .map(decode::<ExtentRecord>);
+    Ok(extent.transpose()?.filter(|extent| !extent.is_set_aside()))
+}
+
+impl View {
+    /// Looks through a bounded part of the history; the first search begins at no bytes.
+    pub fn garbage(&self, from: &[u8]) -> Result<Garbage, StorageFault> {
+        let (mut found, mut searched, mut pruned) = (Garbage::default(), 0, 0);
+        for history in self.layers.histories(KeyRange::prefix(&[]).starting_at(from))? {
+            let history = history?;
+            let beginning = || Bytes::from(HistoryKey::beginning(history.table, &history.row));
+            if searched >= SEARCHED_ENTRIES_MAX || pruned >= PRUNED_ENTRIES_MAX {
+                found.goes_on_at = Some(beginning());
+                break;
+            }
+            searched += history.entries.len();
+            if !history.garbage(&self.layers, &self.summary)?.is_empty() {
+                pruned += history.entries.len();
+                found.rows.push(beginning());
+            }
+        }
+        found.needed_part = (searched - pruned) as f64 / searched.max(1) as f64;
+        Ok(found)
+    }
+
+    /// Returns how many snapshots were ever deleted.
+    pub fn snapshots_deleted(&self) -> usize {
+        self.summary.snapshot_counter.last.0 as usize - self.summary.snapshots.len()
+    }
+
+    /// Returns the number of entries of the history, and the bytes of the chunks that only they refer to. Reads all of them.
+    pub fn kept_by_snapshots(&self) -> Result<(u64, u64), StorageFault> {
+        let (mut entries, mut bytes, mut shared) = (0, 0, HashMap::new());
+        for entry in self
+            .layers
+            .scan::<History>(KeyRange::prefix(&[]), Direction::Up)?
+        {
+            let (key, value) = entry?;
+            entries += 1;
+            let Some(ExtentRecord { chunk: id, .. }) = kept_extent(key.table, value.as_deref())? else {
+                continue;
+            };
+            let chunk = self.layers.get::<Chunks>(&id)?;
+            let chunk = chunk
+                .ok_or_else(|| StorageFault::inconsistent(format!("chunk {id} has a history but no row")))?;
+            let met = shared.remove(&id).unwrap_or(0) + 1;
+            if met == chunk.references {
+                bytes += u64::from(chunk.length);
+                continue;
+            }
+            // The references to a chunk mostly lie together; those that are left belong to present files.
+            if shared.len() == SHARED_CHUNKS_MAX {
+                shared.clear();
+            }
+            shared.insert(id, met);
+        }
+        Ok((entries, bytes))
+    }
+}

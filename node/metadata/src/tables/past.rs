@@ -1,0 +1,89 @@
+//! The tables of snapshots. What their rows mean is in [`crate::past`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
+use serde::{Deserialize, Serialize};
+
+use super::{RowKey, Rows, Table};
+
+impl Table {
+    /// Whether snapshots show its rows; then its keys begin with the number of an inode. The books of the cluster exist in the
+    /// present alone.
+    pub(crate) fn has_history(self) -> bool {
+        matches!(
+            self,
+            Table::Inodes | Table::Dirents | Table::Extents | Table::Xattrs | Table::Symlinks
+        )
+    }
+}
+
+/// What is known of the snapshots as a whole.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotCounter {
+    /// The snapshot that was made last; it may be deleted.
+    pub(crate) last: SnapshotId,
+    /// The automatic snapshot since which nothing has changed, if there is one.
+    pub(crate) like_present: Option<SnapshotId>,
+}
+
+/// The snapshots, by number.
+pub(crate) struct Snapshots;
+
+impl Rows for Snapshots {
+    const TABLE: Table = Table::Snapshots;
+    type Key = SnapshotId;
+    type Value = Snapshot;
+    fn key(id: &SnapshotId) -> RowKey {
+        Arc::new(id.0.to_be_bytes())
+    }
+    fn parse(key: &[u8]) -> Option<SnapshotId> {
+        Some(SnapshotId(u32::from_be_bytes(key.try_into().ok()?)))
+    }
+}
+
+/// Earlier values of rows, as they were encoded; `None` if there was no row.
+pub(crate) struct History;
+
+/// The key of an entry of the history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HistoryKey {
+    pub(crate) table: Table,
+    pub(crate) row: RowKey,
+    /// The newest snapshot that has this value.
+    pub(crate) until: SnapshotId,
+}
+
+impl HistoryKey {
+    /// Returns how the keys of all entries of one row begin. No name has a NUL, so entries sort like their rows.
+    pub(crate) fn beginning(table: Table, row: &[u8]) -> Vec<u8> {
+        [&[table.number()], row, &[0]].concat()
+    }
+}
+
+impl Rows for History {
+    const TABLE: Table = Table::History;
+    type Key = HistoryKey;
+    type Value = Option<Bytes>;
+    fn key(key: &HistoryKey) -> RowKey {
+        Arc::from(
+            [
+                &[key.table.number()],
+                &key.row[..],
+                &[0],
+                &key.until.0.to_be_bytes(),
+            ]
+            .concat(),
+        )
+    }
+    fn parse(key: &[u8]) -> Option<HistoryKey> {
+        let (table, rest) = key.split_first()?;
+        let (row, until) = rest.split_last_chunk::<4>()?;
+        Some(HistoryKey {
+            table: Table::from_number(*table).filter(|table| table.has_history())?,
+            row: Arc::from(row.strip_suffix(&[0])?),
+            until: SnapshotId(u32::from_be_bytes(*until)),
+        })
+    }
+}

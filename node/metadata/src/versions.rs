@@ -1,0 +1,130 @@
+//! Questions to all snapshots: which there are, what a path was in each, what a directory has lost.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use quorumfs_proto::query::PastQuery;
+use quorumfs_proto::snapshot::{
+    DeletedEntries, DeletedEntry, Schedule, Snapshot, SnapshotId, SnapshotList, Version,
+};
+use quorumfs_proto::{Answer, FileKind, InodeNumber, Name};
+
+use super::fault::Failure;
+use super::overlay::{KeyRange, parse_key};
+use super::past::Moment;
+use super::tables::{Dirents, SnapshotSchedule, Table};
+use super::view::View;
+
+/// Most deleted names in an answer.
+const DELETED_MAX: usize = 1000;
+/// Most directories above a path in whose snapshots it is looked for, besides the outermost.
+const NEAREST_MAX: usize = 8;
+
+impl View {
+    pub(super) fn answer_past(&self, query: &PastQuery) -> Result<Answer, Failure> {
+        Ok(match query {
+            PastQuery::List => Answer::Snapshots(SnapshotList {
+                snapshots: self.snapshots().cloned().collect(),
+                schedule: self.schedule()?.unwrap_or_default(),
+            }),
+            PastQuery::Versions { path, depth_min } => {
+                Answer::Versions(self.versions(path, usize::from(*depth_min))?)
+            }
+            PastQuery::Deleted(directory) => Answer::Deleted(self.deleted(*directory)?),
+        })
+    }
+
+    /// Returns the snapshots, the oldest first.
+    pub fn snapshots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+        self.summary.snapshots.values()
+    }
+
+    /// Returns the schedule of automatic snapshots, if one was ever set.
+    pub fn schedule(&self) -> Result<Option<Schedule>, Failure> {
+        Ok(self.layers.get::<SnapshotSchedule>(&())?)
+    }
+
+    /// Whether an automatic snapshot would show something that the last one does not.
+    pub fn has_changed_since_snapshot(&self) -> Result<bool, Failure> {
+        let is_blank = self.summary.snapshots.is_empty() && self.attributes(InodeNumber::ROOT)?.size == 0;
+        Ok(self.summary.snapshot_counter.like_present.is_none() && !is_blank)
+    }
+
+    /// What had the same path counts first. Where nothing had, a directory on the way may have had another name: then the rest
+    /// of the path is looked for in that one.
+    fn versions(&self, path: &[Name], depth_min: usize) -> Result<Vec<Version>, Failure> {
+        let above = self.directories_on(path, depth_min)?;
+        let version = |snapshot: &Snapshot| {
+            let mut version = Version {
+                snapshot: snapshot.clone(),
+                found: None,
+                depth: 0,
+            };
+            for (depth, directory) in &above {
+                let then = self.resolve(directory.in_snapshot(snapshot.id), &path[*depth..]);
+                if let Ok(found) = Failure::split(then)? {
+                    (version.found, version.depth) = (Some(found), *depth as u16);
+                    break;
+                }
+            }
+            Ok(version)
+        };
+        self.snapshots().rev().map(version).collect()
+    }
+
+    /// Returns present directories on `path` with their depths, the outermost first; those with a real `.snapshots` last.
+    fn directories_on(&self, path: &[Name], depth_min: usize) -> Result<Vec<(usize, InodeNumber)>, Failure> {
+        let (mut all, mut at) = (vec![(0, InodeNumber::ROOT)], InodeNumber::ROOT);
+        for name in path {
+            match Failure::split(self.lookup(at, name))? {
+                Ok(found) if found.kind == FileKind::Directory => at = found.inode,
+                _ => break,
+            }
+            all.push((all.len(), at));
+        }
+        let nearest = all.len().saturating_sub(NEAREST_MAX).max(depth_min);
+        all.retain(|(depth, _)| *depth == depth_min || *depth >= nearest);
+        all.sort_by_cached_key(|(_, directory)| self.lookup(*directory, &Name::of_snapshots()).is_ok());
+        Ok(all)
+    }
+
+    fn deleted(&self, directory: InodeNumber) -> Result<DeletedEntries, Failure> {
+        self.directory(directory)?;
+        let (mut latest, mut total) = (BTreeMap::new(), 0);
+        let entries = KeyRange::prefix(&directory.0.to_be_bytes());
+        for history in self.layers.histories(entries.in_history(Table::Dirents))? {
+            let history = history?;
+            let (mut after, mut last) = (SnapshotId(0), None);
+            for (until, value) in &history.entries {
+                if let Some(snapshot) = self
+                    .summary
+                    .newest_between(std::mem::replace(&mut after, *until), *until)
+                    && Moment::of(snapshot).shows(Table::Dirents, &history.row, value.as_deref())?
+                {
+                    last = Some(snapshot);
+                }
+            }
+            if let Some(snapshot) = last
+                && self.layers.encoded(Table::Dirents, &history.row)?.is_none()
+            {
+                total += 1;
+                latest.insert(
+                    (Reverse(snapshot.id), parse_key::<Dirents>(&history.row)?.name),
+                    snapshot,
+                );
+                if latest.len() > DELETED_MAX {
+                    latest.pop_last();
+                }
+            }
+        }
+        let entry = |((_, name), snapshot): ((_, Name), &Snapshot)| {
+            Ok(DeletedEntry {
+                found: self.lookup(directory.in_snapshot(snapshot.id), &name)?,
+                snapshot: snapshot.clone(),
+                name,
+            })
+        };
+        let entries = latest.into_iter().map(entry).collect::<Result<_, Failure>>()?;
+        Ok(DeletedEntries { entries, total })
+    }
+}
