@@ -148,6 +148,32 @@ pub enum Command {
         #[arg(required = true)]
         paths: Vec<String>,
     },
+    /// Make, show and delete snapshots of everything; set their schedule; make backups of them.
+    ///
+    /// Each directory of a mount has its snapshots in .snapshots/NAME, which `ls -a` does not list.
+    Snapshot {
+        /// What to do; lists the snapshots by default.
+        #[command(subcommand)]
+        action: Option<SnapshotAction>,
+    },
+    /// Show the earlier versions of a file or directory, and what was deleted in a directory.
+    History {
+        /// Path from the root of the filesystem; it need not exist any more.
+        #[arg(default_value = "")]
+        path: String,
+    },
+    /// Bring a file or a directory back as it was. What it replaces is kept in a snapshot.
+    Restore {
+        /// Path from the root of the filesystem; it need not exist any more.
+        path: String,
+        /// The name of a snapshot, or a local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A day alone means
+        /// its beginning. By default the last version that differs from the present one.
+        #[arg(long, value_name = "TIME")]
+        at: Option<String>,
+        /// A new path for it, so that nothing is replaced; after a final `/` its name is added.
+        #[arg(long, value_name = "PATH")]
+        to: Option<String>,
+    },
     /// Show the status and what programs do, again and again; `q` ends it.
     Top {
         /// Seconds between two looks.
@@ -207,6 +233,67 @@ pub struct Listing {
     /// List one directory in columns, also elsewhere than on a terminal.
     #[arg(short = 'C', long, conflicts_with = "recursive")]
     pub columns: bool,
+}
+
+/// What to do with snapshots.
+#[derive(Debug, Subcommand)]
+pub enum SnapshotAction {
+    /// Make a snapshot that stays until it is deleted, and print its name.
+    Create {
+        /// Its name; the local time by default.
+        name: Option<String>,
+    },
+    /// Show all snapshots, the newest last.
+    List,
+    /// Show one snapshot.
+    Show {
+        /// Its name.
+        name: String,
+    },
+    /// Delete snapshots. Their space comes back in the background.
+    Delete {
+        /// Their names.
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
+    /// Show or change how far back automatic snapshots reach.
+    Schedule(ScheduleChanges),
+    /// Write a snapshot, or what has changed in it, as a tar stream to standard output.
+    Send {
+        /// Its name.
+        name: String,
+        /// The snapshot that the receiver has; with --to, by default the one in that folder.
+        #[arg(long, value_name = "OTHER")]
+        since: Option<String>,
+        /// Bring the backup in this folder of this machine up to date instead, as `receive` does.
+        #[arg(long, value_name = "FOLDER")]
+        to: Option<PathBuf>,
+    },
+    /// Take a stream of `send` from standard input: FOLDER/files is like the snapshot afterwards. Needs no cluster.
+    Receive {
+        /// The folder of the backup; new or empty for the first stream.
+        folder: PathBuf,
+    },
+}
+
+/// What to change of the schedule; the rest stays.
+#[derive(Debug, clap::Args)]
+pub struct ScheduleChanges {
+    /// Keep one for each of so many minutes.
+    #[arg(long, value_name = "COUNT")]
+    pub minutes: Option<u16>,
+    /// Keep one for each of so many hours.
+    #[arg(long, value_name = "COUNT")]
+    pub hours: Option<u16>,
+    /// Keep one for each of so many days.
+    #[arg(long, value_name = "COUNT")]
+    pub days: Option<u16>,
+    /// The time zone of their names and days, such as Europe/Berlin; empty for that of the leader's machine.
+    #[arg(long, value_name = "ZONE")]
+    pub time_zone: Option<String>,
+    /// Make no more. Those that there are stay.
+    #[arg(long, conflicts_with_all = ["minutes", "hours", "days"])]
+    pub off: bool,
 }
 
 /// What to collect.

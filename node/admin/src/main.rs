@@ -7,21 +7,25 @@
 
 mod arguments;
 mod audit;
+mod backup;
 mod bench;
 mod bundle;
 mod doctor;
 mod files;
 mod listing;
+mod local_time;
 mod members;
 mod node;
 mod output;
 mod progress;
 mod quota;
 mod settings;
+mod snapshot;
 mod status;
 mod tls;
 mod token;
 mod top;
+mod undo;
 mod verify;
 
 use std::io::Write as _;
@@ -83,6 +87,11 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Command::Get { path, file } => files::get(&node()?, path, file.as_deref())?,
         Command::Put { file, path } => files::put(&node()?, file, path)?,
         Command::Rm { paths, recursive } => files::remove(&node()?, paths, *recursive)?,
+        Command::Snapshot { action } => snapshot::run(node, action.as_ref(), arguments.json)?,
+        Command::History { path } => undo::history(&node()?, path, arguments.json)?,
+        Command::Restore { path, at, to } => {
+            undo::restore(&node()?, path, (at.as_deref(), to.as_deref()), arguments.json)?
+        }
         Command::Top { interval } => top::run(&node()?, Duration::from_secs_f64(*interval))?,
         Command::Audit { last } => return audit::run(&node()?, *last, arguments.json),
         Command::Doctor => return doctor::run(&arguments.config, arguments.json),

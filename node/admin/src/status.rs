@@ -43,6 +43,8 @@ struct Own {
     writable: bool,
     reason: Option<String>,
     cluster_space: Option<Space>,
+    #[serde(default)]
+    snapshots: Value,
 }
 
 #[derive(Deserialize)]
@@ -101,6 +103,7 @@ impl Judgement {
 pub struct Status {
     judgement: Judgement,
     space: Option<Space>,
+    snapshots: Value,
     nodes: Value,
     members: Vec<Member>,
     health: Value,
@@ -125,6 +128,7 @@ impl Status {
                 .take()
                 .unwrap_or_else(|| Judgement::of_older_node(&own, &members, &health, &recovery)),
             space: own.cluster_space,
+            snapshots: own.snapshots,
             nodes,
             members,
             health,
@@ -157,6 +161,7 @@ impl Status {
             );
             lines.push(String::new());
             lines.extend(self.space_line());
+            lines.extend(self.snapshots_line());
             // The leader hears from all.
             let leader = self.members.iter().filter(|member| member.leader);
             lines.extend(
@@ -173,6 +178,17 @@ impl Status {
         );
         lines.extend(judgement.notices.iter().map(|notice| format!("notice: {notice}")));
         lines.join("\n") + "\n"
+    }
+
+    fn snapshots_line(&self) -> Option<String> {
+        let (count, kept_bytes) = (
+            self.snapshots["count"].as_u64()?,
+            self.snapshots["kept_bytes"].as_u64()?,
+        );
+        Some(format!(
+            "snapshots: {count}; they alone keep {} of what is used",
+            size(kept_bytes)
+        ))
     }
 
     fn space_line(&self) -> Option<String> {
@@ -225,7 +241,7 @@ pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     if json {
         say!(
             "{}",
-            json!({"judgement": status.judgement, "nodes": status.nodes, "health": status.health, "recovery": status.recovery})
+            json!({"judgement": status.judgement, "nodes": status.nodes, "health": status.health, "recovery": status.recovery, "snapshots": status.snapshots})
         );
     } else {
         crate::output::print(&status.screen());
@@ -258,6 +274,7 @@ mod tests {
         let judgement = Judgement::of_older_node(&own, &members, &Value::Null, &Value::Null);
         assert!(matches!(judgement.state, State::Attention));
         let shown = Status {
+            snapshots: Value::Null,
             judgement,
             space: None,
             nodes,

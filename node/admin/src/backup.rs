@@ -1,0 +1,136 @@
+//! A backup in a local folder: `files` is like a snapshot, and `snapshot.json` says like which.
+//!
+//! A stream of changes fits only the snapshot that it was made against. While one is taken, `receiving.json` describes it; if that
+//! is interrupted, `files` is a mixture, and only the same stream makes it whole.
+
+mod unpack;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize};
+
+use unpack::Tree;
+
+const COMPLETE: &str = "snapshot.json";
+const UNDER_WAY: &str = "receiving.json";
+const FORMAT: u32 = 1;
+const NO_STREAM: &str = "this is no stream of `quorumfs snapshot send`";
+
+/// The first member of a stream.
+#[derive(PartialEq, Eq, Deserialize, Serialize)]
+struct About {
+    format: u32,
+    snapshot: Identity,
+    since: Option<Identity>,
+}
+
+/// A name can be given again, so the time belongs to it.
+#[derive(PartialEq, Eq, Deserialize, Serialize)]
+struct Identity {
+    name: String,
+    time: String,
+}
+
+impl std::fmt::Display for Identity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "'{}' of {}", self.name, crate::local_time::shown(&self.time))
+    }
+}
+
+fn read_about(file: &Path) -> anyhow::Result<Option<About>> {
+    let about = match fs::read(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        text => text.and_then(|text| Ok(serde_json::from_slice(&text)?)),
+    };
+    about.with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// Returns the name of the snapshot that `folder` had completely last.
+pub fn last_received(folder: &Path) -> anyhow::Result<Option<String>> {
+    Ok(read_about(&folder.join(COMPLETE))?.map(|about| about.snapshot.name))
+}
+
+/// Makes the backup in `folder` like the snapshot of `stream`. It is on the disk when this returns.
+pub fn receive(stream: impl Read, folder: &Path) -> anyhow::Result<()> {
+    let mut archive = tar::Archive::new(io::BufReader::new(stream));
+    let mut members = archive.entries()?;
+    let first = members
+        .next()
+        .and_then(Result::ok)
+        .filter(|first| *first.path_bytes() == *COMPLETE.as_bytes());
+    let about: About = serde_json::from_reader(first.context(NO_STREAM)?).context(NO_STREAM)?;
+    ensure!(
+        about.format == FORMAT,
+        "the stream has format {}; a newer `quorumfs` takes it",
+        about.format
+    );
+    let locked =
+        begin(&about, folder).with_context(|| format!("{} cannot take the stream", folder.display()))?;
+    let unpack = || {
+        let mut tree = Tree::new(folder)?;
+        for member in members {
+            let member = member?;
+            if *member.path_bytes() == *b"end" {
+                return tree.finish();
+            }
+            tree.take(member)?;
+        }
+        bail!("the stream ends too early")
+    };
+    unpack().with_context(|| {
+        format!(
+            "the backup in {} is not whole until the same is sent again",
+            folder.display()
+        )
+    })?;
+    rustix::fs::syncfs(&locked)?;
+    fs::rename(folder.join(UNDER_WAY), folder.join(COMPLETE))?;
+    // So that the sender does not find its pipe closed.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    Ok(locked.sync_all()?)
+}
+
+/// Checks that the stream fits, and notes that it is being taken. Returns the folder, locked.
+fn begin(about: &About, folder: &Path) -> anyhow::Result<File> {
+    // It has the set-id programs and the devices of other machines.
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let locked = File::open(folder)?;
+    locked
+        .try_lock()
+        .ok()
+        .context("another one is being received there")?;
+    if let Some(interrupted) = read_about(&folder.join(UNDER_WAY))? {
+        ensure!(
+            interrupted == *about,
+            "the snapshot {} was received in part; send the same again first",
+            interrupted.snapshot
+        );
+        return Ok(locked);
+    }
+    match (
+        read_about(&folder.join(COMPLETE))?.map(|has| has.snapshot),
+        &about.since,
+    ) {
+        (None, None) => ensure!(
+            folder.join("files").symlink_metadata().is_err(),
+            "its `files` is no backup; name a new folder"
+        ),
+        (None, Some(since)) => bail!(
+            "it has no backup, and these are only the changes since {since}; send without --since first"
+        ),
+        (Some(has), since) => ensure!(
+            since.as_ref() == Some(&has),
+            "it has the snapshot {has}; send --since that one, or without --since into a new folder"
+        ),
+    }
+    let mut note = tempfile::NamedTempFile::new_in(folder)?;
+    note.write_all(&serde_json::to_vec(about)?)?;
+    note.as_file().sync_all()?;
+    note.persist(folder.join(UNDER_WAY))?;
+    locked.sync_all()?;
+    Ok(locked)
+}

@@ -1,0 +1,277 @@
+//! Writes the members of a snapshot's stream into a folder. Taking one twice does no harm.
+//!
+//! The crate `tar` unpacks too, but not devices, nanoseconds, holes, or an entry in the place of one of another kind. Nothing
+//! outside `files` is touched, whatever paths and links the stream has.
+
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufRead as _, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorumfs_proto::limits::XATTR_LIST_BYTES_MAX;
+use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
+use tar::{Entry, EntryType};
+
+/// Zeros of this length, at a multiple of it, become a hole.
+const BLOCK_BYTES: usize = 64 << 10;
+/// What a directory permits while it is changed.
+const OWNER_ALL: u32 = 0o700;
+
+/// What an entry has besides its content.
+struct Metadata {
+    /// `None` for a symbolic link.
+    mode: Option<u32>,
+    owner: (u32, u32),
+    mtime: Timespec,
+    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// The folder of a backup while it is changed.
+pub struct Tree {
+    folder: PathBuf,
+    is_root: bool,
+    /// They get their times and permissions when nothing is put into them any more.
+    directories: Vec<(PathBuf, Metadata)>,
+    /// Devices and extended attributes that this user, or this filesystem, cannot have.
+    left_out: u64,
+}
+
+impl Tree {
+    pub fn new(folder: &Path) -> io::Result<Tree> {
+        Ok(Tree {
+            folder: folder.canonicalize()?,
+            is_root: nix::unistd::geteuid().is_root(),
+            directories: Vec::new(),
+            left_out: 0,
+        })
+    }
+
+    /// Takes an entry, or a list of removed ones.
+    pub fn take(&mut self, mut member: Entry<'_, impl Read>) -> anyhow::Result<()> {
+        if !member.path_bytes().starts_with(b"removed/") {
+            let path = self.inside(&member.path_bytes())?;
+            return self
+                .write(&path, &mut member)
+                .with_context(|| format!("writing {}", path.display()));
+        }
+        let (mut list, mut line) = (io::BufReader::new(member), Vec::new());
+        while list.read_until(0, &mut line)? > 0 {
+            // The beginning of a path may be the path of something that stays.
+            let path = self.inside(line.strip_suffix(&[0]).context("the stream ends too early")?)?;
+            remove(&path).with_context(|| format!("removing {}", path.display()))?;
+            line.clear();
+        }
+        Ok(())
+    }
+
+    pub fn finish(mut self) -> anyhow::Result<()> {
+        while let Some((path, metadata)) = self.directories.pop() {
+            ensure!(
+                path.canonicalize()? == path,
+                "{} has become a link",
+                path.display()
+            );
+            self.set(&path, &metadata)
+                .with_context(|| format!("writing {}", path.display()))?;
+        }
+        if self.left_out > 0 {
+            eprintln!(
+                "quorumfs: {} devices or extended attributes are left out: this user or filesystem cannot have them",
+                self.left_out
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the place of a path of the stream.
+    fn inside(&self, path: &[u8]) -> anyhow::Result<PathBuf> {
+        let path = Path::new(OsStr::from_bytes(path));
+        let is_plain =
+            path.starts_with("files") && path.components().all(|part| matches!(part, Component::Normal(_)));
+        // Without a slash at its end, which would follow a link.
+        let place: PathBuf = self.folder.components().chain(path.components()).collect();
+        let above = place.parent().filter(|_| is_plain);
+        let is_inside = above.is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above));
+        ensure!(is_inside, "{} is in no directory of the backup", path.display());
+        Ok(place)
+    }
+
+    fn write(&mut self, path: &Path, member: &mut Entry<'_, impl Read>) -> anyhow::Result<()> {
+        let (metadata, kind) = (Metadata::of(member)?, member.header().entry_type());
+        let stays = kind.is_dir() && path.symlink_metadata().is_ok_and(|found| found.is_dir());
+        if !stays {
+            remove(path)?;
+        }
+        let target = member.link_name_bytes().unwrap_or_default().into_owned();
+        match kind {
+            EntryType::Directory => {
+                match stays {
+                    true => fs::set_permissions(path, Permissions::from_mode(OWNER_ALL))?,
+                    false => fs::DirBuilder::new().mode(OWNER_ALL).create(path)?,
+                }
+                self.directories.push((path.to_path_buf(), metadata));
+                return Ok(());
+            }
+            EntryType::Link => return Ok(fs::hard_link(self.inside(&target)?, path)?),
+            EntryType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&target), path)?,
+            EntryType::Regular => write_file(path, member.size(), member)?,
+            EntryType::Char | EntryType::Block if !self.is_root => {
+                self.left_out += 1;
+                return Ok(());
+            }
+            EntryType::Fifo => rustix::fs::mknodat(CWD, path, FileType::Fifo, Mode::empty(), 0)?,
+            EntryType::Char | EntryType::Block => {
+                let kind = if kind == EntryType::Char {
+                    FileType::CharacterDevice
+                } else {
+                    FileType::BlockDevice
+                };
+                let (major, minor) = (member.header().device_major()?, member.header().device_minor()?);
+                let device = rustix::fs::makedev(major.unwrap_or(0), minor.unwrap_or(0));
+                rustix::fs::mknodat(CWD, path, kind, Mode::empty(), device)?;
+            }
+            other => bail!("no snapshot has an entry of the kind {other:?}"),
+        }
+        Ok(self.set(path, &metadata)?)
+    }
+
+    fn set(&mut self, path: &Path, metadata: &Metadata) -> io::Result<()> {
+        if self.is_root {
+            std::os::unix::fs::lchown(path, Some(metadata.owner.0), Some(metadata.owner.1))?;
+        }
+        // Those of an earlier snapshot, and lists that the directory has handed down. Labels of this machine stay.
+        let mut names = [0; XATTR_LIST_BYTES_MAX];
+        let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
+        for name in names[..length].split(|byte| *byte == 0) {
+            if [&b"user."[..], b"trusted.", b"system.posix_acl_"]
+                .iter()
+                .any(|own| name.starts_with(own))
+            {
+                rustix::fs::lremovexattr(path, name)?;
+            }
+        }
+        // From the last name on: an access control list may forbid the owner to set `user.` attributes.
+        for (name, value) in metadata.xattrs.iter().rev() {
+            self.left_out +=
+                u64::from(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()).is_err());
+        }
+        if let Some(mode) = metadata.mode {
+            // Without its owner a set-id program would run as whoever makes the backup.
+            fs::set_permissions(
+                path,
+                Permissions::from_mode(if self.is_root { mode } else { mode & 0o1777 }),
+            )?;
+        }
+        let times = Timestamps {
+            last_access: Timespec {
+                tv_sec: 0,
+                tv_nsec: UTIME_OMIT,
+            },
+            last_modification: metadata.mtime,
+        };
+        Ok(rustix::fs::utimensat(
+            CWD,
+            path,
+            &times,
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
+    }
+}
+
+impl Metadata {
+    fn of(member: &mut Entry<'_, impl Read>) -> anyhow::Result<Metadata> {
+        const NS_PER_S: i128 = 1_000_000_000;
+        let header = member.header();
+        let mut metadata = Metadata {
+            mode: Some(header.mode()?).filter(|_| !header.entry_type().is_symlink()),
+            owner: (header.uid()?.try_into()?, header.gid()?.try_into()?),
+            mtime: Timespec {
+                tv_sec: header.mtime()?.try_into()?,
+                tv_nsec: 0,
+            },
+            xattrs: Vec::new(),
+        };
+        for record in member.pax_extensions()?.into_iter().flatten() {
+            let record = record?;
+            if let Some(name) = record.key_bytes().strip_prefix(b"LIBARCHIVE.xattr.") {
+                let name = percent_encoding::percent_decode(name).collect();
+                metadata
+                    .xattrs
+                    .push((name, BASE64_STANDARD.decode(record.value_bytes())?));
+            } else if let (b"mtime", Some((seconds, part))) =
+                (record.key_bytes(), record.value()?.split_once('.'))
+            {
+                let all_ns: i128 = format!("{seconds}{part:0<9.9}").parse()?;
+                metadata.mtime.tv_sec = all_ns.div_euclid(NS_PER_S).try_into()?;
+                metadata.mtime.tv_nsec = all_ns.rem_euclid(NS_PER_S).try_into()?;
+            }
+        }
+        Ok(metadata)
+    }
+}
+
+fn write_file(path: &Path, size: u64, content: &mut impl Read) -> anyhow::Result<()> {
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    let mut block = vec![0; size.min(BLOCK_BYTES as u64) as usize];
+    for offset in (0..size).step_by(BLOCK_BYTES) {
+        block.truncate(usize::try_from(size - offset).unwrap_or(BLOCK_BYTES));
+        content
+            .read_exact(&mut block)
+            .context("the stream ends too early")?;
+        if !ZEROS.starts_with(&block) {
+            file.write_all_at(&block, offset)?;
+        }
+    }
+    Ok(file.set_len(size)?)
+}
+
+/// Removes whatever is at `path`, also directories that their owner may not write to.
+fn remove(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Ok(found) if found.is_dir() => {
+            fs::set_permissions(path, Permissions::from_mode(OWNER_ALL))?;
+            let below: Vec<PathBuf> = path
+                .read_dir()?
+                .map(|entry| Ok(entry?.path()))
+                .collect::<io::Result<_>>()?;
+            below.iter().try_for_each(|path| remove(path))?;
+            fs::remove_dir(path)
+        }
+        _ => fs::remove_file(path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_path_of_a_stream_leads_out_of_the_backup() {
+        let folder = tempfile::tempdir().unwrap();
+        let tree = Tree::new(folder.path()).unwrap();
+        fs::create_dir(tree.inside(b"files").unwrap()).unwrap();
+        std::os::unix::fs::symlink("..", tree.inside(b"files/up").unwrap()).unwrap();
+        for path in [
+            "",
+            "snapshot.json",
+            "/files",
+            "files/../x",
+            "files/..",
+            "files/up/x",
+        ] {
+            assert!(tree.inside(path.as_bytes()).is_err(), "{path}");
+        }
+        remove(&tree.inside(b"files/up/").unwrap()).unwrap();
+        assert!(folder.path().join("files").is_dir());
+    }
+}

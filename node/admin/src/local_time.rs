@@ -1,0 +1,72 @@
+//! Times as people read and write them, in the zone of this machine.
+
+use jiff::civil::{DateTime, Time};
+use jiff::tz::TimeZone;
+use jiff::{Span, Timestamp, Zoned};
+
+/// Returns a time of the REST interface for a table.
+pub fn shown(rfc3339: &str) -> String {
+    let local = |time: Timestamp| time.to_zoned(TimeZone::system()).strftime("%F %T").to_string();
+    rfc3339.parse().map_or_else(|_| rfc3339.to_string(), local)
+}
+
+/// Reads a time in the past of `now`.
+pub fn parse(text: &str, now: &Zoned) -> Option<Zoned> {
+    let (text, zone) = (text.trim(), now.time_zone().clone());
+    // A number alone could be an hour as well as a span.
+    let time_of_day = |text: &str| {
+        Time::strptime("%H:%M", text)
+            .or_else(|_| Time::strptime("%H:%M:%S", text))
+            .ok()
+    };
+    let on = |day: &Zoned, time: Time| day.with().time(time).build().ok();
+    if let Ok(exact) = text.parse::<Timestamp>() {
+        return Some(exact.to_zoned(zone));
+    }
+    for (word, day) in [("today", now.clone()), ("yesterday", now.yesterday().ok()?)] {
+        match text.strip_prefix(word).map(str::trim) {
+            Some("") => return day.start_of_day().ok(),
+            Some(time) => return on(&day, time_of_day(time)?),
+            None => {}
+        }
+    }
+    if let Some(time) = time_of_day(text) {
+        return on(now, time)
+            .filter(|today| today <= now)
+            .or_else(|| on(&now.yesterday().ok()?, time));
+    }
+    match text.parse::<DateTime>() {
+        Ok(local) => local.to_zoned(zone).ok(),
+        Err(_) => now.checked_sub(text.parse::<Span>().ok()?.abs()).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_local_and_in_the_past() {
+        let now: Zoned = "2026-12-25T09:15+01:00[+01:00]".parse().unwrap();
+        for (text, meant) in [
+            ("8:30", "12-25 08:30"),
+            ("14:30", "12-24 14:30"),
+            ("yesterday", "12-24 00:00"),
+            ("yesterday 18:00", "12-24 18:00"),
+            ("2026-12-20", "12-20 00:00"),
+            ("2026-12-20 18:05", "12-20 18:05"),
+            ("2026-12-20T18:05:00Z", "12-20 19:05"),
+            ("10 minutes ago", "12-25 09:05"),
+            ("2d", "12-23 09:15"),
+        ] {
+            assert_eq!(
+                parse(text, &now).expect(text).strftime("%m-%d %R").to_string(),
+                meant,
+                "{text}"
+            );
+        }
+        for text in ["", "10", "soon", "yesterday noon", "25:00"] {
+            assert_eq!(parse(text, &now), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! `quorumfs snapshot`.
+
+use std::io::{self, IsTerminal as _};
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::arguments::{ScheduleChanges, SnapshotAction};
+use crate::node::{Node, encoded};
+use crate::output::say;
+use crate::{backup, local_time, progress};
+
+/// A snapshot, as in `GET /snapshots`.
+#[derive(Deserialize)]
+pub struct Snapshot {
+    pub name: String,
+    pub time: String,
+    kind: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
+struct Schedule {
+    minutes: u16,
+    hours: u16,
+    days: u16,
+    time_zone: Option<String>,
+}
+
+/// The answer of `GET /snapshots`.
+#[derive(Deserialize)]
+struct All {
+    snapshots: Vec<Snapshot>,
+    schedule: Schedule,
+}
+
+fn url_of(name: &str) -> String {
+    format!("/snapshots/{}", encoded(name).replace('/', "%2F"))
+}
+
+/// Does what `action` says; `node` is asked only by those that need one.
+pub fn run(
+    node: impl Fn() -> anyhow::Result<Node>,
+    action: Option<&SnapshotAction>,
+    json: bool,
+) -> anyhow::Result<()> {
+    match action.unwrap_or(&SnapshotAction::List) {
+        SnapshotAction::Create { name } => {
+            let made: Value = node()?
+                .send_json(&Method::POST, "/snapshots", Some(&json!({"name": name})))?
+                .json()?;
+            say!(
+                "{}",
+                if json {
+                    made.to_string()
+                } else {
+                    Snapshot::deserialize(made)?.name
+                }
+            );
+        }
+        SnapshotAction::List if json => say!("{}", node()?.get::<Value>("/snapshots")?),
+        SnapshotAction::List => {
+            let all: All = node()?.get("/snapshots")?;
+            say!("{:<19}  {:<14}  NAME", "MADE", "KIND");
+            for Snapshot { name, time, kind } in all.snapshots {
+                say!("{}  {kind:<14}  {name}", local_time::shown(&time));
+            }
+        }
+        SnapshotAction::Show { name } if json => say!("{}", node()?.get::<Value>(&url_of(name))?),
+        SnapshotAction::Show { name } => {
+            let Snapshot { name, time, kind } = node()?.get(&url_of(name))?;
+            let stays = match kind.as_str() {
+                "manual" => "until it is deleted",
+                "automatic" => "as the schedule says, or until its space is needed",
+                _ => "for a week, or until its space is needed",
+            };
+            say!(
+                "name:  {name}\nmade:  {} ({kind})\nstays: {stays}",
+                local_time::shown(&time)
+            );
+            say!("files: .snapshots/{name}/ in every directory");
+        }
+        SnapshotAction::Delete { names } => {
+            let node = node()?;
+            names
+                .iter()
+                .try_for_each(|name| node.send(&Method::DELETE, &url_of(name)).map(drop))?;
+        }
+        SnapshotAction::Schedule(changes) => schedule(&node()?, changes, json)?,
+        SnapshotAction::Send { name, since, to } => send(&node()?, name, since.clone(), to.as_deref())?,
+        SnapshotAction::Receive { folder } => {
+            ensure!(
+                !io::stdin().is_terminal(),
+                "pipe the output of `quorumfs snapshot send` into this command"
+            );
+            backup::receive(io::stdin().lock(), folder)?;
+        }
+    }
+    Ok(())
+}
+
+fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Result<()> {
+    let before = node.get::<All>("/snapshots")?.schedule;
+    let count = |new: Option<u16>, old| if changes.off { 0 } else { new.unwrap_or(old) };
+    let now = Schedule {
+        minutes: count(changes.minutes, before.minutes),
+        hours: count(changes.hours, before.hours),
+        days: count(changes.days, before.days),
+        time_zone: changes
+            .time_zone
+            .clone()
+            .or(before.time_zone.clone())
+            .filter(|zone| !zone.is_empty()),
+    };
+    // A cluster without a schedule is about to get the usual one.
+    if now != before || changes.off {
+        node.send_json(&Method::PUT, "/snapshot-schedule", Some(&json!(now)))?;
+    }
+    match now {
+        _ if json => say!("{}", json!(now)),
+        Schedule {
+            minutes: 0,
+            hours: 0,
+            days: 0,
+            ..
+        } => say!("No automatic snapshots are made."),
+        Schedule {
+            minutes,
+            hours,
+            days,
+            time_zone,
+        } => say!(
+            "A snapshot is kept of each of the last {minutes} minutes, {hours} hours and {days} days in which something changed.\nTime zone: {}",
+            time_zone.as_deref().unwrap_or("that of the leader's machine")
+        ),
+    }
+    Ok(())
+}
+
+fn send(node: &Node, name: &str, mut since: Option<String>, to: Option<&Path>) -> anyhow::Result<()> {
+    match to {
+        Some(folder) => since = since.or(backup::last_received(folder)?),
+        None => ensure!(
+            !io::stdout().is_terminal(),
+            "the stream is a tar archive: give --to FOLDER, or pipe it into `quorumfs snapshot receive`"
+        ),
+    }
+    let query = since
+        .map(|since| format!("?since={}", encoded(since)))
+        .unwrap_or_default();
+    let response = node.send(&Method::GET, &format!("{}/stream{query}", url_of(name)))?;
+    let bar = progress::of_bytes(None);
+    let mut stream = bar.wrap_read(response);
+    let sent = match to {
+        Some(folder) => backup::receive(stream, folder),
+        // As text: a receiver that has gone is a failure here.
+        None => io::copy(&mut stream, &mut io::stdout().lock())
+            .map(drop)
+            .map_err(|error| anyhow::Error::msg(error.to_string()))
+            .context("the stream is not complete"),
+    };
+    bar.finish_and_clear();
+    sent
+}

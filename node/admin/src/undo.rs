@@ -1,0 +1,156 @@
+//! `quorumfs history` and `quorumfs restore`.
+
+use anyhow::Context as _;
+use jiff::Zoned;
+use reqwest::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::local_time::{parse, shown};
+use crate::node::{Node, encoded, is_refusal};
+use crate::output::{printable, say};
+use crate::snapshot::Snapshot;
+use crate::status::size;
+
+#[derive(Deserialize)]
+struct Past {
+    exists: bool,
+    versions: Vec<Version>,
+    deleted: Vec<Version>,
+    deleted_total: usize,
+}
+
+#[derive(Deserialize)]
+struct Version {
+    snapshot: Snapshot,
+    entry: Entry,
+    is_present: bool,
+}
+
+#[derive(Deserialize)]
+struct Entry {
+    path: String,
+    kind: String,
+    size: u64,
+    mtime: String,
+}
+
+impl Entry {
+    fn size(&self) -> String {
+        match self.kind.as_str() {
+            "directory" => entries(self.size),
+            _ => size(self.size),
+        }
+    }
+}
+
+fn entries(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "entry" } else { "entries" })
+}
+
+#[derive(Deserialize)]
+struct Restored {
+    path: String,
+    snapshot: Snapshot,
+    entries: u64,
+    bytes: u64,
+    removed: u64,
+    replaced_in: Option<Snapshot>,
+}
+
+/// Prints the past of `path`, the latest last.
+pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
+    let past: Value = node.get(&format!("/versions/{}", encoded(path)))?;
+    if json {
+        say!("{past}");
+        return Ok(());
+    }
+    let past = Past::deserialize(past)?;
+    match past.versions.is_empty() {
+        true => say!("No snapshot has it yet."),
+        false => say!("{:<19}  {:<19}  {:>13}  SNAPSHOT", "AS OF", "CHANGED", "SIZE"),
+    }
+    for Version {
+        snapshot,
+        entry,
+        is_present,
+    } in past.versions.iter().rev()
+    {
+        let now = if *is_present { "  (as it is now)" } else { "" };
+        say!(
+            "{}  {}  {:>13}  {}{now}",
+            shown(&snapshot.time),
+            shown(&entry.mtime),
+            entry.size(),
+            snapshot.name
+        );
+    }
+    if !past.deleted.is_empty() {
+        say!("\n{:<19}  {:>13}  DELETED OR MOVED", "LAST SEEN", "SIZE");
+    }
+    if past.deleted_total > past.deleted.len() {
+        say!(
+            "({} earlier ones are not shown)",
+            past.deleted_total - past.deleted.len()
+        );
+    }
+    for Version { snapshot, entry, .. } in past.deleted.iter().rev() {
+        let name = printable(entry.path.rsplit('/').next().unwrap_or_default());
+        say!(
+            "{}  {:>13}  {name}{}",
+            shown(&snapshot.time),
+            entry.size(),
+            if entry.kind == "directory" { "/" } else { "" }
+        );
+    }
+    if !past.exists || !past.deleted.is_empty() {
+        say!("\n`quorumfs restore PATH` brings back what is gone.");
+    }
+    Ok(())
+}
+
+/// Restores `path`, and says what was done.
+pub fn restore(
+    node: &Node,
+    path: &str,
+    (at, to): (Option<&str>, Option<&str>),
+    json: bool,
+) -> anyhow::Result<()> {
+    let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    let to = to.map(|to| format!("{to}{}", if to.ends_with('/') { name } else { "" }));
+    let ask =
+        |body: Value| node.send_json(&Method::POST, &format!("/restore/{}", encoded(path)), Some(&body));
+    // A name first, which a token for one directory cannot look up beforehand.
+    let answer = match (ask(json!({"snapshot": at, "to": to})), at) {
+        (Err(error), Some(at)) if is_refusal(&error, "no_snapshot") || is_refusal(&error, "invalid_name") => {
+            let time = parse(at, &Zoned::now()).with_context(|| {
+                format!("'{at}' is neither a snapshot nor a time such as 14:30, 'yesterday 18:00' or '10 minutes ago'")
+            })?;
+            ask(json!({"at": time.strftime("%FT%T%:z").to_string(), "to": to}))
+        }
+        (answer, _) => answer,
+    };
+    let done: Value = answer?.json()?;
+    if json {
+        say!("{done}");
+        return Ok(());
+    }
+    let done = Restored::deserialize(done)?;
+    say!(
+        "/{} is as it was at {} (snapshot {}).",
+        printable(&done.path),
+        shown(&done.snapshot.time),
+        done.snapshot.name
+    );
+    say!("Restored: {}, {}.", entries(done.entries), size(done.bytes));
+    if done.removed > 0 {
+        say!(
+            "Removed, because that snapshot does not have them: {}.",
+            entries(done.removed)
+        );
+    }
+    if let Some(Snapshot { name, .. }) = done.replaced_in {
+        say!("To undo this, restore it --at {name}");
+    }
+    Ok(())
+}
