@@ -26,7 +26,8 @@ const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; c
 const PAGE: &str = include_str!("pages/assets/page.html");
 
 /// The files below `/assets/`, with their types.
-const ASSETS: [(&str, &str, &str); 13] = [
+const ASSETS: [(&str, &str, &str); 14] = [
+    ("past.js", JAVASCRIPT, include_str!("pages/assets/past.js")),
     ("changes.js", JAVASCRIPT, include_str!("pages/assets/changes.js")),
     ("preview.js", JAVASCRIPT, include_str!("pages/assets/preview.js")),
     ("app.js", JAVASCRIPT, include_str!("pages/assets/app.js")),

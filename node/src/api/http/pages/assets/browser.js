@@ -3,7 +3,8 @@
 import { html, useEffect, useRef, useState } from './preact.js';
 import { Dialog, Link, go } from './widgets.js';
 import { Copies, Copy, Delete, Move, NewFolder, Rename } from './changes.js';
-import { PAGE_LENGTH, PAGES_MAX, asked, changedUrl, useListing, useUsage } from './listing.js';
+import { PAGE_LENGTH, PAGES_MAX, asked, changedUrl, inSnapshot, isPast, useListing, useUsage } from './listing.js';
+import { Deleted, Restore, Versions } from './past.js';
 import { Preview } from './preview.js';
 import { uploads } from './uploads.js';
 import { bytes, counted, decoded, number, permitted, time } from './node.js';
@@ -19,7 +20,10 @@ function downloadUrl(entries) {
 /** What can be done with entries; `show` opens a dialog about them. */
 function Actions({ entries, show }) {
   return html`<a class="button" href=${downloadUrl(entries)} download="">Download</a>
-    ${permitted.mayWrite && html`
+    ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
+    ${permitted.mayWrite && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}
+    ${permitted.mayWrite && isPast(entries[0]) && html`<button onClick=${() => show(Copy, entries)}>Copy</button>`}
+    ${permitted.mayWrite && !isPast(entries[0]) && html`
       ${entries.length === 1 && html`<button onClick=${() => show(Rename, entries)}>Rename</button>`}
       <button onClick=${() => show(Move, entries)}>Move</button>
       <button onClick=${() => show(Copy, entries)}>Copy</button>
@@ -79,6 +83,8 @@ export function Browser() {
   const [{ entries, total, problem, hint, isPartial }, load] = useListing(url), usage = useUsage(folder, entries);
   useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); setChosenUrls([]); setDialog(null); }, [url]);
 
+  const isOld = names.includes('.snapshots') && (entries?.every(isPast) ?? true), old = isOld && inSnapshot(folder);
+  const here = [{ url: names.join('/'), isFolder: true }];
   const chosen = entries?.filter(entry => chosenUrls.includes(entry.url)) ?? [];
   // A search may find a folder and what is in it.
   const outermost = chosen.filter(entry => !chosen.some(other => other.isFolder && entry.url.startsWith(`${other.url}/`)));
@@ -97,13 +103,17 @@ export function Browser() {
 
   return html`<main class=${`files${isTarget ? ' target' : ''}`} onDragOver=${event => { event.preventDefault(); setIsTarget(true); }} onDragLeave=${() => setIsTarget(false)} onDrop=${drop}>
     <${Crumbs} names=${names} />
+    ${old && html`<section class="verdict warn">This is how it was in the snapshot ${old.snapshot}. <${Link} href=${`/browse/${old.above}`}>Back to the present</${Link}></section>`}
     <div class="row tools">
-      ${permitted.mayWrite && html`
+      ${permitted.mayWrite && old && html`<button class="primary" onClick=${() => show(Restore, here)}>Restore this folder</button>`}
+      ${permitted.mayWrite && !isOld && html`
         <button class="primary" onClick=${() => files.current.click()}>Upload</button>
         <button onClick=${() => folders.current.click()}>Upload a folder</button>
         <button onClick=${() => show(NewFolder)}>New folder</button>
         <input type="file" name="folder" webkitdirectory hidden ref=${folders} onChange=${upload} />
         <input type="file" multiple hidden ref=${files} onChange=${upload} />`}
+      ${!isOld && html`<button onClick=${() => show(Deleted, here)}>Deleted</button>`}
+      ${(old || !isOld) && html`<button onClick=${() => show(Versions, here)}>Earlier versions</button>`}
       <form role="search" class="row" onSubmit=${lookFor}><input type="search" name="find" key=${url} defaultValue=${find} placeholder="Search here and below: report, *.mp4" aria-label="Search in this folder" /><button>Search</button></form>
     </div>
     <p role="status" class="note">${note}</p>
@@ -119,7 +129,7 @@ export function Browser() {
           <${Column} name="mtime" title="Changed" sort=${sort} class="number when" />`}<th></th></tr></thead>
         <tbody>${inOrder(entries, sort, usage).map(entry => html`<${Entry} key=${entry.url} entry=${entry} depth=${names.length} below=${usage.of(entry)}
           isChosen=${chosen.includes(entry)} onChoice=${() => choose(entry)} show=${show} />`)}</tbody></table>`}
-      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Show the first</${Link}>` : `This folder is empty.${permitted.mayWrite ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
+      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Show the first</${Link}>` : `This folder is empty.${permitted.mayWrite && !isOld ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
       ${!find && entries.length > 0 && html`<${Pages} page=${page} total=${total} />
         ${usage.total && html`<p class="soft">${bytes(usage.total.bytes)} in ${counted(usage.total.files, 'file')} and ${counted(usage.total.directories, 'folder')}, with all below</p>`}`}`}
     ${chosen.length > 0 && html`<div class="row chosen"><b>${number(chosen.length)} selected</b><${Actions} entries=${outermost} show=${show} /></div>`}

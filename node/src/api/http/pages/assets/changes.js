@@ -3,7 +3,7 @@
 
 import { html, useEffect, useRef, useState } from './preact.js';
 import { Question } from './widgets.js';
-import { asked, withNames } from './listing.js';
+import { asked, inSnapshot, isPast, withNames } from './listing.js';
 import { bytes, call, counted, decoded, explained, get, number, permitted, Refusal } from './node.js';
 
 /** Requests at once: fewer than a browser has connections, so that the progress can be asked for. */
@@ -76,7 +76,7 @@ export function Delete({ entries, usage, onChanged, onClose }) {
     return below ? `${counted(below.files, 'file')}, ${bytes(below.bytes)}` : entry.isFolder ? 'folder' : bytes(entry.size);
   };
   return html`<${Question} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => each(remove, were(entries, 'deleted'))} onClose=${onClose}>
-    <p>${what} <b>This cannot be undone.</b></p>
+    <p>${what} <b>Only what is in a snapshot can be restored</b>, under “Deleted”.</p>
     <ul>${entries.slice(0, NAMES_SHOWN).map(entry => html`<li>${entry.name} <span class="soft">(${size(entry)})</span></li>`)}
       ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${progress}</${Question}>`;
 }
@@ -99,7 +99,7 @@ function FolderChoice({ folder, without, onChoice }) {
 }
 
 function Transfer({ verb, done, entries, onChanged, onClose }) {
-  const [folder, setFolder] = useState(asked().folder), [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
+  const [folder, setFolder] = useState(isPast(entries[0]) ? inSnapshot(entries[0].url).above : asked().folder), [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
   const send = async entry => {
     const name = entry.url.split('/').pop();
     if (folder + name !== entry.url) return transfer(verb.toUpperCase(), entry, folder + name);

@@ -2,7 +2,7 @@
 
 import { html, useEffect, useRef, useState } from './preact.js';
 import { Dialog, Question } from './widgets.js';
-import { bytes, call, capitalized, duration, explained, get, micros, number, post, time } from './node.js';
+import { bytes, call, capitalized, counted, duration, explained, get, micros, number, post, time } from './node.js';
 
 const REFRESH_MS = 2000, HIDDEN_REFRESH_MS = 10000, HISTORY_MS = 10000;
 /** A node that has not answered by then is stuck, or cut off. */
@@ -182,6 +182,7 @@ export function Dashboard() {
     <div class="columns">
       <section><h2>Space for files</h2>
         ${space ? html`<p class="large">${bytes(space.capacity_bytes - space.available_bytes)} <span class="soft">used, ${bytes(space.available_bytes)} free</span></p><${Bar} share=${used} title=${`${Math.round(used * 100)} % is used`} />` : html`<p class="soft">Not known yet.</p>`}
+        ${status.snapshots?.count > 0 && html`<p class="soft">${bytes(status.snapshots.kept_bytes)} of it only in ${counted(status.snapshots.count, 'snapshot')}</p>`}
         ${recovery && html`<${Facts} rows=${[['Files and folders', number(recovery.total_files)], ['Copies of each chunk', number(recovery.copies)]]} />`}</section>
       <section><h2>Mounts</h2>
         ${mounts?.length ? html`<ul class="mounts">${mounts.map(mount => html`<li>${mount.replace(/^mount on /, '')}</li>`)}</ul>` : html`<p class="soft">${mounts ? 'No machine has the files mounted.' : 'Not known without a leader.'}</p>`}</section>

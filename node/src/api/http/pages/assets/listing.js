@@ -26,6 +26,17 @@ export function asked() {
   };
 }
 
+/** For a percent-encoded path that leads into a snapshot: the name of that, and the path in the present. */
+export function inSnapshot(url) {
+  const names = url.split('/').filter(Boolean), at = names.lastIndexOf('.snapshots');
+  if (at < 0 || at + 1 === names.length) return null;
+  const [, snapshot] = names.splice(at, 2);
+  return { snapshot: decoded(snapshot), url: names.join('/'), above: names.slice(0, at).map(name => `${name}/`).join('') };
+}
+
+/** Whether an entry is of a snapshot: their numbers begin here. A real folder may be called `.snapshots` too. */
+export const isPast = entry => entry.inode >= 2 ** 40;
+
 /** The present URL with other parameters; empty ones are left out. */
 export function changedUrl(changes) {
   const query = new URLSearchParams(location.search);
@@ -89,7 +100,7 @@ export function useListing(url) {
 export function useUsage(folder, entries) {
   const [known, setKnown] = useState({});
   useEffect(() => {
-    if (!entries) return;
+    if (!entries || entries.some(isPast)) return;
     const asking = new AbortController(), path = decoded(folder);
     get(`/usage/${folder}`, { signal: asking.signal }).then(
       ({ total, largest }) => setKnown({ folder, total, byPath: new Map(largest.map(one => [path + one.name, one])) }),
