@@ -58,6 +58,7 @@ install_tools() {
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
     /usr/libexec/gvfsd-dav:gvfs-backends \
     chromium:chromium chromedriver:chromium-driver
+  [ -e /usr/share/zoneinfo/Asia/Kolkata ] || install_missing /usr/share/zoneinfo/Asia/Kolkata:tzdata
   if [ ! -d /usr/lib/postgresql ]; then
     # Only its programs: no database is made, so no service listens.
     mkdir -p /etc/postgresql-common

@@ -404,6 +404,20 @@ impl<'a> Cluster<'a> {
         command.output().expect("run quorumfs")
     }
 
+    /// Returns `script` for a shell, in `folder` and with the command `quorumfs` for this cluster. In it `fails TEXT COMMAND…` demands that
+    /// a command fails and says so.
+    pub fn script_in(&self, folder: &Path, script: &str) -> String {
+        let nodes: Vec<&str> = self.slots().map(|slot| self.http(slot).address()).collect();
+        format!(
+            r#"export QUORUMFS_NODE={} PATH="$(dirname '{}'):$PATH"; cd '{}'
+            fails() {{ text=$1; shift; ! said=$("$@" 2>&1) && echo "$said" | grep -q -e "$text" || {{ echo "$*: $said" >&2; exit 1; }}; }}
+            {script}"#,
+            nodes.join(","),
+            binary("quorumfs").display(),
+            folder.display()
+        )
+    }
+
     /// Waits until `quorumfs status` of one node prints this text; returns its exit code, and all that it printed.
     #[track_caller]
     pub fn wait_status(&self, slot: usize, text: &str) -> (i32, String) {

@@ -7,15 +7,16 @@ use std::time::Duration;
 use quorumfs_tests::environment::{binary, wait_for, workspace_folder};
 use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::process::read_log;
-use quorumfs_tests::{Sandbox, shell};
+use quorumfs_tests::{Cluster, Sandbox, shell};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const README: &str = "README.md";
 const ADMINISTRATION: &str = "node/ADMINISTRATION.md";
+const SNAPSHOTS: &str = "node/SNAPSHOTS.md";
 
 /// Commands that no test runs, and why.
-const NOT_RUN: [(&str, &str); 6] = [
+const NOT_RUN: [(&str, &str); 5] = [
     ("scripts/test.sh  ", "it runs this test"),
     (
         "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb\n",
@@ -27,7 +28,6 @@ const NOT_RUN: [(&str, &str); 6] = [
     ),
     ("systemctl enable", "there is no systemd in a test"),
     ("quorumfs tls node a.example.org", "the same as for shorter names"),
-    ("rsync -aHAX", "programs.rs has rsync"),
 ];
 
 /// Returns the commands that a document prints, a block each.
@@ -53,7 +53,7 @@ fn block(document: &str, part: &str) -> String {
 #[test]
 fn every_command_is_run_or_it_is_said_why_not() {
     let own = include_str!("documents.rs");
-    for document in [README, ADMINISTRATION] {
+    for document in [README, ADMINISTRATION, SNAPSHOTS] {
         for block in blocks(document) {
             let calls = own
                 .split("block(")
@@ -67,6 +67,38 @@ fn every_command_is_run_or_it_is_said_why_not() {
             );
         }
     }
+}
+
+#[test]
+fn undo_and_the_nightly_backup_go_as_the_manual_says() {
+    let sandbox = Sandbox::light("manual-undo");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |printed: &str| {
+        let here = printed
+            .replace("/mnt/shared", ".")
+            .replace("/backup/shared", "../backup");
+        shell(
+            &cluster.script_in(
+                mount.directory(),
+                &here
+                    .replace("yesterday 18:00", "0 minutes ago")
+                    .replace("| less", "| cat"),
+            ),
+        )
+    };
+    run("mkdir -p projects/drafts; echo plan >projects/plan.odt");
+    run(&block(SNAPSHOTS, "snapshot create before-upgrade"));
+    run("rm -r projects/*; touch projects/added");
+    let nightly = block(SNAPSHOTS, "snapshot send");
+    run(&block(SNAPSHOTS, "ls .snapshots"));
+    run(&nightly.replace("+%FT", "+0%FT"));
+    run(&block(SNAPSHOTS, "quorumfs history"));
+    run(&nightly);
+    assert_eq!(
+        run("ls projects; diff -r . ../backup/files; ls .snapshots | grep -c backup-"),
+        "drafts\nplan.odt\n1\n"
+    );
 }
 
 #[test]

@@ -150,6 +150,13 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
         });
         for slot in cluster.slots() {
             assert!(cluster.terminate(slot).success());
+            if slot > 1 {
+                assert!(
+                    !mounts[1].path(".snapshots").exists(),
+                    "a member does not know them"
+                );
+                cluster.http(1).post("/snapshots", "").expect(&[501, 503]);
+            }
             cluster.start_node(slot);
             cluster.wait_status(slot, "one more may fail");
             let goal = rounds.load(Ordering::Relaxed) + 6;
@@ -165,7 +172,14 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
     });
 
     let (fresh, rounds) = (cluster.mount(), rounds.into_inner());
+    fs::create_dir(mounts[1].path(".snapshots/upgraded")).expect("make a snapshot");
     tree::assert_equal(&original, &fresh.path("tree"));
+    fs::remove_dir_all(mounts[0].path("tree")).expect("the old mount works on");
+    assert!(
+        !mounts[0].path(".snapshots").exists(),
+        "it would cut their numbers short"
+    );
+    tree::assert_equal(&original, &fresh.path(".snapshots/upgraded/tree"));
     for round in 0..rounds {
         assert!(
             fs::read(fresh.path(round.to_string())).expect("read") == content(round),

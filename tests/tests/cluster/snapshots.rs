@@ -1,0 +1,292 @@
+//! Snapshots, as mounts show them and nodes keep them.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::time::Duration;
+
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::healing::{ask, assert_same_metadata, assert_served, damage, number, upload};
+use quorumfs_tests::mount::MountOptions;
+use quorumfs_tests::tree::{self, TreeSize};
+use quorumfs_tests::{Cluster, Random, Sandbox, scaled, shell};
+
+/// Long enough for a minute to begin, and for sessions to be asked about unlinked files.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+#[test]
+fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
+    let sandbox = Sandbox::light("snapshots-shell");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, other) = (
+        cluster.mount(),
+        cluster.mount_with(MountOptions::options("durability=fsync")),
+    );
+    let original = sandbox.path("original");
+    tree::make(
+        &original,
+        TreeSize {
+            files: 40,
+            bytes: 1 << 20,
+        },
+        &mut Random::announced(),
+    );
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run(
+        "cp -a ../original tree; mkdir -p a/b; echo then >a/b/letter; setfacl -m u:10:r a/b/letter
+        truncate -s 1G a/sparse; echo end >>a/sparse; head -c 300000 /dev/urandom >a/large",
+    );
+    assert_eq!(fs::read_dir(other.path(".snapshots")).expect("list").count(), 0);
+    let mut unclosed = File::create(other.path("a/unclosed")).expect("create");
+    unclosed.write_all(b"held back").expect("write");
+    fs::create_dir(mount.path(".snapshots/then")).expect("make a snapshot");
+    unclosed.write_all(b" and more").expect("write");
+    drop(unclosed);
+    run("rm -rf tree; echo now >a/b/letter; setfacl -b a/b/letter; mkdir later");
+
+    tree::assert_equal(&original, &other.path(".snapshots/then/tree"));
+    for (script, said) in [
+        ("cat a/.snapshots/then/unclosed", "held back"),
+        (
+            "cat a/b/.snapshots/then/letter .snapshots/then/a/b/letter a/b/letter",
+            "then\nthen\nnow\n",
+        ),
+        (
+            "ls -A a/b; ls a/b/.snapshots; ls later/.snapshots",
+            "letter\nthen\n",
+        ),
+        (
+            "getfacl -cn a/b/.snapshots/then/letter | grep :10:",
+            "user:10:r--\n",
+        ),
+        (
+            "stat -c %b a/.snapshots/then/sparse; tail -c 4 a/.snapshots/then/sparse",
+            "1\nend\n",
+        ),
+        (
+            "cp a/.snapshots/then/large copy; cmp copy a/large; flock -s a/.snapshots/then/large true",
+            "",
+        ),
+        (
+            "stat -c %i a/b .snapshots/then/a/b a/b/.snapshots/then | uniq | wc -l",
+            "2\n",
+        ),
+        // The same directory by another entrance does not move the shell.
+        (
+            "cd a/b/.snapshots/then; ls $OLDPWD/.snapshots/then/a/b; /bin/pwd -P | grep -o a/b/.*; ls ..",
+            "letter\na/b/.snapshots/then\nthen\n",
+        ),
+    ] {
+        assert_eq!(run(script), said, "{script}");
+    }
+    let refused = "for change in 'touch new' 'touch large' 'rm large' 'rmdir b' 'mkdir new' 'chmod 0 b' 'mv large b' 'truncate -s 0 large' \
+        'ln large ../../linked' 'setfattr -n user.a -v b large' 'mkdir ../new' 'rmdir ../then'; do fails Read-only $change; done
+        fails 'No such' ls .snapshots; cd ../../..; fails exists mkdir a/.snapshots; fails '' mv -T later a/.snapshots
+        fails Invalid mkdir .snapshots/12:00; fails denied setpriv --reuid 7 rmdir .snapshots/then";
+    for mount in [&mount, &other] {
+        shell(&cluster.script_in(&mount.path("a/.snapshots/then"), refused));
+    }
+    let below = cluster.mount_with(MountOptions {
+        subdirectory: Some("/a/b".into()),
+        ..MountOptions::default()
+    });
+    assert_eq!(
+        fs::read(below.path(".snapshots/then/letter")).expect("read"),
+        b"then\n"
+    );
+
+    let read = || fs::read(other.path("a/b/.snapshots/then/letter"));
+    let asked = || {
+        let all = cluster.operations();
+        all.iter()
+            .filter(|row| {
+                ["lookup", "getattr", "extents"]
+                    .iter()
+                    .any(|kind| row["kind"] == *kind)
+            })
+            .map(|row| number(row, "count"))
+            .sum::<u64>()
+    };
+    wait_for("it is read from memory", HANG, || {
+        (asked(), read().is_ok()) == (asked(), true)
+    });
+    run("rmdir .snapshots/then");
+    assert!(read().is_err(), "the other mount has forgotten it at once");
+    run("mkdir .snapshots/then");
+    assert_eq!(read().expect("read"), b"now\n");
+}
+
+/// Returns a shell command that does the same in each of two equal trees, or fails in both.
+fn random_change(random: &mut Random) -> String {
+    let mut path = || format!("d{}/f{}", random.below(3), random.below(4));
+    let (file, other) = (path(), path());
+    let (from, offset, length) = (
+        random.below(1 << 20),
+        random.below(200_000),
+        1 << random.below(18),
+    );
+    let bytes = format!("dd if=../random iflag=skip_bytes skip={from} bs={length} count=1");
+    match random.below(12) {
+        0 => format!("rm -r $(dirname {file})"),
+        1 => format!("rm {file}"),
+        2 => format!("mv {file} {other}"),
+        3 => format!("ln {file} {other}"),
+        4 => format!("truncate -s {offset} {file}"),
+        5 => format!("cp {file} {other}"),
+        6 => format!("mv -T $(dirname {file}) $(dirname {other})"),
+        7 => format!("{bytes} >>{file}"),
+        _ => format!(
+            "mkdir -p $(dirname {file}); {bytes} of={file} oflag=seek_bytes seek={offset} conv=notrunc"
+        ),
+    }
+}
+
+#[test]
+fn each_snapshot_equals_the_copy_of_its_moment_while_leaders_are_killed() {
+    let sandbox = Sandbox::heavy("snapshots-model");
+    let mut random = Random::announced();
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let mounts = [cluster.mount(), cluster.mount()];
+    fs::write(sandbox.path("random"), random.bytes(2 << 20)).expect("write");
+    let model = sandbox.make_folder("model");
+    let on = |mount: u64, script: &str| shell(&cluster.script_in(mounts[mount as usize].directory(), script));
+    let compare = |mount, name: u64| on(mount, &format!("diff -r ../copy-{name} .snapshots/{name}"));
+    let mut living = Vec::new();
+    for round in 0..scaled(96) {
+        std::thread::scope(|scope| {
+            if round % 6 == 3 {
+                let (cluster, pause) = (&cluster, Duration::from_millis(random.below(300)));
+                scope.spawn(move || {
+                    std::thread::sleep(pause);
+                    cluster.restart(cluster.leader());
+                    cluster.wait_ready();
+                });
+            }
+            for _ in 0..random.below(20) {
+                let change = format!(
+                    "{{ {}; }} 2>/dev/null || echo refused",
+                    random_change(&mut random)
+                );
+                assert_eq!(
+                    on(random.below(2), &change),
+                    shell(&cluster.script_in(&model, &change)),
+                    "{change}"
+                );
+            }
+            on(
+                random.below(2),
+                &format!("mkdir .snapshots/{round}; cp -a ../model ../copy-{round}"),
+            );
+            living.push(round);
+            if random.below(2) == 0 {
+                let name = living.swap_remove(random.below(living.len() as u64) as usize);
+                compare(random.below(2), name);
+                on(random.below(2), &format!("rmdir .snapshots/{name}"));
+            }
+        });
+    }
+    on(0, "diff -r ../model .; rm -rf d*");
+    assert_same_metadata(&cluster);
+    for name in living {
+        compare(0, name);
+        compare(1, name);
+        on(1, &format!("rmdir .snapshots/{name}"));
+    }
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    for slot in cluster.slots() {
+        wait_for("no chunk and no row is left", PATIENCE, || {
+            let status = ask(&cluster, slot, "/status");
+            [&status["chunks"]["named"], &status["snapshots"]["kept_rows"]]
+                .iter()
+                .all(|count| **count == 0)
+        });
+    }
+}
+
+#[test]
+fn p7_what_only_a_snapshot_has_is_repaired_and_comes_to_a_wiped_node() {
+    let sandbox = Sandbox::light("snapshots-healing");
+    let cluster = Cluster::builder(&sandbox)
+        .for_faults()
+        .arguments(&["--scrub-interval-s", "1"])
+        .start();
+    let mut files = upload(
+        &cluster,
+        1,
+        "gone",
+        [200_000; 2].into_iter(),
+        &mut Random::announced(),
+    );
+    shell(&cluster.script_in(
+        sandbox.folder(),
+        "quorumfs snapshot create then; quorumfs rm -r gone",
+    ));
+    cluster.wait_status(1, "snapshots: 1; they alone keep 390.6 KiB");
+    cluster.wait_at_rest();
+    damage(&cluster, 2, &files[0], 5000);
+    wait_for("the scrub has repaired it", PATIENCE, || {
+        ask(&cluster, 2, "/repair/status")["repaired"] == 1
+    });
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data_folder(3)).expect("wipe the data folder");
+    cluster.start_node(3);
+    wait_for("it has the content again", PATIENCE, || {
+        cluster
+            .recovery_status(3)
+            .is_ok_and(|status| status.held_bytes == 400_000)
+    });
+    cluster.wait_status(3, "3 of 3 nodes answer; one more may fail");
+    assert_same_metadata(&cluster);
+    files
+        .iter_mut()
+        .for_each(|(path, ..)| path.insert_str(0, ".snapshots/then/"));
+    assert_served(&cluster, 3, &files);
+}
+
+#[test]
+fn snapshots_come_by_themselves_and_a_full_disk_leaves_the_way_back() {
+    let sandbox = Sandbox::light("snapshots-schedule");
+    let builder = Cluster::builder(&sandbox)
+        .nodes(1)
+        .data_folder(1, sandbox.small_disk("disk", 700));
+    let cluster = builder.arguments(&["--usual-schedule", "true"]).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    wait_for("the cluster has a schedule", HANG, || {
+        run("quorumfs snapshot schedule").contains("60 minutes, 24 hours and 30 days")
+    });
+    run(
+        "quorumfs snapshot schedule --time-zone Asia/Kolkata; fails 'no time zone' quorumfs snapshot schedule --time-zone Mars",
+    );
+    // One command, so that no snapshot has half of it.
+    run("echo precious | quorumfs put - letter");
+    wait_for("a snapshot is made", PATIENCE, || {
+        !run("ls .snapshots").is_empty()
+    });
+    let first = ask(&cluster, 1, "/snapshots")["snapshots"][0].clone();
+    let name = first["name"].as_str().expect("a name");
+    assert_eq!(
+        run(&format!("TZ=Asia/Kolkata date +%FT%H%M -d {}", first["time"])).trim(),
+        name
+    );
+
+    // The snapshot before a restore goes by itself too, and needs no minute to begin.
+    run("head -c 60M /dev/zero >letter; quorumfs snapshot schedule --off");
+    run(&format!(
+        "quorumfs restore letter --at {name}; echo encrypted >letter"
+    ));
+    wait_for("their space is counted", PATIENCE, || {
+        number(&ask(&cluster, 1, "/status")["snapshots"], "kept_bytes") >= 60 << 20
+    });
+    wait_for("only the way back is left", PATIENCE, || {
+        run("dd if=/dev/zero of=$(mktemp -up .) bs=1M count=50 conv=fsync 2>/dev/null || true; ls .snapshots")
+            .trim()
+            == name
+    });
+    wait_for("their space is free", PATIENCE, || {
+        number(&ask(&cluster, 1, "/status")["snapshots"], "kept_bytes") < 100
+    });
+    run(
+        "fails 'No space' dd if=/dev/zero of=rest bs=1M count=300 conv=fsync; quorumfs snapshot schedule --days 1",
+    );
+    assert_eq!(run(&format!("cat .snapshots/{name}/letter")), "precious\n");
+}

@@ -1,0 +1,173 @@
+//! What people do with snapshots: look for versions, restore, make backups.
+
+use std::fs;
+
+use quorumfs_tests::tree::{self, TreeSize};
+use quorumfs_tests::{Browser, Cluster, Random, Sandbox, shell};
+use serde_json::Value;
+
+const TREE: TreeSize = TreeSize {
+    files: 150,
+    bytes: 1 << 20,
+};
+
+/// Changes of each kind, in `tree`.
+const CHANGES: &str = "cd tree/oddities; echo more >>length-1; rm length-4 hard-1; mkdir -p length-4/new; chmod 700 .
+    rm -rf directory-mode-500; ln -s a//./$(seq -s/ 60) directory-mode-500; mv length-7 ../moved; setfattr -n user.lines -v 0x0a0a00 .
+    touch -d 1960-01-01T00:00:00.25 new; setfacl -m u:10:r new; ln new length-4/linked";
+
+#[test]
+fn a_file_or_a_tree_comes_back_as_it_was() {
+    let sandbox = Sandbox::light("restore");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, original) = (cluster.mount(), sandbox.path("original"));
+    tree::make(&original, TREE, &mut Random::announced());
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run(
+        "cp -a ../original tree; mkdir -p a/b; chown 7 a/b; echo one >a/b/letter; quorumfs snapshot create first",
+    );
+    run("quorumfs snapshot create same; echo second >a/b/letter; quorumfs snapshot create second");
+    assert_eq!(
+        run("quorumfs history a/b/letter | tail -n +2 | cut -c53-"),
+        "4 B  same\n7 B  second  (as it is now)\n"
+    );
+    assert_eq!(
+        run("quorumfs restore a/b/letter >/dev/null; cat a/b/letter"),
+        "one\n"
+    );
+    assert_eq!(
+        run("quorumfs restore a/b/letter --at second --to a/ >/dev/null; cat a/letter"),
+        "second\n"
+    );
+    assert!(run("rm -r a; quorumfs history").contains("1 entry  a/\n"));
+    assert_eq!(
+        run("quorumfs restore a/b/letter --at '0s ago' >/dev/null; cat a/b/letter; stat -c %u a/b"),
+        "second\n7\n"
+    );
+    run("fails 'no snapshot has' quorumfs restore never; fails 'say to which time' quorumfs restore tree
+        fails 'as old as' quorumfs restore tree --at yesterday; fails neither quorumfs restore tree --at soon
+        fails exists quorumfs restore a/b/letter --to tree; fails 'does not exist' quorumfs restore a/b/letter --to x/y
+        fails already quorumfs snapshot create first; fails 'no snapshot' quorumfs snapshot show third");
+
+    let untouched = "stat -c %i tree tree/oddities tree/oddities/length-2";
+    let inodes = run(untouched);
+    run(&format!("({CHANGES}); cp -a tree ../changed"));
+    let stored = || cluster.http(1).get("/status").json::<Value>()["content"]["puts"].clone();
+    let stored_before = stored();
+    let said = run("quorumfs restore tree --at first");
+    tree::assert_equal(&original, &mount.path("tree"));
+    assert_eq!(run(untouched), inodes);
+    run(&format!(
+        "quorumfs restore tree --at {}",
+        said.split(' ').next_back().expect("the way to undo it")
+    ));
+    tree::assert_equal(&sandbox.path("changed"), &mount.path("tree"));
+    run("quorumfs rm -r tree; quorumfs restore / --at first");
+    tree::assert_equal(&original, &mount.path("tree"));
+    assert_eq!(stored(), stored_before, "content is shared");
+}
+
+#[test]
+fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
+    let sandbox = Sandbox::light("backup");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    tree::make(&sandbox.path("original"), TREE, &mut Random::announced());
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run(&format!(
+        "cp -a ../original tree; find tree -type s -delete; mkdir .snapshots/one; ({CHANGES}); mkdir .snapshots/two"
+    ));
+    run("quorumfs snapshot send one | quorumfs snapshot receive ../backup");
+    tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
+    run("cd ..; quorumfs snapshot send two --since one >changes; head -c 6000 changes >part
+        fails 'send without --since' quorumfs snapshot receive empty <changes; fails 'no stream' quorumfs snapshot receive backup </dev/null
+        fails 'not whole' quorumfs snapshot receive backup <part; fails 'in part' quorumfs snapshot send one --to backup
+        quorumfs snapshot receive backup <changes; fails \"has the snapshot 'two'\" quorumfs snapshot receive backup <changes
+        getfacl -n backup/files/tree/oddities/new | grep -q :10:");
+    tree::assert_equal(&mount.path(".snapshots/two"), &sandbox.path("backup/files"));
+    let members = run("tar --warning=none -tf ../changes");
+    assert!(
+        members.lines().count() < 20 && members.contains("files/tree/moved\n"),
+        "{members}"
+    );
+    run("quorumfs snapshot send one --to ../backup");
+    tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
+}
+
+#[test]
+fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
+    let sandbox = Sandbox::light("browser-undo");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run("mkdir -p anna/trip/day; echo secret >other; echo sun >anna/trip/day/a.txt; echo 'Dear all' >anna/letter.txt
+        chmod u+s anna/trip/day/a.txt; mkdir .snapshots/yesterday; rm -r anna/trip; echo oops >anna/letter.txt");
+    let token_for = |directory: &str| {
+        let wanted = format!(r#"{{"name": "a", "scope": "write", "directory": "{directory}"}}"#);
+        http.post("/tokens", wanted).expect(&[201]).json::<Value>()["token"]
+            .as_str()
+            .expect("a token")
+            .to_string()
+    };
+    let (token, everywhere) = (token_for("anna"), token_for(""));
+    for (token, method, path, body) in [
+        (&token, "GET", "/download/.snapshots/yesterday/other", ""),
+        (&token, "GET", "/versions/other", ""),
+        (&token, "GET", "/snapshots/yesterday/stream", ""),
+        (&token, "POST", "/restore/other", r#"{"to": "anna/other"}"#),
+        (&token, "POST", "/restore/anna/trip", r#"{"to": "trip"}"#),
+        (
+            &token,
+            "PUT",
+            "/upload/anna/.snapshots/yesterday/letter.txt",
+            "new",
+        ),
+        (&everywhere, "DELETE", "/snapshots/yesterday", ""),
+        (&everywhere, "DELETE", "/dav/.snapshots/yesterday/", ""),
+        (&everywhere, "DELETE", "/upload/.snapshots/yesterday", ""),
+        (&everywhere, "MKCOL", "/dav/.snapshots/new/", ""),
+    ] {
+        let shown = format!("Bearer {token}");
+        let reply = http
+            .clone()
+            .without_token()
+            .ask_with(method, path, &[("Authorization", &shown)], body);
+        assert_eq!(reply.status, 403, "{method} {path}: {}", reply.text());
+    }
+
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let step = |button: &str, text: &str| {
+        browser.click(button);
+        browser.wait_text(text);
+    };
+    browser.open(&format!("http://{}/", http.address()));
+    browser.fill("token", &token);
+    step("Log in", "letter.txt");
+    step("Deleted", "1 entry, last seen");
+    browser.picture("undo-deleted");
+    step("Open", "This is how it was in the snapshot yesterday");
+    browser.wait_text("Changed");
+    browser.picture("undo-inside");
+    step("Restore this folder", "Restore trip?");
+    step("Restore", "trip is restored");
+    assert_eq!(run("cat anna/trip/day/a.txt; find anna -perm -u+s"), "sun\n");
+    step("Back to the present", "letter.txt");
+    browser.be_a_phone();
+    step("Actions for letter.txt", "Rename");
+    step("Earlier versions", "Saved");
+    browser.wait_fits();
+    browser.picture("undo-versions");
+    step("Open", "Dear all");
+    step("Close", "Saved");
+    step("Restore", "Keep both");
+    browser.picture("undo-restore");
+    step("Restore", "letter.txt is restored");
+    assert_eq!(
+        fs::read(mount.path("anna/letter.txt")).expect("read"),
+        b"Dear all\n"
+    );
+    assert_eq!(run("cat anna/.snapshots/*-before-restore/letter.txt"), "oops\n");
+    browser.assert_no_errors();
+}
