@@ -269,18 +269,16 @@ fn snapshots_come_by_themselves_and_a_full_disk_leaves_the_way_back() {
         name
     );
 
-    // The snapshot before a restore goes by itself too, and needs no minute to begin.
-    run("head -c 60M /dev/zero >letter; quorumfs snapshot schedule --off");
-    run(&format!(
-        "quorumfs restore letter --at {name}; echo encrypted >letter"
-    ));
+    run("head -c 60M /dev/zero | quorumfs put - letter");
+    let has_large = || run("stat -c %s .snapshots/*/letter || true").contains("62914560");
+    wait_for("another one is made", PATIENCE, has_large);
+    run("quorumfs snapshot schedule --off; echo encrypted >letter");
     wait_for("their space is counted", PATIENCE, || {
         number(&ask(&cluster, 1, "/status")["snapshots"], "kept_bytes") >= 60 << 20
     });
-    wait_for("only the way back is left", PATIENCE, || {
-        run("dd if=/dev/zero of=$(mktemp -up .) bs=1M count=50 conv=fsync 2>/dev/null || true; ls .snapshots")
-            .trim()
-            == name
+    wait_for("it has gone for room", PATIENCE, || {
+        run("dd if=/dev/zero of=$(mktemp -up .) bs=1M count=50 conv=fsync 2>/dev/null || true");
+        !has_large()
     });
     wait_for("their space is free", PATIENCE, || {
         number(&ask(&cluster, 1, "/status")["snapshots"], "kept_bytes") < 100

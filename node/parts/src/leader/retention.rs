@@ -14,7 +14,7 @@ const HOUR_S: i64 = 3600;
 const DAY_S: i64 = 86_400;
 /// How long what a restore has replaced is kept, and of how many restores at most.
 const BEFORE_RESTORE_S: i64 = 7 * DAY_S;
-const BEFORE_RESTORE_MAX: usize = 64;
+const BEFORE_RESTORE_MAX: usize = 1024;
 
 /// Why a snapshot stays; the weakest reason first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +24,7 @@ pub(super) enum Reason {
     Minute,
     Hour,
     Day,
-    /// It is the way back to before whatever fills the disks.
+    /// It is the way back to before whatever fills the disks, or to before a restore of the last day.
     LastResort,
 }
 
@@ -75,8 +75,13 @@ impl Retention {
             ranked[at].0 = Reason::LastResort;
         }
         for (newer, snapshot) in of_kind(SnapshotKind::BeforeRestore).rev().enumerate() {
-            let stays = newer < BEFORE_RESTORE_MAX && snapshot.time.seconds > self.now_s - BEFORE_RESTORE_S;
-            ranked.push((if stays { Reason::Hour } else { Reason::None }, snapshot));
+            let reason = match self.now_s - snapshot.time.seconds {
+                _ if newer >= BEFORE_RESTORE_MAX => Reason::None,
+                ..DAY_S => Reason::LastResort,
+                DAY_S..BEFORE_RESTORE_S => Reason::Hour,
+                _ => Reason::None,
+            };
+            ranked.push((reason, snapshot));
         }
         ranked.sort_by_key(|(reason, snapshot)| (*reason, snapshot.id));
         ranked
@@ -206,7 +211,8 @@ mod tests {
                     .map(|(reason, snapshot)| (reason, snapshot.id.0)),
             )
         };
-        assert_eq!(reasons(4), [(Reason::Hour, 2), (Reason::LastResort, 3)]);
+        assert_eq!(reasons(4), [(Reason::LastResort, 2), (Reason::LastResort, 3)]);
+        assert_eq!(reasons(2 * 1440), [(Reason::Hour, 2), (Reason::LastResort, 3)]);
         assert_eq!(reasons(8 * 1440), [(Reason::None, 2), (Reason::LastResort, 3)]);
     }
 }

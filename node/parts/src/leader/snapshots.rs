@@ -26,10 +26,15 @@ use crate::replication::space::SpaceMonitor;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A snapshot that was read so lately does not go by itself.
 const IN_USE_FOR: Duration = Duration::from_hours(1);
-/// Time for which a new leader lets none expire, so that it learns which are being read.
+/// Only so many, the last to be read: else a program that walks through all of them would keep all.
+const IN_USE_MAX: usize = 64;
+/// Time for which a new leader lets none go, so that it learns which are being read, and how much room the others have.
 const LEARNING_TIME: Duration = Duration::from_secs(30);
 /// Space is short below this part of the capacity: 5 %.
 const FREE_PART_MIN: u64 = 20;
+/// Snapshots that keep less than this together are not what fills the disks. A row takes about so much.
+const WORTH_FREEING_BYTES: u64 = 16 << 20;
+const ROW_BYTES: u64 = 128;
 /// Time after which the nodes have begun to give back the space of dead chunks, and have said so.
 const FREEING_TIME: Duration = Duration::from_secs(3);
 /// Rest after a look through the whole history, as a multiple of the time that it took.
@@ -55,6 +60,7 @@ pub struct SnapshotKeeper {
     /// Whether a cluster without a schedule gets the usual one.
     begins_schedule: bool,
     read_at: Mutex<HashMap<SnapshotId, Instant>>,
+    leads_since: Mutex<Instant>,
     counted: Mutex<SnapshotUse>,
 }
 
@@ -73,6 +79,7 @@ impl SnapshotKeeper {
             space,
             begins_schedule,
             read_at: Mutex::default(),
+            leads_since: Mutex::new(Instant::now()),
             counted: Mutex::default(),
         });
         tasks.supervise("snapshots-schedule", keeper.clone(), SnapshotKeeper::run_schedule);
@@ -86,7 +93,13 @@ impl SnapshotKeeper {
         if let Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } = query
             && let Some(id) = inode.snapshot()
         {
-            self.read_at.lock().insert(id, Instant::now());
+            let mut read_at = self.read_at.lock();
+            read_at.insert(id, Instant::now());
+            if read_at.len() > IN_USE_MAX
+                && let Some((&oldest, _)) = read_at.iter().min_by_key(|(_, at)| **at)
+            {
+                read_at.remove(&oldest);
+            }
         }
     }
 
@@ -112,8 +125,9 @@ impl SnapshotKeeper {
         ))
     }
 
+    /// One full node does not count: a log file there must not delete the history of all.
     fn is_short_of_space(&self) -> bool {
-        let (capacity_bytes, free_bytes) = self.space.cluster_bytes();
+        let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
         free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_room()
     }
 
@@ -144,6 +158,9 @@ impl SnapshotKeeper {
 
     /// Returns the snapshots that may go now, the first to go first, as far as their reason is below `bound`.
     fn dispensable(&self, now_s: i64, bound: Reason) -> anyhow::Result<Vec<Snapshot>> {
+        if self.leads_since.lock().elapsed() < LEARNING_TIME {
+            return Ok(Vec::new());
+        }
         let (retention, all) = self.retention(now_s)?;
         let ranked = retention.ranked(&all).into_iter();
         let mut read_at = self.read_at.lock();
@@ -161,15 +178,15 @@ impl SnapshotKeeper {
     }
 
     async fn run_schedule(self: Arc<Self>) {
-        let (mut leads_since, mut done_minute) = (Instant::now(), None);
+        let mut done_minute = None;
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
             let Some(now_s) = self.time_as_leader() else {
-                leads_since = Instant::now();
+                *self.leads_since.lock() = Instant::now();
                 continue;
             };
             if done_minute != Some(now_s / 60) {
-                match self.follow_schedule(now_s, leads_since).await {
+                match self.follow_schedule(now_s).await {
                     Ok(()) => done_minute = Some(now_s / 60),
                     Err(error) => {
                         debug!(%error, "cannot follow the schedule of snapshots now; it is tried again")
@@ -179,7 +196,7 @@ impl SnapshotKeeper {
         }
     }
 
-    async fn follow_schedule(&self, now_s: i64, leads_since: Instant) -> anyhow::Result<()> {
+    async fn follow_schedule(&self, now_s: i64) -> anyhow::Result<()> {
         if self.begins_schedule && self.metadata.view()?.schedule()?.is_none() {
             self.change(SnapshotAction::BeginSchedule(Schedule::USUAL))
                 .await?;
@@ -196,10 +213,8 @@ impl SnapshotKeeper {
             self.change(SnapshotAction::Create(name, SnapshotKind::Automatic))
                 .await?;
         }
-        if leads_since.elapsed() >= LEARNING_TIME {
-            for expired in self.dispensable(now_s, Reason::Minute)? {
-                self.change(SnapshotAction::Delete(expired.name)).await?;
-            }
+        for expired in self.dispensable(now_s, Reason::Minute)? {
+            self.change(SnapshotAction::Delete(expired.name)).await?;
         }
         Ok(())
     }
@@ -231,7 +246,8 @@ impl SnapshotKeeper {
                 }
                 continue;
             }
-            let next = is_short
+            let kept = *self.counted.lock();
+            let next = (is_short && kept.kept_bytes + kept.kept_rows * ROW_BYTES >= WORTH_FREEING_BYTES)
                 .then(|| self.dispensable(now_s, Reason::LastResort))
                 .transpose()?;
             let Some(Snapshot { name, .. }) = next.into_iter().flatten().next() else {
@@ -245,9 +261,9 @@ impl SnapshotKeeper {
 
     async fn wait_while_space_returns(&self) {
         loop {
-            let (_, free_before) = self.space.cluster_bytes();
+            let (_, free_before) = self.space.quorum_bytes();
             tokio::time::sleep(FREEING_TIME).await;
-            if self.space.cluster_bytes().1 <= free_before || !self.is_short_of_space() {
+            if self.space.quorum_bytes().1 <= free_before || !self.is_short_of_space() {
                 return;
             }
         }

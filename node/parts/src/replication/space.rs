@@ -291,16 +291,21 @@ impl SpaceMonitor {
     /// that of the smallest node, times the number of nodes, divided by the number of copies. The capacity is that and
     /// what the cluster uses; what others have on the same disks belongs to neither.
     pub fn cluster_bytes(&self) -> (u64, u64) {
-        let own = self.own();
+        self.bytes_of_roomiest(usize::MAX)
+    }
+
+    /// Like [`SpaceMonitor::cluster_bytes`], as far as writes go: they need a majority only.
+    pub fn quorum_bytes(&self) -> (u64, u64) {
+        self.bytes_of_roomiest(self.nodes_and_copies().0 as usize / 2 + 1)
+    }
+
+    fn bytes_of_roomiest(&self, count: usize) -> (u64, u64) {
         let (nodes, copies) = self.nodes_and_copies();
         let of_cluster = |bytes: u64| (u128::from(bytes) * u128::from(nodes) / u128::from(copies)) as u64;
         let mut rooms: Vec<NodeSpace> = self.recent_reports().map(|(_, room)| room).collect();
-        rooms.push(own);
-        let available = rooms
-            .iter()
-            .map(|room| room.available_bytes)
-            .min()
-            .unwrap_or(own.available_bytes);
+        rooms.push(self.own());
+        rooms.sort_unstable_by_key(|room| room.available_bytes);
+        let available = rooms[rooms.len().saturating_sub(count)].available_bytes;
         let (_, used) = self.content.counts();
         let free = available.saturating_sub(self.set_aside_bytes());
         (of_cluster(used) + of_cluster(available), of_cluster(free))
