@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use quorumfs_proto::{ChunkId, FileKind, InodeNumber, Name};
 
 use super::fault::StorageFault;
-use super::overlay::{Direction, KeyRange};
-use super::tables::{Dirents, Extents, Inodes};
+use super::overlay::{Direction, KeyRange, parse_key};
+use super::past::Moment;
+use super::tables::{Dirents, Extents, Inodes, Rows, Table, decode};
 use super::view::View;
 
 /// Most directories above one another: as many as a path of 4,096 bytes can have.
@@ -48,6 +50,7 @@ impl Budget {
 
 impl View {
     /// Returns the first `files_max` files with an extent in one of `chunks`. Reads at most `rows_max` rows. Blocking.
+    /// A chunk that no present file has leads to the file in the last snapshot that has it.
     pub fn files_of_chunks(
         &self,
         chunks: &BTreeSet<ChunkId>,
@@ -55,7 +58,7 @@ impl View {
         rows_max: u64,
     ) -> Result<ChunkFiles, StorageFault> {
         let mut budget = Budget { rows: rows_max };
-        let mut inodes = BTreeSet::new();
+        let (mut inodes, mut unseen) = (BTreeSet::new(), chunks.clone());
         let mut complete = true;
         if !chunks.is_empty() {
             for row in self
@@ -63,6 +66,7 @@ impl View {
                 .scan::<Extents>(KeyRange::prefix(&[]), Direction::Up)?
             {
                 let ((inode, _), extent) = row?;
+                unseen.remove(&extent.chunk);
                 let wanted = chunks.contains(&extent.chunk) && !inodes.contains(&inode);
                 if !budget.take() || (wanted && inodes.len() == files_max) {
                     complete = false;
@@ -73,7 +77,13 @@ impl View {
                 }
             }
         }
-        let mut names = self.names_of(&inodes, &mut budget)?;
+        if complete && !unseen.is_empty() {
+            complete = self.find_in_snapshots(&unseen, (&mut inodes, files_max), &mut budget)?;
+        }
+        let mut names = self.names_of(None, &inodes, &mut budget)?;
+        for snapshot in self.snapshots() {
+            names.extend(self.names_of(Some(snapshot), &inodes, &mut budget)?);
+        }
         let files = inodes.into_iter().map(|inode| NamedFile {
             inode,
             path: names.remove(&inode),
@@ -84,30 +94,64 @@ impl View {
         })
     }
 
+    /// Adds to `inodes`. Returns whether it has seen the whole history.
+    fn find_in_snapshots(
+        &self,
+        chunks: &BTreeSet<ChunkId>,
+        (inodes, files_max): (&mut BTreeSet<InodeNumber>, usize),
+        budget: &mut Budget,
+    ) -> Result<bool, StorageFault> {
+        for history in self
+            .layers
+            .histories(KeyRange::prefix(&[]).in_history(Table::Extents))?
+        {
+            let (history, mut after) = (history?, SnapshotId(0));
+            for (until, value) in history.entries {
+                if !budget.take() || inodes.len() == files_max {
+                    return Ok(false);
+                }
+                if let Some(snapshot) = self
+                    .summary
+                    .newest_between(std::mem::replace(&mut after, until), until)
+                    && let Some(value) = value
+                    && chunks.contains(&decode::<<Extents as Rows>::Value>(&value)?.chunk)
+                {
+                    inodes.insert(parse_key::<Extents>(&history.row)?.0.in_snapshot(snapshot.id));
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the paths of those of `inodes` that belong to `snapshot`, or to the present.
     fn names_of(
         &self,
+        snapshot: Option<&Snapshot>,
         inodes: &BTreeSet<InodeNumber>,
         budget: &mut Budget,
     ) -> Result<BTreeMap<InodeNumber, Vec<u8>>, StorageFault> {
+        let moment = snapshot.map(Moment::of);
+        let own = inodes
+            .iter()
+            .filter(|inode| inode.snapshot() == snapshot.map(|snapshot| snapshot.id));
+        let inodes: BTreeMap<_, _> = own.map(|inode| (inode.in_present(), *inode)).collect();
         let mut entries: BTreeMap<InodeNumber, (InodeNumber, Name)> = BTreeMap::new();
         if !inodes.is_empty() {
-            for row in self
-                .layers
-                .scan::<Dirents>(KeyRange::prefix(&[]), Direction::Up)?
-            {
+            for row in self.layers.scan_at::<Dirents>(moment, KeyRange::prefix(&[]))? {
                 if entries.len() == inodes.len() || !budget.take() {
                     break;
                 }
                 let (key, entry) = row?;
-                if inodes.contains(&entry.inode) {
-                    entries.entry(entry.inode).or_insert((key.directory, key.name));
+                if let Some(inode) = entry.and_then(|entry| inodes.get(&entry.inode)) {
+                    entries.entry(*inode).or_insert((key.directory, key.name));
                 }
             }
         }
-        let mut directories = BTreeMap::from([(InodeNumber::ROOT, Vec::new())]);
+        let root = snapshot.map(|snapshot| format!("{}/{}/", Name::of_snapshots(), snapshot.name));
+        let mut directories = BTreeMap::from([(InodeNumber::ROOT, root.unwrap_or_default().into_bytes())]);
         let mut paths = BTreeMap::new();
         for (inode, (directory, name)) in entries {
-            if let Some(mut path) = self.path_of_directory(directory, &mut directories, budget)? {
+            if let Some(mut path) = self.path_of_directory(moment, directory, &mut directories, budget)? {
                 path.extend_from_slice(name.as_bytes());
                 paths.insert(inode, path);
             }
@@ -118,6 +162,7 @@ impl View {
     /// Returns the path of a directory with a slash at its end, empty for the root; `known` caches paths.
     fn path_of_directory(
         &self,
+        moment: Option<Moment>,
         directory: InodeNumber,
         known: &mut BTreeMap<InodeNumber, Vec<u8>>,
         budget: &mut Budget,
@@ -125,7 +170,7 @@ impl View {
         let mut names = Vec::new();
         let mut at = directory;
         while !known.contains_key(&at) {
-            let Some(name) = self.name_of_directory(at, budget)? else {
+            let Some(name) = self.name_of_directory(moment, at, budget)? else {
                 return Ok(None);
             };
             if names.len() == DEPTH_MAX {
@@ -146,22 +191,23 @@ impl View {
 
     fn name_of_directory(
         &self,
+        moment: Option<Moment>,
         directory: InodeNumber,
         budget: &mut Budget,
     ) -> Result<Option<(InodeNumber, Name)>, StorageFault> {
-        let Some(record) = self.layers.get::<Inodes>(&directory)? else {
+        let Some(record) = self.layers.get_at::<Inodes>(moment, &directory)? else {
             return Ok(None);
         };
         let parent = record.attributes.parent;
         for row in self
             .layers
-            .scan::<Dirents>(KeyRange::prefix(&parent.0.to_be_bytes()), Direction::Up)?
+            .scan_at::<Dirents>(moment, KeyRange::prefix(&parent.0.to_be_bytes()))?
         {
             if !budget.take() {
                 return Ok(None);
             }
             let (key, entry) = row?;
-            if entry.inode == directory && entry.kind == FileKind::Directory {
+            if entry.is_some_and(|entry| entry.inode == directory && entry.kind == FileKind::Directory) {
                 return Ok(Some((parent, key.name)));
             }
         }

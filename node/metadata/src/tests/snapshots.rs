@@ -381,3 +381,26 @@ fn small_extents_in_a_snapshot_are_combined_after_an_hour_and_newer_ones_at_once
     );
     assert_eq!(runs(&node), (vec![0, 10_000], false));
 }
+
+#[test]
+fn a_chunk_that_only_snapshots_have_leads_to_its_file_in_the_last() {
+    let mut node = Node::at_newest_level(1);
+    let directory = node.entry(create(ROOT, "gone", NewKind::Directory));
+    let file = node.entry(create(directory, "letter", NewKind::File));
+    node.result_of(write_chunks(Target::Inode(file), 1, 1, &[0], 100));
+    node.snapshot("first");
+    node.snapshot("last");
+    node.operate(Operation::Remove {
+        parent: Target::Inode(ROOT),
+        name: name("gone"),
+    })
+    .unwrap();
+    node.free_all();
+    node.snapshot("without");
+    let found = node
+        .view()
+        .files_of_chunks(&[chunk(1, 1, 1).id].into(), 10, 1000)
+        .unwrap();
+    let paths = Vec::from_iter(found.files.into_iter().map(|file| file.path));
+    assert_eq!(paths, [Some(b".snapshots/last/gone/letter".to_vec())]);
+}
