@@ -559,6 +559,8 @@ async fn hand_on_effects(
         }
         recovery.on_applied(&effects);
     }
+    // The node is stopping; to return would be reported as a fault.
+    std::future::pending().await
 }
 
 #[cfg(test)]
