@@ -54,6 +54,11 @@ pub fn last_received(folder: &Path) -> anyhow::Result<Option<String>> {
     Ok(read_about(&folder.join(COMPLETE))?.map(|about| about.snapshot.name))
 }
 
+/// Returns the name of the snapshot that `folder` has in part.
+pub fn interrupted(folder: &Path) -> anyhow::Result<Option<String>> {
+    Ok(read_about(&folder.join(UNDER_WAY))?.map(|about| about.snapshot.name))
+}
+
 /// Makes the backup in `folder` like the snapshot of `stream`. It is on the disk when this returns.
 pub fn receive(stream: impl Read, folder: &Path) -> anyhow::Result<()> {
     let mut archive = tar::Archive::new(io::BufReader::new(stream));
@@ -106,7 +111,7 @@ fn begin(about: &About, folder: &Path) -> anyhow::Result<File> {
     if let Some(interrupted) = read_about(&folder.join(UNDER_WAY))? {
         ensure!(
             interrupted == *about,
-            "the snapshot {} was received in part; send the same again first",
+            "the snapshot {} was received in part; send the same again first, or begin in a new folder",
             interrupted.snapshot
         );
         return Ok(locked);

@@ -61,6 +61,16 @@ pub fn is_refusal(error: &anyhow::Error, code: &str) -> bool {
         .is_some_and(|refusal| refusal.code == code)
 }
 
+/// A request was sent, and may have taken effect.
+#[derive(Debug)]
+pub struct Unanswered(String);
+
+impl std::fmt::Display for Unanswered {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// The nodes that may be asked.
 #[derive(Clone)]
 pub struct Node {
@@ -209,10 +219,10 @@ impl Node {
                 Err(error) if error.is_connect() => {
                     problems.push(format!("{address}: {}", innermost(&error)))
                 }
-                Err(error) => bail!(
+                Err(error) => bail!(Unanswered(format!(
                     "no answer from {address}, which must be the HTTP port of a node: {}",
                     innermost(&error)
-                ),
+                ))),
             }
         }
         bail!(

@@ -3,13 +3,13 @@
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::arguments::{ScheduleChanges, SnapshotAction};
-use crate::node::{Node, encoded};
+use crate::node::{Node, encoded, is_refusal};
 use crate::output::say;
 use crate::{backup, local_time, progress};
 
@@ -132,7 +132,7 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
             days,
             time_zone,
         } => say!(
-            "A snapshot is kept of each of the last {minutes} minutes, {hours} hours and {days} days in which something changed.\nTime zone: {}",
+            "A snapshot is kept of each of the last {minutes} minutes, {hours} hours and {days} days, if something has changed.\nTime zone: {}",
             time_zone.as_deref().unwrap_or("that of the leader's machine")
         ),
     }
@@ -141,11 +141,27 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
 
 fn send(node: &Node, name: &str, mut since: Option<String>, to: Option<&Path>) -> anyhow::Result<()> {
     match to {
-        Some(folder) => since = since.or(backup::last_received(folder)?),
+        Some(folder) => {
+            if let Some(earlier) =
+                backup::interrupted(folder)?.filter(|earlier| earlier != name && since.is_none())
+            {
+                send(node, &earlier, None, to).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot is gone, begin in a new folder"))?;
+            }
+            since = since.or(backup::last_received(folder)?);
+        }
         None => ensure!(
             !io::stdout().is_terminal(),
             "the stream is a tar archive: give --to FOLDER, or pipe it into `quorumfs snapshot receive`"
         ),
+    }
+    if let Some(since) = &since
+        && node
+            .get::<Value>(&url_of(since))
+            .is_err_and(|error| is_refusal(&error, "no_snapshot"))
+    {
+        bail!(
+            "there is no snapshot '{since}', on which this backup builds; send all, without --since, into a new folder"
+        );
     }
     let query = since
         .map(|since| format!("?since={}", encoded(since)))

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::local_time::{parse, shown};
-use crate::node::{Node, encoded, is_refusal};
+use crate::node::{Node, Unanswered, encoded, is_refusal};
 use crate::output::{printable, say};
 use crate::snapshot::Snapshot;
 use crate::status::size;
@@ -109,6 +109,15 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// For a path through `.snapshots/NAME`: the path in the present, that name, and the number of names before the two.
+fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
+    let mut names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
+    let depth = names.iter().rposition(|name| *name == ".snapshots")?;
+    let snapshot = *names.get(depth + 1)?;
+    names.drain(depth..depth + 2);
+    Some((names.join("/"), (snapshot, depth)))
+}
+
 /// Restores `path`, and says what was done.
 pub fn restore(
     node: &Node,
@@ -116,12 +125,19 @@ pub fn restore(
     (at, to): (Option<&str>, Option<&str>),
     json: bool,
 ) -> anyhow::Result<()> {
+    let (path, seen) = without_snapshot(path)
+        .filter(|_| at.is_none())
+        .map_or((path.to_string(), None), |(path, seen)| (path, Some(seen)));
+    let (path, (named, depth)) = (path.as_str(), seen.unzip());
     let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let to = to.map(|to| format!("{to}{}", if to.ends_with('/') { name } else { "" }));
     let ask =
         |body: Value| node.send_json(&Method::POST, &format!("/restore/{}", encoded(path)), Some(&body));
     // A name first, which a token for one directory cannot look up beforehand.
-    let answer = match (ask(json!({"snapshot": at, "to": to})), at) {
+    let answer = match (
+        ask(json!({"snapshot": at.or(named), "depth": depth, "to": to})),
+        at,
+    ) {
         (Err(error), Some(at)) if is_refusal(&error, "no_snapshot") || is_refusal(&error, "invalid_name") => {
             let time = parse(at, &Zoned::now()).with_context(|| {
                 format!("'{at}' is neither a snapshot nor a time such as 14:30, 'yesterday 18:00' or '10 minutes ago'")
@@ -130,6 +146,10 @@ pub fn restore(
         }
         (answer, _) => answer,
     };
+    let answer = answer.map_err(|error| match error.is::<Unanswered>() {
+        false => error,
+        true => error.context("if the restore has begun, it is done in part: repeat it with --at (`quorumfs history` has the names)"),
+    });
     let done: Value = answer?.json()?;
     if json {
         say!("{done}");

@@ -65,6 +65,32 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
     run("quorumfs rm -r tree; quorumfs restore / --at first");
     tree::assert_equal(&original, &mount.path("tree"));
     assert_eq!(stored(), stored_before, "content is shared");
+
+    // What a directory has lost is not what its path once had.
+    run(
+        "mkdir now next; echo old >now/x; echo new >next/x; mkdir .snapshots/both; rm -r now next/x; mv next now",
+    );
+    run("quorumfs restore now/.snapshots/both/x");
+    assert_eq!(
+        run("cat now/x; quorumfs restore now/x --at both >/dev/null; cat now/x"),
+        "new\nold\n"
+    );
+
+    for (from, to) in [
+        (".snapshots/both/next", "/dav/folder"),
+        ("now/.snapshots/both/x", "/dav/file"),
+    ] {
+        let headers = [("Destination", to), ("If-Match", "*")];
+        cluster
+            .http(1)
+            .ask_with("COPY", &format!("/dav/{from}"), &headers, "")
+            .expect(&[201]);
+    }
+    assert_eq!(run("cat folder/x file"), "new\nnew\n");
+
+    // It fits the quota once, not twice.
+    run("mkdir q; quorumfs quota set q --bytes 1MiB; head -c 600K /dev/zero >q/f; mkdir .snapshots/fits q/below; mv q/f q/below
+        quorumfs restore q --at fits; rm q/f; quorumfs quota set q --bytes 1KiB; fails 'in part.*before-restore' quorumfs restore q --at fits");
 }
 
 #[test]
@@ -81,7 +107,7 @@ fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
     tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
     run("cd ..; quorumfs snapshot send two --since one >changes; head -c 6000 changes >part
         fails 'send without --since' quorumfs snapshot receive empty <changes; fails 'no stream' quorumfs snapshot receive backup </dev/null
-        fails 'not whole' quorumfs snapshot receive backup <part; fails 'in part' quorumfs snapshot send one --to backup
+        fails 'not whole' quorumfs snapshot receive backup <part; fails 'in part' quorumfs snapshot send one --since two --to backup
         quorumfs snapshot receive backup <changes; fails \"has the snapshot 'two'\" quorumfs snapshot receive backup <changes
         getfacl -n backup/files/tree/oddities/new | grep -q :10:");
     tree::assert_equal(&mount.path(".snapshots/two"), &sandbox.path("backup/files"));
@@ -92,6 +118,15 @@ fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
     );
     run("quorumfs snapshot send one --to ../backup");
     tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
+
+    // The night after an interruption. One name of a file has moved with its directory.
+    run("fails 'not whole' quorumfs snapshot receive ../backup <../part; mv tree/oddities/length-4 .; mkdir .snapshots/three
+        quorumfs snapshot send three --to ../backup");
+    tree::assert_equal(&mount.path(".snapshots/three"), &sandbox.path("backup/files"));
+    let said = run(
+        "mkdir -p $(seq -s/ -f %0200g 22); mkdir .snapshots/deep; quorumfs snapshot send deep --to ../backup 2>&1",
+    );
+    assert!(said.contains("2 devices, extended attributes or paths"), "{said}");
 }
 
 #[test]

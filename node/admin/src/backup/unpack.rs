@@ -36,7 +36,7 @@ pub struct Tree {
     is_root: bool,
     /// They get their times and permissions when nothing is put into them any more.
     directories: Vec<(PathBuf, Metadata)>,
-    /// Devices and extended attributes that this user, or this filesystem, cannot have.
+    /// Devices, extended attributes and long paths that this user, or this filesystem, cannot have.
     left_out: u64,
 }
 
@@ -53,6 +53,15 @@ impl Tree {
     /// Takes an entry, or a list of removed ones.
     pub fn take(&mut self, mut member: Entry<'_, impl Read>) -> anyhow::Result<()> {
         if !member.path_bytes().starts_with(b"removed/") {
+            let first_name = member
+                .link_name_bytes()
+                .filter(|_| member.header().entry_type().is_hard_link());
+            if self.is_too_long(&member.path_bytes())
+                || first_name.is_some_and(|first| self.is_too_long(&first))
+            {
+                self.left_out += 1;
+                return Ok(());
+            }
             let path = self.inside(&member.path_bytes())?;
             return self
                 .write(&path, &mut member)
@@ -61,8 +70,11 @@ impl Tree {
         let (mut list, mut line) = (io::BufReader::new(member), Vec::new());
         while list.read_until(0, &mut line)? > 0 {
             // The beginning of a path may be the path of something that stays.
-            let path = self.inside(line.strip_suffix(&[0]).context("the stream ends too early")?)?;
-            remove(&path).with_context(|| format!("removing {}", path.display()))?;
+            let path = line.strip_suffix(&[0]).context("the stream ends too early")?;
+            if !self.is_too_long(path) {
+                let path = self.inside(path)?;
+                remove(&path).with_context(|| format!("removing {}", path.display()))?;
+            }
             line.clear();
         }
         Ok(())
@@ -80,11 +92,15 @@ impl Tree {
         }
         if self.left_out > 0 {
             eprintln!(
-                "quorumfs: {} devices or extended attributes are left out: this user or filesystem cannot have them",
+                "quorumfs: {} devices, extended attributes or paths of over 4,095 bytes are left out: this user or filesystem cannot have them",
                 self.left_out
             );
         }
         Ok(())
+    }
+
+    fn is_too_long(&self, path: &[u8]) -> bool {
+        self.folder.as_os_str().len() + 1 + path.len() >= nix::libc::PATH_MAX as usize
     }
 
     /// Returns the place of a path of the stream.
@@ -114,6 +130,11 @@ impl Tree {
                     false => fs::DirBuilder::new().mode(OWNER_ALL).create(path)?,
                 }
                 self.directories.push((path.to_path_buf(), metadata));
+                return Ok(());
+            }
+            // Another name of a device.
+            EntryType::Link if !self.is_root && self.inside(&target)?.symlink_metadata().is_err() => {
+                self.left_out += 1;
                 return Ok(());
             }
             EntryType::Link => return Ok(fs::hard_link(self.inside(&target)?, path)?),

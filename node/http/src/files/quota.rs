@@ -85,7 +85,8 @@ impl Named {
         match error {
             FsError::NoAttribute => {
                 let message = format!("'/{}' has no quota of its own", display_names(&self.names));
-                ApiError::new(StatusCode::NOT_FOUND, "no_quota", message).hint("PUT sets one")
+                ApiError::new(StatusCode::NOT_FOUND, "no_quota", message)
+                    .hint("`quorumfs quota set`, or PUT, sets one")
             }
             other => other.into(),
         }

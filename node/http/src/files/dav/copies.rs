@@ -12,7 +12,9 @@ use std::sync::Arc;
 use quorumfs_client::Client;
 use quorumfs_fs::{Apart, Destination, NewFile};
 use quorumfs_node_dav::headers::Depth;
-use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target, XattrMode};
+use quorumfs_proto::command::{
+    AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target, XattrMode,
+};
 use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult};
 
@@ -83,7 +85,10 @@ impl Running {
                 return Err(removed_meanwhile(&places.from.names));
             }
             let mut before = guard.preconditions(&call.access, &from)?;
-            if call.access.has_conditions {
+            if from.parent.is_past() {
+                // A snapshot stays as it was found, and no command may name its directories.
+                before.retain(|required| !matches!(required, Operation::Require(Condition::Entry { parent, .. }) if *parent == Target::Inode(from.parent)));
+            } else if call.access.has_conditions {
                 before.push(from.unchanged(Version::Any));
             }
             before.extend(call.requirements_of_destination(&guard, &into)?);

@@ -121,7 +121,7 @@ pub(super) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
             format!("no snapshot can be called '{}'", String::from_utf8_lossy(text)),
         )
         .hint(format!(
-            r#"a name has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes, and none of / \ : * ? " < > |"#
+            r#"a name has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes of printable text, is not . or .., and has none of / \ : * ? " < > |"#
         ))
     })
 }

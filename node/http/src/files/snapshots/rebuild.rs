@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, SetTime, Target, XattrMode};
@@ -23,6 +24,8 @@ use crate::files::error::CallError;
 
 /// Directories that are worked on at once, so that small ones share the flushes of the log.
 const DIRECTORIES_MAX: usize = 4;
+/// Time that removed trees get to leave their quotas, which they do in steps.
+const RECLAIMING_TIME: Duration = Duration::from_secs(30);
 const SET_ID_BITS: u16 = 0o6000;
 
 /// A present directory that is to be like `wanted`.
@@ -66,6 +69,7 @@ impl Rebuild {
 
     /// Rebuilds a directory with all below it.
     pub(super) async fn tree(&self, top: Directory) -> Result<(), CallError> {
+        self.remove_added(&top).await?;
         let (mut left, mut running) = (vec![top], FuturesUnordered::new());
         loop {
             while running.len() < DIRECTORIES_MAX
@@ -80,6 +84,28 @@ impl Rebuild {
         }
     }
 
+    /// Comes first, or a file that was moved would count twice towards a quota.
+    async fn remove_added(&self, top: &Directory) -> Result<(), CallError> {
+        let mut left = Vec::from_iter(top.present.as_ref().map(|_| (top.wanted.inode, top.inode)));
+        while let Some((wanted, inode)) = left.pop() {
+            let (mut pairs, mut batch) = (Pairs::of(wanted, Some(inode)), Batch::default());
+            while let Some(pair) = pairs.next(&self.access).await? {
+                left.extend(
+                    pair.directories()
+                        .map(|(wanted, present)| (wanted.inode, present.inode)),
+                );
+                if pair.wanted.is_none() {
+                    self.add(&mut batch, inode, pair).await?;
+                }
+                if batch.operations.len() >= OPERATIONS_MAX {
+                    self.send(&mut batch).await?;
+                }
+            }
+            self.send(&mut batch).await?;
+        }
+        Ok(())
+    }
+
     async fn directory(&self, directory: Directory) -> Result<Vec<Directory>, CallError> {
         let Directory {
             wanted,
@@ -92,6 +118,10 @@ impl Rebuild {
             self.set_xattrs(&wanted, inode, present.xattr_count).await?;
         }
         while let Some(pair) = pairs.next(&self.access).await? {
+            // It is younger than the restore, or its own copy of a real `.snapshots`.
+            if pair.wanted.is_none() {
+                continue;
+            }
             has_changed |= pair.directories().is_none() && !pair.is_unchanged();
             self.add(&mut batch, inode, pair).await?;
             if batch.operations.len() >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
@@ -173,10 +203,17 @@ impl Rebuild {
         if batch.operations.is_empty() {
             return Ok(None);
         }
-        let outcome = self
-            .access
-            .together(std::mem::take(&mut batch.operations))
-            .await?;
+        let (operations, began) = (std::mem::take(&mut batch.operations), Instant::now());
+        let outcome = loop {
+            match self.access.together(operations.clone()).await {
+                Err(CallError::Verdict(FsError::QuotaExceeded))
+                    if self.removed.load(Ordering::Relaxed) > 0 && began.elapsed() < RECLAIMING_TIME =>
+                {
+                    tokio::time::sleep(RECLAIMING_TIME / 100).await
+                }
+                outcome => break outcome?,
+            }
+        };
         self.listed
             .count(batch.made.len() as u64, std::mem::take(&mut batch.bytes));
         let mut last = None;

@@ -40,6 +40,9 @@ pub(in crate::files) struct RestoreRequest {
     at: Option<String>,
     /// A new path for it, from the root, in a directory that exists; its own by default.
     to: Option<String>,
+    /// How many names of the path stand before `.snapshots` where the version was seen. It matters after directories were renamed.
+    #[schema(maximum = 65535)]
+    depth: Option<u16>,
 }
 
 /// What a restore has done.
@@ -101,7 +104,14 @@ pub(in crate::files) async fn restore(
     }
     let access = service.access_to_snapshots().await?;
     let present = verdict(access.resolve(&path).await)?.ok();
-    let version = request.choose(access.versions(&path, &home).await?, &path, present.as_ref())?;
+    let depth = usize::from(request.depth.unwrap_or(0))
+        .max(home.len())
+        .min(path.len());
+    let version = request.choose(
+        access.versions(&path, &path[..depth]).await?,
+        &path,
+        present.as_ref(),
+    )?;
     if to != path && verdict(access.resolve(&to).await)?.is_ok() {
         return Err(
             ApiError::conflict("exists", format!("'/{}' exists", display_names(&to))).hint("name a new path"),
@@ -218,6 +228,7 @@ async fn run(
         ),
         false => (None, None),
     };
+    let stopped = |error| stopped(error, &version.snapshot, replaced_in.as_ref());
     let wanted = version.found;
     let top = match to.split_last() {
         None => wanted.map(|wanted| Directory {
@@ -293,14 +304,18 @@ async fn parent_at(
 }
 
 /// Explains why a restore is not complete.
-fn stopped(error: CallError) -> ApiError {
-    match error {
-        CallError::Verdict(FsError::Exists | FsError::NotFound | FsError::Stale) => {
-            let message =
-                "the restore is not complete: somebody changed the same names, or deleted the snapshot";
-            ApiError::conflict("changed_meanwhile", message)
-                .hint("stop the programs that write there, and restore the same snapshot again")
-        }
+fn stopped(error: CallError, from: &Snapshot, replaced_in: Option<&Snapshot>) -> ApiError {
+    let error = match error {
+        CallError::Verdict(FsError::Exists | FsError::NotFound | FsError::Stale) => ApiError::conflict(
+            "changed_meanwhile",
+            "somebody changed the same names, or deleted the snapshot",
+        ),
         other => other.into(),
-    }
+    };
+    let back = replaced_in.map(|before| format!("; what was there before is in '{}'", before.name));
+    error.hint(format!(
+        "the restore may be done in part: remove the cause, and restore the snapshot '{}' again{}",
+        from.name,
+        back.unwrap_or_default()
+    ))
 }

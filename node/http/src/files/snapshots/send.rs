@@ -1,8 +1,8 @@
 //! `GET /snapshots/{name}/stream`: a snapshot, or how it differs from another, as a tar stream (pax).
 //!
 //! Its members, in this order: `snapshot.json`; for each directory that differs `files/PATH`, lists `removed/NUMBER` of paths that end
-//! in NUL, and its changed entries, whole; `end`. An entry replaces whatever has its path, but a directory keeps its content. Sockets
-//! are left out. What cannot be completed aborts the connection.
+//! in NUL, and its changed entries, whole; changed files with several names; `end`. An entry replaces whatever has its path, but a
+//! directory keeps its content. Sockets are left out. What cannot be completed aborts the connection.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -90,6 +90,7 @@ pub(in crate::files) async fn send(
         _walking: service.permit(&service.archives, &progress).await?,
         reading: Arc::new(service.permit(&service.downloads, &progress).await?),
         linked: HashMap::new(),
+        last: Vec::new(),
         lists: 0,
     };
     let stream = sender
@@ -106,8 +107,10 @@ struct Sender {
     access: Access,
     _walking: RequestPermit,
     reading: Arc<RequestPermit>,
-    /// The paths by which files with several names were sent.
+    /// The paths by which the receiver has files with several names.
     linked: HashMap<InodeNumber, Vec<u8>>,
+    /// Such files wait until all their unchanged names are known.
+    last: Vec<(Vec<u8>, Attributes)>,
     lists: u64,
 }
 
@@ -131,6 +134,11 @@ impl Sender {
             let mut left = vec![(b"files".to_vec(), root, before)];
             while let Some(directory) = left.pop() {
                 for await bytes in self.directory(directory, &mut left) {
+                    yield bytes?;
+                }
+            }
+            for (path, attributes) in std::mem::take(&mut self.last) {
+                for await bytes in self.member(path, attributes) {
                     yield bytes?;
                 }
             }
@@ -165,6 +173,7 @@ impl Sender {
                     continue;
                 }
                 if pair.is_unchanged() {
+                    self.linked.extend(pair.wanted.filter(|wanted| wanted.links > 1).map(|wanted| (wanted.inode, below)));
                     continue;
                 }
                 // The receiver's directory gets another time by what follows.
@@ -174,6 +183,7 @@ impl Sender {
                 match pair.wanted.filter(|wanted| wanted.kind != FileKind::Socket) {
                     None => removed.extend([&below[..], &[0]].concat()),
                     Some(wanted) if wanted.kind == FileKind::Directory => left.push((below, wanted, None)),
+                    Some(wanted) if wanted.links > 1 => self.last.push((below, wanted)),
                     Some(wanted) => {
                         for await bytes in self.member(below, wanted) {
                             yield bytes?;

@@ -84,7 +84,7 @@ export function Browser() {
   useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); setChosenUrls([]); setDialog(null); }, [url]);
 
   const isOld = names.includes('.snapshots') && (entries?.every(isPast) ?? true), old = isOld && inSnapshot(folder);
-  const here = [{ url: names.join('/'), isFolder: true }];
+  const here = [{ url: names.join('/'), isFolder: true, isOld }];
   const chosen = entries?.filter(entry => chosenUrls.includes(entry.url)) ?? [];
   // A search may find a folder and what is in it.
   const outermost = chosen.filter(entry => !chosen.some(other => other.isFolder && entry.url.startsWith(`${other.url}/`)));

@@ -31,7 +31,7 @@ export function inSnapshot(url) {
   const names = url.split('/').filter(Boolean), at = names.lastIndexOf('.snapshots');
   if (at < 0 || at + 1 === names.length) return null;
   const [, snapshot] = names.splice(at, 2);
-  return { snapshot: decoded(snapshot), url: names.join('/'), above: names.slice(0, at).map(name => `${name}/`).join('') };
+  return { snapshot: decoded(snapshot), depth: at, url: names.join('/'), above: names.slice(0, at).map(name => `${name}/`).join('') };
 }
 
 /** Whether an entry is of a snapshot: their numbers begin here. A real folder may be called `.snapshots` too. */

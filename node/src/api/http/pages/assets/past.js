@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from './preact.js';
 import { Dialog, Link, Question } from './widgets.js';
 import { Copies } from './changes.js';
-import { inSnapshot, withNames } from './listing.js';
+import { inSnapshot, isPast, withNames } from './listing.js';
 import { Preview } from './preview.js';
 import { bytes, counted, decoded, explained, get, number, permitted, post, time } from './node.js';
 
@@ -38,7 +38,8 @@ function List({ title, versions, problem, none, label, more, show, onClose }) {
 const sizeOf = entry => entry.isFolder ? counted(entry.size, 'entry', 'entries') : bytes(entry.size);
 
 export function Versions({ entries: [entry], ...rest }) {
-  const url = inSnapshot(entry.url)?.url ?? entry.url, { versions, problem } = usePast(url);
+  const old = entry.isOld ?? isPast(entry) ? inSnapshot(entry.url) : null;
+  const url = old?.url ?? entry.url, { versions, problem } = usePast(url);
   const label = version => html`<b>${version.isFolder ? `As of ${time(version.seen)}` : `Saved ${time(version.mtime)}`}</b><br />
     <small>${sizeOf(version)}${version.isPresent && ', as it is now'}</small>`;
   return html`<${List} title=${`Earlier versions of ${nameOf(url)}`} versions=${versions} problem=${problem} label=${label} none="No snapshot has it yet." ...${rest} />`;
@@ -54,12 +55,12 @@ export function Deleted({ entries: [{ url }], ...rest }) {
 
 /** Restores an entry whose URL leads into a snapshot. */
 export function Restore({ entries: [entry], onChanged, onClose }) {
-  const { url, snapshot } = inSnapshot(entry.url), name = nameOf(url), { exists, problem } = usePast(url);
+  const { url, snapshot, depth } = inSnapshot(entry.url), name = nameOf(url), { exists, problem } = usePast(url);
   const [, stem, ending = ''] = entry.isFolder ? [name, name] : name.match(/^(.+?)(\.[^.]+)?$/s);
   const beside = `${stem} (${snapshot})${ending}`, hasBeside = url && `${url}/` !== permitted.home;
   const restore = async form => {
     const to = form.get('place') === 'beside' ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
-    const done = await post(`/restore/${url}`, { snapshot, to });
+    const done = await post(`/restore/${url}`, { snapshot, depth, to });
     onChanged(`${to ? beside : name} is restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.`);
   };
   if (exists === undefined && !problem) return null;
