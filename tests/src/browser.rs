@@ -16,7 +16,7 @@ use crate::process::ManagedProcess;
 use crate::sandbox::Sandbox;
 
 /// Longest time until a page shows what is expected.
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = crate::environment::HANG;
 /// The key under which WebDriver returns the id of an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 

@@ -209,7 +209,7 @@ impl<'a> Cluster<'a> {
     /// SIGTERM, and waits for the end.
     pub fn terminate(&self, slot: usize) -> ExitStatus {
         self.signal(slot, Signal::SIGTERM);
-        self.wait_ended(slot, Duration::from_secs(20))
+        self.wait_ended(slot, HANG)
     }
 
     /// Waits until one node ends by itself.
@@ -309,7 +309,7 @@ impl<'a> Cluster<'a> {
                 return;
             }
             assert!(
-                start.elapsed() < limit,
+                start.elapsed() < limit.max(HANG),
                 "not {slots:?} after {limit:?}: {members:?}"
             );
             std::thread::sleep(Duration::from_millis(50));
@@ -339,11 +339,13 @@ impl<'a> Cluster<'a> {
 
     /// The slots of the running nodes that do not lead.
     pub fn followers(&self) -> Vec<usize> {
-        let leader = self.leader();
-        self.running()
-            .into_iter()
-            .filter(|slot| *slot != leader)
-            .collect()
+        self.roles().1
+    }
+
+    /// The leader and its followers at one moment.
+    pub fn roles(&self) -> (usize, Vec<usize>) {
+        let (leader, running) = (self.leader(), self.running().into_iter());
+        (leader, running.filter(|slot| *slot != leader).collect())
     }
 
     /// Waits until there is a leader that can commit and every running node answers and follows it.

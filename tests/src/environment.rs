@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::stopwatch::Stopwatch;
 
-/// How often [`wait_until`] looks.
-const POLL_INTERVAL_MS: u64 = 20;
+/// How often [`wait_until`] looks: less often in a long wait, because a look may start a program.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// The folder that cargo built this test into: `target/debug` or `target/release`.
 fn profile_folder() -> PathBuf {
@@ -99,16 +100,22 @@ pub fn pause_max() -> Duration {
 }
 
 /// Waits until `look` finds something. Panics, saying `what` did not happen, when `limit` has passed on a
-/// [`Stopwatch`].
+/// [`Stopwatch`], and [`HANG`] at least.
 #[track_caller]
-pub fn wait_until<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn wait_until<T>(what: &str, limit: Duration, look: impl FnMut() -> Option<T>) -> T {
+    wait_within(what, limit.max(HANG), look)
+}
+
+/// Like [`wait_until`], where the limit is what is tested: later it would happen for another reason.
+#[track_caller]
+pub fn wait_within<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     let start = Stopwatch::start();
     loop {
         if let Some(found) = look() {
             return found;
         }
         assert!(start.elapsed() < limit, "waited {limit:?} in vain: {what}");
-        std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
+        std::thread::sleep((start.elapsed() / 20).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
 

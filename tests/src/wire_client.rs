@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 /// One call at one node; short enough to try another then.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// Until somebody decides.
-const DECIDE_LIMIT: Duration = Duration::from_secs(30);
+const DECIDE_LIMIT: Duration = crate::environment::HANG;
 
 /// A session that its test steers.
 #[derive(Debug)]

@@ -63,6 +63,7 @@ fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
         std::fs::write(mount.path(format!("file-{n}")), format!("content {n}")).expect("write");
     }
     std::fs::write(mount.path("file-to-forget"), vec![7; 100_000]).expect("write");
+    cluster.wait_at_rest();
     assert_same_metadata(&cluster);
 
     let wrong = cluster.followers()[0];

@@ -112,6 +112,7 @@ fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
     new.kill();
     cluster.kill(3);
     let _new = start_new(&["--replace"]);
+    cluster.wait_status(1, &http);
     let (_, shown) = cluster.wait_status(1, "3 of 3 nodes answer; one more may fail.");
     assert!(shown.contains(&http), "{shown}");
 }

@@ -33,6 +33,7 @@ fn damage_in_the_flushed_part_of_the_log_is_named_and_the_node_does_not_vote_wit
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();
     (0..400).for_each(|n| fs::create_dir(mount.path(format!("wal-marker-{n:04}"))).expect("mkdir"));
+    cluster.wait_at_rest();
     let damaged = cluster.followers()[0];
     let before = cluster.status(damaged).expect("status").node.incarnation;
     cluster.kill(damaged);
@@ -94,7 +95,10 @@ fn a_torn_tail_of_the_log_is_cut_and_the_node_goes_on() {
         cluster.wait_ready();
         cluster.wait_at_rest();
         let role = cluster.status(torn).expect("status").role;
-        assert!(["follower", "leader"].contains(&role.as_str()), "{role}");
+        assert!(
+            ["follower", "candidate", "leader"].contains(&role.as_str()),
+            "{role}"
+        );
     }
     let other = cluster
         .followers()

@@ -45,7 +45,7 @@ fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
     const FILES: usize = 100;
     let sandbox = Sandbox::light("held-back-timeout");
     let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount_with(MountOptions::options("durability=fsync,timeout=2"));
+    let mount = cluster.mount_with(MountOptions::options("durability=fsync,timeout=8"));
     let folder = mount.path("folder");
     fs::create_dir(&folder).expect("mkdir");
     let directory = File::open(&folder).expect("open");

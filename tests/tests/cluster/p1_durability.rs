@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::mount::{MountOptions, unmount_lazily};
 use quorumfs_tests::random::Content;
 use quorumfs_tests::trace::{DIRECT, Flush, Trace, now};
@@ -106,6 +107,13 @@ fn p1_kill_of_every_process_at_once_loses_nothing_acknowledged() {
                 })
                 .collect();
             std::thread::sleep(Duration::from_millis(2_000 + random.below(2_000)));
+            wait_for("each has made something", HANG, || {
+                let made = |writer| {
+                    fs::read_dir(mount.path(format!("round-{round}-writer-{writer}")))
+                        .map_or(0, Iterator::count)
+                };
+                (0..writers.len()).all(|writer| made(writer) > 2)
+            });
             cluster.kill_all();
             mount.kill();
             for writer in writers {

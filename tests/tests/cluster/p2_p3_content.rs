@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorumfs_tests::damage::{find_bytes, flip};
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::tree::{self, TreeSize};
-use quorumfs_tests::{Cluster, Random, Sandbox, healing, posix, shell};
+use quorumfs_tests::{Cluster, Random, Sandbox, healing, shell};
 
 #[test]
 fn p2_every_node_holds_every_named_chunk_and_any_two_serve_everything() {
@@ -51,7 +51,6 @@ fn p2_every_node_holds_every_named_chunk_and_any_two_serve_everything() {
         cluster.kill(lost);
         let (folder, aside) = (cluster.data_folder(lost), sandbox.path("aside"));
         fs::rename(folder, &aside).expect("put the data folder aside");
-        posix::drop_caches();
         let mount = cluster.mount();
         tree::assert_equal(&original, &mount.path("copy"));
         mount.unmount();
@@ -88,7 +87,6 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
                 .for_each(|(file, at)| flip(file, at + (offset - block) as u64));
         }
     }
-    posix::drop_caches();
     for slot in cluster.slots() {
         let reply = cluster.http(slot).get("/upload/file").expect(&[200]);
         assert!(reply.body == content, "node {slot} served a wrong byte");
@@ -112,7 +110,6 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
     });
     cluster.kill(3);
     cluster.leader();
-    posix::drop_caches();
     for slot in bad {
         let reply = cluster.http(slot).get("/upload/file").expect(&[200]);
         assert!(reply.body == content, "node {slot} served a wrong byte");
@@ -138,7 +135,6 @@ fn p3_when_every_copy_is_corrupt_reading_fails_and_says_so() {
         places.extend(copies);
     }
     places.iter().for_each(|(file, at)| flip(file, at + 77));
-    posix::drop_caches();
     let mount = cluster.mount_with(quorumfs_tests::mount::MountOptions::options("timeout=10"));
     let error = fs::read(mount.path("file")).expect_err("no copy is good");
     assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");

@@ -144,7 +144,7 @@ fn p5_a_program_waits_for_the_lock_of_another_mount_unless_that_waits_for_it() {
     assert_eq!(ended.trim(), "interrupted");
     assert!(began.elapsed() < HANG, "{:?}", began.elapsed());
     let killed = quorumfs_tests::shell::run(&format!(
-        "timeout -s KILL 1 flock '{name}.flock' sleep 0; flock '{name}.flock' true"
+        "flock -o '{name}.flock' sh -c \"timeout -s KILL 1 flock '{name}.flock' true; [ \\$? = 137 ]\" && flock '{name}.flock' true"
     ));
     assert!(killed.status.success());
     drop((firsts, seconds));
@@ -180,7 +180,7 @@ fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
 const INSERT: &str = "import sqlite3, sys\n\
     name, who, rows = sys.argv[1], sys.argv[2], int(sys.argv[3])\n\
     for row in range(rows):\n\
-    \x20   db = sqlite3.connect(name, timeout=60)\n\
+    \x20   db = sqlite3.connect(name, timeout=600)\n\
     \x20   with db: db.execute('insert into t values (?, ?)', (who, row))\n\
     \x20   db.close()\n";
 

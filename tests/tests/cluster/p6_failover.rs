@@ -192,7 +192,9 @@ fn p6_with_a_timeout_calls_fail_in_time_and_work_again_later() {
     let sandbox = Sandbox::light("p6-timeout");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount_with(MountOptions::options("timeout=2"));
-    fs::create_dir(mount.path("before")).expect("mkdir");
+    wait_for("a call is quick enough", HANG, || {
+        fs::create_dir_all(mount.path("before")).is_ok()
+    });
     cluster.kill_all();
     let start = Instant::now();
     let error = fs::create_dir(mount.path("during")).expect_err("nobody is there");

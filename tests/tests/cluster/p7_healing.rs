@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::{ask, number};
 use quorumfs_tests::random::Content;
-use quorumfs_tests::{Cluster, Random, Sandbox, Stopwatch, posix};
+use quorumfs_tests::{Cluster, Random, Sandbox, Stopwatch};
 
 #[test]
 fn p7_a_node_that_was_away_gets_the_content_it_missed() {
@@ -100,7 +100,6 @@ fn p7_a_node_that_missed_the_purged_log_catches_up_by_snapshot() {
     cluster.kill(other);
     cluster.leader();
     let mount = cluster.mount();
-    posix::drop_caches();
     for thread in 0..THREADS {
         let folder = mount.path(format!("{thread}"));
         let count = fs::read_dir(&folder).expect("list").count() as u64;

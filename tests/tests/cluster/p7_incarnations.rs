@@ -63,6 +63,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
     let content = vec![7; 100_000];
     std::fs::write(mount.path("file"), &content).expect("write");
     let inode = mount.path("file").metadata().expect("stat").ino();
+    cluster.wait_at_rest();
     assert_same_metadata(&cluster);
     let followers = cluster.followers();
     let database = |slot: usize| cluster.data_folder(slot).join("metadata.redb");

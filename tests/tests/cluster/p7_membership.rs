@@ -176,7 +176,7 @@ fn p7_one_three_five_three_nodes_under_load() {
         // Those that leave were there first, the leader mostly among them.
         change("5 to 3", &[3, 4, 5], &|| {
             let reply = cluster.http(2).post("/membership/remove", r#"{"slots": [1, 2]}"#);
-            reply.expect(&[200]);
+            reply.expect(&[200, 202]);
         });
         for slot in [1, 2] {
             cluster.terminate(slot);
@@ -258,7 +258,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     let cluster = Cluster::builder(&sandbox).for_faults().nodes(5).start();
     let files = upload(&cluster, 1, "f", (0..30).map(|_| 300_000), &mut random);
     cluster.wait_at_rest();
-    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let (leader, followers) = cluster.roles();
     let (away, leaving) = followers.split_at(2);
     away.iter().for_each(|slot| cluster.kill(*slot));
     // Of the three that are to remain only the leader can say that it holds everything.

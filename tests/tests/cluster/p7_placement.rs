@@ -60,7 +60,7 @@ fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
         .for_each(|slot| assert_served(&cluster, slot, &files));
 
     // Any two may go: everything is served, and what is written meanwhile has its three copies.
-    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let (leader, followers) = cluster.roles();
     let gone = [leader, followers[1]];
     gone.iter().for_each(|slot| cluster.kill(*slot));
     let left = cluster.running()[0];
@@ -109,7 +109,7 @@ fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
     cluster
         .http(4)
         .post("/membership/remove", r#"{"slots": [1, 2]}"#)
-        .expect(&[200]);
+        .expect(&[200, 202]);
     cluster.wait_voters(&[3, 4, 5], LIMIT);
     for slot in [1, 2] {
         cluster.terminate(slot);

@@ -226,6 +226,7 @@ fn p8_small_extents_are_put_together_unnoticed_and_give_way_to_a_write() {
         open.seek(SeekFrom::Start(0)).expect("seek");
         open.read_to_end(&mut read).expect("read");
         assert!(read == bytes, "the content changed");
+        std::thread::sleep(Duration::from_millis(20));
         count = extents(&client, inode).1;
     }
     assert_eq!(extents(&client, inode).0, before, "times, size and version stay");

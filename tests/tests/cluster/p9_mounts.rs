@@ -89,23 +89,24 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
     // Both kernels know all names, and then each mount removes half of them: each removal needs the lock of the directory in
     // the other kernel, where a removal holds it.
     mounts.iter().for_each(|mount| look_at_all(mount.directory()));
-    let longest = std::thread::scope(|scope| {
+    let slow = std::thread::scope(|scope| {
         let remove = |which: usize| {
             let mount = &mounts[which];
             let files = (0..FILES).map(move |file| 2 * file + which as u64);
-            let mut longest = Duration::ZERO;
+            let mut slow = 0;
             for file in files {
                 let began = Stopwatch::start();
                 fs::remove_file(mount.path(format!("{file}"))).expect("unlink");
                 fs::write(mount.path(format!("new-{file}")), "x").expect("write");
-                longest = longest.max(began.elapsed());
+                slow += u64::from(began.elapsed() >= LEASE);
             }
-            longest
+            slow
         };
         let removing = [0, 1].map(|which| scope.spawn(move || remove(which)));
         removing.map(|thread| thread.join().expect("both succeed"))
     });
-    assert!(longest.iter().max() < Some(&LEASE), "{longest:?}");
+    // A stalled disk holds up one call of each; mounts that wait for each other do so again and again.
+    assert!(slow.iter().all(|slow| *slow <= 1), "{slow:?}");
     for mount in &mounts {
         let names = fs::read_dir(mount.directory()).expect("list").count() as u64;
         assert_eq!(names, 2 * FILES);

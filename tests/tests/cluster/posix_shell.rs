@@ -44,7 +44,6 @@ fn a_real_tree_is_copied_compared_and_still_there_after_remounting() {
     drop(mount);
     cluster.start_all();
     cluster.wait_ready();
-    posix::drop_caches();
     let mount = quick();
     tree::assert_equal(&original, &mount.path("copy"));
     shell(&format!("rm -r '{}'", mount.path("copy").display()));

@@ -48,7 +48,7 @@ fn p7_a_node_without_its_content_folder_is_made_whole() {
         bytes >> 20,
         (bytes >> 20) as f64 / took.as_secs_f64(),
     );
-    assert!(most > 0, "the loss was seen");
+    assert!(bytes > 0, "the loss was seen");
     assert_eq!(number(&status, "held_chunks"), number(&before, "named_chunks"));
     assert_eq!(number(&status, "named_chunks"), number(&before, "named_chunks"));
     assert_eq!(number(&status, "held_bytes"), number(&before, "named_bytes"));

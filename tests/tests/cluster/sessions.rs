@@ -10,7 +10,7 @@ use nix::sys::statvfs::statvfs;
 use quorumfs_proto::call::{ClientRequest, ClientResponse, Refusal};
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Operation, Target};
 use quorumfs_proto::{InodeNumber, Name};
-use quorumfs_tests::environment::{Finally, HANG, wait_for, wait_until};
+use quorumfs_tests::environment::{Finally, HANG, wait_for, wait_until, wait_within};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::proxy::{Fault, Victim};
 use quorumfs_tests::wire_client::WireClient;
@@ -19,6 +19,11 @@ use quorumfs_tests::{Cluster, Mount, Sandbox, Stopwatch};
 /// For what takes a second or two on a machine that has nothing else to do. What this file is about takes a minute or never
 /// ends where it does not work.
 const SOON: Duration = Duration::from_secs(30);
+
+#[track_caller]
+fn wait_soon(what: &str, mut look: impl FnMut() -> bool) {
+    wait_within(what, SOON, || look().then_some(()));
+}
 
 /// Inodes in use.
 fn inodes(mount: &Mount) -> u64 {
@@ -36,7 +41,7 @@ fn sessions(cluster: &Cluster<'_>, slot: usize) -> Option<u64> {
 #[track_caller]
 fn wait_for_sessions(cluster: &Cluster<'_>, count: u64) {
     let what = format!("{count} sessions live");
-    wait_for(&what, SOON, || sessions(cluster, cluster.leader()) == Some(count));
+    wait_soon(&what, || sessions(cluster, cluster.leader()) == Some(count));
 }
 
 #[test]
@@ -64,7 +69,7 @@ fn p8_unlinked_files_are_freed_although_a_session_holds_many() {
     for n in 0..FREE {
         fs::remove_file(mount.path(format!("free-{n}"))).expect("unlink");
     }
-    wait_for("what nobody holds is freed", SOON, || {
+    wait_soon("what nobody holds is freed", || {
         inodes(&mount) <= before + HELD as u64
     });
     for (n, mut file) in held.into_iter().enumerate() {
@@ -72,7 +77,7 @@ fn p8_unlinked_files_are_freed_although_a_session_holds_many() {
         file.read_to_string(&mut content).expect("it is held");
         assert_eq!(content, format!("{n}"));
     }
-    wait_for("what was held is freed", SOON, || inodes(&mount) <= before);
+    wait_soon("what was held is freed", || inodes(&mount) <= before);
     other.unmount();
     mount.unmount();
 }
@@ -99,7 +104,7 @@ fn assert_a_killed_mount_is_noticed(cluster: &Cluster, mount: &Mount, meanwhile:
         })
         .collect();
     wait_for_sessions(cluster, 5);
-    let (leads, others) = (cluster.leader(), cluster.followers());
+    let (leads, others) = cluster.roles();
     let place = format!("{} ", doomed.directory().display());
     let start = Stopwatch::start();
     doomed.kill();

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorumfs_tests::environment::tool;
+use quorumfs_tests::environment::{Finally, tool};
 use quorumfs_tests::shell::run;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
@@ -184,9 +184,12 @@ fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
                 let number = &content[..content.len() / 5000];
                 assert!(content == number.repeat(5000), "two versions are mixed");
                 looks += 1;
+                // Most looks are answered from memory, and would take a core from the other tests.
+                std::thread::sleep(std::time::Duration::from_micros(200));
             }
             looks
         });
+        let tell = Finally(|| is_saved.store(true, Ordering::SeqCst));
         for number in 1..=SAVES {
             let locked = http.ask_with("LOCK", "/dav/document", &[], lock).expect(&[200]);
             let token = locked.header("lock-token").expect("a token").to_string();
@@ -199,7 +202,7 @@ fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
             http.ask_with("UNLOCK", "/dav/document", &[("Lock-Token", token.as_str())], "")
                 .expect(&[204]);
         }
-        is_saved.store(true, Ordering::SeqCst);
+        drop(tell);
         let looks: usize = reader.join().expect("the reader");
         eprintln!("measured: {looks} looks during {SAVES} saves");
         assert!(looks > 100);
