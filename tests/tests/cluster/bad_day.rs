@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorumfs_tests::damage::fingerprint;
 use quorumfs_tests::environment::{HANG, binary, wait_for};
-use quorumfs_tests::healing::ask;
+use quorumfs_tests::healing::{ask, number};
 use quorumfs_tests::process::ManagedProcess;
 use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 
@@ -176,4 +176,17 @@ fn a_node_that_is_being_stopped_asks_to_come_again() {
         answer.contains("HTTP/1.1 503") && answer.contains("retry-after: "),
         "{answer}"
     );
+}
+
+#[test]
+fn each_node_tells_the_free_space_of_the_smallest() {
+    let sandbox = Sandbox::light("one-small-disk");
+    let builder = Cluster::builder(&sandbox).data_folder(3, sandbox.small_disk("disk", 400));
+    let cluster = builder.start();
+    let free_bytes = |slot, of: &str| number(&ask(&cluster, slot, "/status")[of], "available_bytes");
+    for slot in cluster.slots() {
+        wait_for("it knows the small disk", HANG, || {
+            free_bytes(slot, "cluster_space") == free_bytes(3, "space")
+        });
+    }
 }

@@ -90,11 +90,13 @@ fn quorum_space(voter_sets: &VoterSets, reports: &BTreeMap<NodeId, bool>) -> Quo
 }
 
 /// A report of a leader.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct LeaderReport {
     leader: NodeId,
     at: Instant,
     is_full: bool,
+    /// Empty if the leader runs an earlier program.
+    available_bytes_of_all: Vec<u64>,
 }
 
 /// Tracks the free space of this node and the cluster.
@@ -257,8 +259,11 @@ impl SpaceMonitor {
     fn quorum_space_now(&self, kept_free_bytes: u64) -> QuorumSpace {
         if !self.consensus.is_leader() {
             let leader = self.consensus.leader().map(|member| member.id);
-            let report = *self.leader_report.lock();
-            return match report.filter(|report| Some(report.leader) == leader && is_fresh(report.at)) {
+            let report = self.leader_report.lock();
+            return match report
+                .as_ref()
+                .filter(|report| Some(report.leader) == leader && is_fresh(report.at))
+            {
                 Some(report) if report.is_full => QuorumSpace::Full,
                 _ => QuorumSpace::Unknown,
             };
@@ -299,13 +304,26 @@ impl SpaceMonitor {
         self.bytes_of_roomiest(self.nodes_and_copies().0 as usize / 2 + 1)
     }
 
+    /// Returns the bytes available on each node that the leader hears, the least first; without a leader, on this one at least.
+    pub fn available_bytes_of_all(&self) -> Vec<u64> {
+        if !self.consensus.is_leader()
+            && let Some(report) = &*self.leader_report.lock()
+            && is_fresh(report.at)
+            && !report.available_bytes_of_all.is_empty()
+        {
+            return report.available_bytes_of_all.clone();
+        }
+        let rooms = self.recent_reports().map(|(_, room)| room).chain([self.own()]);
+        let mut all = Vec::from_iter(rooms.map(|room| room.available_bytes));
+        all.sort_unstable();
+        all
+    }
+
     fn bytes_of_roomiest(&self, count: usize) -> (u64, u64) {
         let (nodes, copies) = self.nodes_and_copies();
         let of_cluster = |bytes: u64| (u128::from(bytes) * u128::from(nodes) / u128::from(copies)) as u64;
-        let mut rooms: Vec<NodeSpace> = self.recent_reports().map(|(_, room)| room).collect();
-        rooms.push(self.own());
-        rooms.sort_unstable_by_key(|room| room.available_bytes);
-        let available = rooms[rooms.len().saturating_sub(count)].available_bytes;
+        let all = self.available_bytes_of_all();
+        let available = all[all.len().saturating_sub(count)];
         let (_, used) = self.content.counts();
         let free = available.saturating_sub(self.set_aside_bytes());
         (of_cluster(used) + of_cluster(available), of_cluster(free))
@@ -404,6 +422,7 @@ impl SpaceMonitor {
                 leader,
                 at: Instant::now(),
                 is_full: status.cluster_full,
+                available_bytes_of_all: status.available_bytes_of_all,
             });
         }
     }

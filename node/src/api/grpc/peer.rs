@@ -475,6 +475,7 @@ impl Peer for PeerService {
             capacity_bytes: room.capacity_bytes,
             available_bytes: room.available_bytes,
             has_room: room.has_room,
+            available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_room(),
             applied_index: parts.metadata.position().index,
             feature_level: level::NEWEST,
