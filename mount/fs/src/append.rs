@@ -173,7 +173,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(), FsError> {
         let length = data.len() as u32;
         for _ in 0..APPEND_CHUNK_ATTEMPTS_MAX {
-            self.keeps_locks(node.inode)?;
+            self.keeps_locks(node)?;
             let chunk = self.cluster.new_chunk(data.clone(), None);
             let (named, stored) = if length <= INLINE_BYTES_MAX {
                 (chunk.inline(), Vec::new())

@@ -371,6 +371,12 @@ impl<C: Cluster> Filesystem<C> {
         // Content comes last: its file may be created by the same command, and a change of its attributes counts.
         let sent = self.send_together(&parts, &together.operations, &|_| {}).await;
         if let Err(error) = sent {
+            let is_fenced =
+                |part: &Part<'_, C>| !part.packs.is_empty() && self.keeps_locks(part.node).is_err();
+            if error == FsError::Io && parts.iter().any(is_fenced) {
+                // This mount has refused it, for the sake of one file: the other changes can be committed.
+                return Err(FsError::Stale);
+            }
             self.note_undecided(together.count, error);
             return Err(error);
         }

@@ -309,7 +309,7 @@ impl<C: Cluster> Filesystem<C> {
         let mut retries = ChunkRetries::default();
         loop {
             for part in parts.iter().filter(|part| !part.packs.is_empty()) {
-                self.keeps_locks(part.node.inode)?;
+                self.keeps_locks(part.node)?;
             }
             let mut command = Command {
                 chunks: Vec::new(),

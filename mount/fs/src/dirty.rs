@@ -52,6 +52,7 @@ impl<Put> DirtyBytes<Put> {
             state.mtime = None;
             state.privileges = Privileges::Keep;
             state.dirty_since = None;
+            state.locked_in = None;
         } else if state.charged_bytes == 0 {
             totals.nodes.insert(node.inode, Arc::clone(node));
         }

@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::command::{AttributeChanges, Privileges};
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Timestamp};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
 
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
@@ -78,6 +78,8 @@ pub struct InodeState<Put> {
     pub privileges_sent: Privileges,
     /// Time at which the oldest unsealed byte was written.
     pub dirty_since: Option<Instant>,
+    /// While dirty: the session that had a lock on the file, and has released it. No other may commit the bytes.
+    pub locked_in: Option<SessionId>,
     /// The scope of the queued background commit.
     pub queued_commit: Option<Scope>,
     /// The bytes charged to the mount's dirty bytes.
@@ -205,10 +207,11 @@ impl<Put> InodeState<Put> {
         self.held_append.as_ref().map_or(0, |held| held.bytes() as u64)
     }
 
-    /// Replaces the attributes unless the known ones are newer. (Every change increases ctime.)
+    /// Replaces the attributes unless the known ones are newer. Every change increases ctime, but that of a change that is
+    /// held back is this mount's estimate, and may be later than what the cluster makes of it. So the content decides first.
     pub fn update_attributes(&mut self, newer: &Attributes) {
         let is_older = |committed: &Attributes| {
-            newer.ctime < committed.ctime || newer.content_version < committed.content_version
+            (newer.content_version, newer.ctime) < (committed.content_version, committed.ctime)
         };
         if !self.committed.as_ref().is_some_and(is_older) {
             self.committed = Some(newer.clone());
@@ -379,6 +382,7 @@ impl<Put> OpenFiles<Put> {
                     privileges: Privileges::Keep,
                     privileges_sent: Privileges::Keep,
                     dirty_since: None,
+                    locked_in: None,
                     queued_commit: None,
                     charged_bytes: 0,
                     failures,

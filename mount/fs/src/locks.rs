@@ -10,17 +10,17 @@
 //!
 //! Invariants: what was written to a file is committed before another mount can lock it. Locks end with the session. Then
 //! the handles through which they were taken answer EIO, and what was written and not committed is given up, because
-//! another mount may have locked the file in between.
+//! another mount may have locked the file in between; also if its program has released the lock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange, LockResult};
-use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Query, limits};
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Query, SessionId, limits};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
-use super::{Cluster, Filesystem, Handle};
+use super::{Cluster, Filesystem, Handle, OpenInode};
 use crate::handles::Scope;
 use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
 use crate::lock_table::{Decider, LockState, LockedFile};
@@ -120,7 +120,13 @@ impl<C: Cluster> Filesystem<C> {
             if let Progress::Taken(before) = progress {
                 let refreshed = match before {
                     Before::Here => Ok(()),
-                    Before::Anywhere => self.refresh_content(&node).await,
+                    Before::Anywhere => {
+                        if self.keeps_locks(&node).is_err() {
+                            // Gives up the bytes of the lost lock, which would hide what others have written since.
+                            self.commit_for_others(node.inode).await;
+                        }
+                        self.refresh_content(&node).await
+                    }
                 };
                 if refreshed.is_err() {
                     self.release_lock(&file, wanted.owner, wanted.range).await?;
@@ -234,11 +240,25 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// [`FsError::Io`]
-    pub(super) fn keeps_locks(&self, inode: InodeNumber) -> Result<(), FsError> {
-        match self.locks.has_lost_on(inode, || self.cluster.session()) {
+    pub(super) fn keeps_locks(&self, node: &OpenInode<C>) -> Result<(), FsError> {
+        let locked_in = node.state.lock().locked_in;
+        let has_ended = locked_in.is_some_and(|session| session != self.cluster.session());
+        match has_ended || self.locks.has_lost_on(node.inode, || self.cluster.session()) {
             true => Err(FsError::Io),
             false => Ok(()),
         }
+    }
+
+    /// Notes that no program has a lock on the file any more. What they wrote and is not committed stays bound to `session`, which
+    /// may have ended without this mount knowing.
+    fn all_released(&self, inode: InodeNumber, session: SessionId) {
+        if let Some(node) = self.open.find(inode) {
+            let mut state = node.state.lock();
+            if !state.is_clean() {
+                state.locked_in.get_or_insert(session);
+            }
+        }
+        self.locks.released(inode, session);
     }
 
     /// Returns what is known of the locks on a file. If too many files are known, unused ones are given up.
@@ -400,7 +420,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         state.held.release(session, owner, range);
         if state.held.is_empty() {
-            self.locks.released(file.inode, session);
+            self.all_released(file.inode, session);
         }
         let told = match state.decider {
             Decider::Mount => Ok(()),
@@ -454,7 +474,7 @@ impl<C: Cluster> Filesystem<C> {
             state.held.release(session, *owner, LockRange::WHOLE);
         }
         if !closed.is_empty() && state.held.is_empty() {
-            self.locks.released(inode, session);
+            self.all_released(inode, session);
         }
     }
 

@@ -22,6 +22,18 @@ fn new_inode(kind: NewKind) -> NewInode {
 }
 
 #[tokio::test]
+async fn committed_content_counts_although_the_clock_of_the_mount_was_ahead() {
+    let fs = mount_with(&MemoryCluster::new(), 1, Durability::Fsync);
+    let (_, handle) = create(&fs, ROOT, "file").await;
+    let mut predicted = fs.known_attributes(handle).unwrap();
+    predicted.ctime.seconds += 3600;
+    fs.update_open_files(&[predicted]);
+    write(&fs, handle, b"content").await;
+    fs.fsync(handle).await.unwrap();
+    assert_eq!(fs.known_attributes(handle).unwrap().size, 7);
+}
+
+#[tokio::test]
 async fn a_tree_is_made_and_removed_in_a_few_commands() {
     const DIRECTORIES: usize = 30;
     const FILES: usize = 10;

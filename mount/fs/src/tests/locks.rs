@@ -6,7 +6,7 @@ use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 
 use super::support::*;
-use crate::{Filesystem, Handle, OpenFlags, WantedLock};
+use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, WantedLock};
 use quorumfs_memory::{Connection, MemoryCluster};
 
 type Mount = std::sync::Arc<Filesystem<Connection>>;
@@ -133,6 +133,38 @@ async fn a_handle_that_lost_its_lock_is_of_no_use_and_cannot_overwrite() {
     one.flush_all().await.unwrap();
     assert_eq!(contents(&other, "file").await, b"new");
     assert!(read(&one, again, 0, 3).await.starts_with(b"new"));
+}
+
+#[tokio::test]
+async fn what_was_written_under_a_lock_that_is_lost_cannot_overwrite_after_its_release() {
+    for durability in [Durability::Close, Durability::Fsync] {
+        let cluster = MemoryCluster::new();
+        let one = mount_with(
+            &cluster,
+            1,
+            FsOptions {
+                durability,
+                ..without_commits_by_age()
+            },
+        );
+        let (inode, first) = create_with(&one, "file", b"---").await;
+        let wanted = exclusive(LockOwner::Process(1));
+        one.lock(first, wanted, false).await.unwrap();
+        write(&one, first, 0, b"old").await;
+        one.unlock(first, wanted.owner, wanted.range).await.unwrap();
+        cluster.end_session(1);
+        let other = mount(&cluster, 2);
+        let second = other.open(inode, read_write()).await.unwrap().handle;
+        other.lock(second, wanted, true).await.unwrap();
+        write(&other, second, 0, b"new").await;
+        other.fsync(second).await.unwrap();
+        other.unlock(second, wanted.owner, wanted.range).await.unwrap();
+        one.cluster().renew(3);
+        one.lock(first, wanted, true).await.unwrap();
+        assert_eq!(read(&one, first, 0, 3).await, "new", "{durability:?}");
+        assert_eq!(one.fsync(first).await, Err(FsError::Io));
+        assert_eq!(contents(&other, "file").await, b"new");
+    }
 }
 
 #[tokio::test]
