@@ -453,6 +453,8 @@ impl Client {
     pub async fn close(&self) {
         let session = self.session();
         self.inner.mutator.sessions.begin_close();
+        // The leader lets nobody wait for the leases of a closed session.
+        self.inner.mutator.calls.cluster().lease().give_up();
         let call = ClientRequest::CloseSession { session };
         let ask = self.inner.mutator.calls.execute(&call);
         match timeout(Duration::from_millis(CLOSE_TIMEOUT_MS), ask).await {

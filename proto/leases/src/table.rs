@@ -194,6 +194,14 @@ impl LeaseTable {
         is_earlier
     }
 
+    /// Ends all leases of a session that its client has closed: it answers neither programs nor recalls any more.
+    pub fn close(&mut self, session: SessionId, now: Time) {
+        self.report(session, Duration::ZERO, now);
+        if let Some(holder) = self.sessions.get_mut(&session) {
+            holder.until = now;
+        }
+    }
+
     /// Moves the deadline of `session` on: it gets a decided answer to a call that arrived at `arrived`. Returns false if
     /// it does not get a lease.
     pub fn renew(&mut self, session: SessionId, arrived: Time, now: Time) -> bool {

@@ -138,6 +138,12 @@ impl Leases {
         }
     }
 
+    /// Notes that the client of `session` has closed it: nobody waits for its leases.
+    pub fn close(&self, session: SessionId) {
+        self.state.lock().table.close(session, self.now());
+        self.returned.notify_waiters();
+    }
+
     /// Notes a call of `session` on `stream`.
     pub fn begin_call(&self, session: SessionId, stream: &CallStream, term: u64) -> LeaseCall {
         let arrived = self.now();

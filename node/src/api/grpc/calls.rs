@@ -234,7 +234,9 @@ async fn execute(
         }
         ClientRequest::CloseSession { session } => {
             check_session(parts, stream, session).await?;
-            Ok(parts.write_path.end_session(session).await.into())
+            let ended = parts.write_path.end_session(session).await;
+            parts.leases.close(session);
+            Ok(ended.into())
         }
         ClientRequest::CloseSessionWithKey { session, secret } => {
             stream.key_of_new(session, &secret);

@@ -58,6 +58,20 @@ fn holders(recalls: &[(SessionId, Recall)]) -> Vec<SessionId> {
 }
 
 #[test]
+fn nobody_waits_for_a_session_that_was_closed() {
+    let mut table = leading();
+    assert!(table.grant(B, &[FILE], 0, ms(1)) && table.grant_write(B, DIRECTORY, 0, ms(1)));
+    table.changed(1, A, &file_changed(), ms(10));
+    assert!(table.must_wait(A, &ShownInodes::Any, 1, ms(11)).is_some());
+    table.close(B, ms(12));
+    assert_eq!(
+        table.recall_writes(A, &ShownInodes::Any, ms(12), &mut Vec::new()),
+        None
+    );
+    assert_eq!(table.must_wait(A, &ShownInodes::Any, 1, ms(12)), None);
+}
+
+#[test]
 fn a_change_is_answered_when_the_other_holders_have_forgotten_the_inode() {
     let mut table = leading();
     for session in [A, B, C] {
