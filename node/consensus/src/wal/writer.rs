@@ -137,7 +137,7 @@ pub struct WalWriter {
 type Places = Vec<(u64, u64, EntryLocation)>;
 
 impl WalWriter {
-    /// Makes a writer that continues in `open`.
+    /// Makes a writer that continues in `open`. Blocking.
     pub fn new(
         shared: Arc<Shared>,
         directory: WalDirectory,
@@ -145,6 +145,8 @@ impl WalWriter {
         queue: UnboundedReceiver<Queued>,
         options: &WalOptions,
     ) -> WalWriter {
+        // Before anybody can ask: a log without its reserve counts as full.
+        shared.look_after_reserve(&directory);
         let written = {
             let memory = shared.memory.lock();
             Start {
@@ -188,7 +190,6 @@ impl WalWriter {
 
     /// Runs until [`Operation::Stop`], or until a write or flush fails.
     pub async fn run(mut self) {
-        blocking(|| self.shared.look_after_reserve(&self.directory));
         loop {
             let first = match self.sealed {
                 true => self.queue.recv().await,
