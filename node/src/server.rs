@@ -408,7 +408,7 @@ async fn run_parts(
     );
     let write_path = WritePath::new(
         consensus.clone(),
-        content.clone(),
+        (content.clone(), recovery.clone()),
         peers.clone(),
         placement.clone(),
         space.clone(),

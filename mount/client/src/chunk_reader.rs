@@ -162,6 +162,7 @@ impl ChunkReader {
                         return Err(FsError::InvalidArgument);
                     }
                     Err(ReadError::Failed(reason)) => {
+                        round.nodes -= usize::from(!self.cluster.has_member_at(&reader.address));
                         tracing::debug!(chunk = %id, node = reader.address, reason, "a node cannot serve a read; the next node is asked");
                     }
                 }

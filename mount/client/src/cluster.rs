@@ -165,6 +165,11 @@ impl Cluster {
         self.state.lock().nodes.addresses()
     }
 
+    /// Whether a member is known to be at `address`. A configured one may be that of a node that has left.
+    pub(crate) fn has_member_at(&self, address: &str) -> bool {
+        self.state.lock().nodes.member_at(address).is_some()
+    }
+
     /// Describes why calls are not answered, with one clause for each node that has a problem.
     pub(crate) fn problems(&self) -> String {
         let state = self.state.lock();

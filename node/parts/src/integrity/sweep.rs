@@ -8,7 +8,7 @@
 //!
 //! A pass only examines chunks that sessions have moved past since the last one ([`marks`]): chunks that a client put
 //! and never named. All held chunks are examined if something may have been missed (the node has just started, a
-//! snapshot was installed, the queue of effects or the one here was full, content could not be freed), and once an
+//! snapshot was installed, the queue of effects or the one here was full, content could not be freed), and at least once an
 //! hour, for copies that arrived after everything that could have freed them. Chunks are examined in pages, with
 //! pauses, and never on a runtime thread.
 //!
@@ -51,6 +51,8 @@ const PAGE_CHUNKS: usize = 4096;
 const PAUSE_PER_PAGE: u32 = 3;
 /// Interval at which everything is examined although nothing is known to have been missed.
 const COMPLETE_INTERVAL: Duration = Duration::from_secs(3600);
+/// Or after so many passes, if that is sooner: with short intervals more copies come too late for their pass.
+const COMPLETE_AFTER_PASSES: u32 = 60;
 /// Most dead chunks that are freed again after the next pass; beyond it a copy that arrived late waits for a complete
 /// pass.
 const FREED_REMEMBERED_MAX: usize = 64 << 10;
@@ -293,9 +295,10 @@ impl Sweeper {
     async fn pass(&self, passes: &mut Passes) -> Result<u64, String> {
         let began = Instant::now();
         let (marks, misses) = self.marks_and_misses().await?;
+        let interval = COMPLETE_INTERVAL.min(self.interval * COMPLETE_AFTER_PASSES);
         let complete = passes
             .complete
-            .is_none_or(|(began, missed_then)| missed_then != misses || began.elapsed() >= COMPLETE_INTERVAL);
+            .is_none_or(|(began, missed_then)| missed_then != misses || began.elapsed() >= interval);
         let mut freed = 0;
         if complete {
             freed += self.look_over(Stretch::ALL).await?;

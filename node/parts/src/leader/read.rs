@@ -7,9 +7,13 @@
 //!    node lacks is fetched for the caller; that is no error.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::{Answer, ChunkId, ChunkRange, FsError, Query, Refusal};
+use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
 use crate::disk_reads::{DiskReads, Unfinished};
@@ -21,6 +25,12 @@ use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
+
+/// Time for a peer to send a chunk before the next is asked as well. A client gives this node two seconds.
+const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
+/// Most time for the search for a chunk that no file refers to. Nearly always it is dead, and a node that has lost power never says that
+/// it has none. If this node is only behind, the client finds the chunk at the others.
+const UNNAMED_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// The read path of a node; see the module documentation.
 pub struct ReadPath {
@@ -146,15 +156,33 @@ impl ReadPath {
     }
 
     async fn fetch_from_peers(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
-        for member in self.placement.fetch_order(id) {
-            match self.peers.fetch(&member, id, offset, length).await {
-                Ok(range) => return Some(range),
-                Err(error) => {
-                    debug!(chunk = %id, node = member.id.slot, %error, "a peer could not serve a chunk")
+        let (order, mut asked) = (self.placement.fetch_order(id), FuturesUnordered::new());
+        let mut members = order.iter();
+        let is_named = self.is_named(id);
+        let patience = if is_named {
+            NEXT_PEER_AFTER
+        } else {
+            UNNAMED_SEARCH_TIME / 4
+        };
+        let search = async move {
+            loop {
+                asked.extend(
+                    members
+                        .next()
+                        .map(|member| self.peers.fetch(member, id, offset, length)),
+                );
+                match timeout(patience, asked.next()).await {
+                    Ok(Some(Ok(range))) => return Some(range),
+                    Ok(Some(Err(error))) => debug!(chunk = %id, %error, "a peer could not serve a chunk"),
+                    Ok(None) => return None,
+                    Err(_) => {}
                 }
             }
+        };
+        match is_named {
+            true => search.await,
+            false => timeout(UNNAMED_SEARCH_TIME, search).await.ok().flatten(),
         }
-        None
     }
 }
 

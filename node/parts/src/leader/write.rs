@@ -18,6 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_measure::Ending;
 use quorumfs_proto::call::{Mutation, SessionState};
@@ -35,6 +37,7 @@ use crate::observe::clock::StampClock;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::replication::{CopyPlace, ReplicationSpan};
 use crate::replication::placement::Placement;
+use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use crate::replication::{PeerChunks, PushError};
 use quorumfs_consensus::{Consensus, ProposeError};
@@ -52,6 +55,7 @@ const SUSPECT_MS: u64 = 5_000;
 pub struct WritePath {
     consensus: Consensus,
     content: Arc<ContentStore>,
+    recovery: Arc<Recovery>,
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
     space: Arc<SpaceMonitor>,
@@ -80,7 +84,7 @@ impl WritePath {
     /// Connects the parts.
     pub fn new(
         consensus: Consensus,
-        content: Arc<ContentStore>,
+        (content, recovery): (Arc<ContentStore>, Arc<Recovery>),
         peers: Arc<PeerChunks>,
         placement: Arc<Placement>,
         space: Arc<SpaceMonitor>,
@@ -90,6 +94,7 @@ impl WritePath {
         Arc::new(WritePath {
             consensus,
             content,
+            recovery,
             peers,
             placement,
             space,
@@ -157,7 +162,8 @@ impl WritePath {
             .partition(|node| !suspects.contains_key(node));
         // Recovery gives a skipped node its copy when the node is back.
         expected.retain(|node| !suspects.contains_key(node));
-        expected.extend(sound.iter().take(layout.copies()));
+        // If too few are sound, suspects are asked all the same: there is no quorum without them.
+        expected.extend(sound.iter().chain(&suspected).take(layout.copies()));
         let substitutes = sound
             .into_iter()
             .chain(suspected)
@@ -395,9 +401,9 @@ impl WritePath {
     ) {
         let span = Arc::clone(span);
         if member.id == self.consensus.id() {
-            let content = self.content.clone();
+            let recovery = self.recovery.clone();
             quorumfs_tasks::spawn(async move {
-                let result = content.put(chunk).await.map_err(CopyError::Own);
+                let result = recovery.take_copy(chunk).await.map_err(CopyError::Own);
                 span.copied(CopyPlace::Own, Ending::of(&result));
                 let _ = results.send((member.id, result)).await;
             });
@@ -456,9 +462,27 @@ impl WritePath {
             .into_iter()
             .filter(|member| member.id != own)
             .collect();
-        let queries = others.iter().map(|member| self.peers.held(member, &unknown));
-        for (member, answer) in others.iter().zip(futures::future::join_all(queries).await) {
+        let ask = |member| {
+            self.peers
+                .held(member, &unknown)
+                .map(move |answer| (member, answer))
+        };
+        let mut answers = FuturesUnordered::from_iter(others.iter().map(ask));
+        let (voter_sets, mut answered) = (self.consensus.voter_sets(), BTreeSet::from([own]));
+        let is_quorum = |nodes: &BTreeSet<NodeId>| voter_sets.is_quorum(|voter| nodes.contains(voter));
+        while !holders.values().all(is_quorum) {
+            // The last leader may be silent for good. To put the chunks again is faster than to find that out.
+            let patience_ms = if is_quorum(&answered) {
+                SUBSTITUTE_AFTER_MS
+            } else {
+                QUORUM_TIMEOUT_MS
+            };
+            let next = tokio::time::timeout(Duration::from_millis(patience_ms), answers.next());
+            let Ok(Some((member, answer))) = next.await else {
+                break;
+            };
             let Ok(held) = answer else { continue };
+            answered.insert(member.id);
             for (id, _) in unknown.iter().zip(held).filter(|(_, held)| *held) {
                 holders.entry(*id).or_default().insert(member.id);
             }

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_proto::{ChunkId, NodeId};
+use quorumfs_proto::{Chunk, ChunkId, NodeId};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -38,7 +38,7 @@ use crate::replication::PeerChunks;
 use crate::replication::placement::{Placement, PlacementSnapshot};
 use crate::wall_clock::unix_ms;
 use quorumfs_consensus::{AppliedEffects, Consensus};
-use quorumfs_content::ContentStore;
+use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_tasks::Tasks;
 
@@ -174,9 +174,20 @@ impl Recovery {
         self.effects_handled.fetch_add(1, Ordering::Release);
     }
 
-    /// Called after a copy of `id` was pushed to this node. A copy that replaces another node's and arrives after the
-    /// entry that refers to it is surplus, which [`Recovery::on_applied`] could not know.
-    pub async fn on_pushed(self: &Arc<Self>, id: ChunkId) {
+    /// Stores the copy of a new chunk that the leader gives to this node, which may be the leader itself.
+    ///
+    /// # Errors
+    /// Those of the content store.
+    pub async fn take_copy(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
+        let id = chunk.id();
+        self.content.put(chunk).await?;
+        self.note_if_surplus(id).await;
+        Ok(())
+    }
+
+    /// A copy that replaces another node's and arrives after the entry that refers to it is surplus, which
+    /// [`Recovery::on_applied`] could not know.
+    async fn note_if_surplus(self: &Arc<Self>, id: ChunkId) {
         if self.placement.should_hold(id) {
             return;
         }

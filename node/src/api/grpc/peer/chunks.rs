@@ -23,20 +23,15 @@ pub(super) fn store(
     parts: &Parts,
     requests: Streaming<wire::PutChunkRequest>,
 ) -> AnswerStream<wire::PutChunkResponse> {
-    let (content, recovery) = (parts.content.clone(), parts.recovery.clone());
+    let recovery = parts.recovery.clone();
     let answer = move |request: wire::PutChunkRequest| {
-        let (content, recovery) = (content.clone(), recovery.clone());
+        let recovery = recovery.clone();
         async move {
             let chunk = match Chunk::try_from(request) {
                 Ok(chunk) => chunk,
                 Err(malformed) => return put_status(malformed.status(), malformed.to_string()),
             };
-            let id = chunk.id();
-            let put = content.put(chunk).await;
-            if put.is_ok() {
-                recovery.on_pushed(id).await;
-            }
-            put_response(&put)
+            put_response(&recovery.take_copy(chunk).await)
         }
     };
     Box::pin(answer_calls(requests, CHUNKS_PER_STREAM_MAX, (), answer))
