@@ -13,5 +13,5 @@ for entry in fio:fio git:git python3:python3; do
   command -v "${entry%%:*}" >/dev/null || { apt-get update -qq; apt-get install -y -qq "${entry##*:}"; } >/dev/null
 done
 programs=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/release}
-[ -n "${QUORUMFS_BIN_DIR:-}" ] || cargo build --release --quiet --workspace --bins
+[ -n "${QUORUMFS_BIN_DIR:-}" ] || cargo build --release --quiet --workspace --exclude quorumfs-sim --bins
 exec python3 -B tests/bench/run --programs "$programs" "$@"

@@ -62,9 +62,10 @@ wait_writable() {
 # Builds the three programs as scripts/test.sh does, which then finds them: nearly as fast as a release, in half the time.
 build() {
   echo "building the programs (the first time five to ten minutes) …"
-  if [ -t 2 ]; then cargo build --bins; return; fi # Cargo shows how far it is.
+  local programs=(--bin quorumfs-node --bin quorumfs-mount --bin quorumfs)
+  if [ -t 2 ]; then cargo build "${programs[@]}"; return; fi # Cargo shows how far it is.
   local crates; crates=$(cargo tree --prefix none --edges normal,build | cut -d' ' -f1,2 | sort -u | wc -l)
-  cargo build --bins 2>&1 | awk -v all="$crates" '
+  cargo build "${programs[@]}" 2>&1 | awk -v all="$crates" '
     /^ *Compiling / { if (++built % 50 == 0) { print "  " built " of some " all " crates"; fflush() }; next }
     !/^ *(Finished|Downloading|Downloaded|Updating|Locking) / { print; fflush() }'
 }

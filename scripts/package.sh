@@ -15,7 +15,7 @@ export CARGO_TARGET_DIR=$target PATH=$PATH:$target/tools/bin
 
 command -v cargo-deb >/dev/null || cargo install --quiet --locked --debug --root "$target/tools" cargo-deb
 command -v help2man >/dev/null || apt-get install -y -qq help2man >/dev/null
-cargo build --profile "$profile" --bins
+cargo build --profile "$profile" --bin quorumfs-node --bin quorumfs-mount --bin quorumfs
 programs=$target/${profile/#dev/debug} made=$target/package
 rm -rf "$made"
 mkdir -p "$made"/man-{admin,mount,node} "$target/debian"

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Runs the tests. Needs root, because they mount; installs the packages that are missing.
 #
-#   scripts/test.sh                    builds everything once, runs the unit tests and a few whole clusters
+#   scripts/test.sh                    builds everything once, runs the unit tests, a few whole clusters and simulated storms
 #   scripts/test.sh all                everything: lints, documentation, all whole clusters and conformance suites, too
 #   scripts/test.sh rest               what `all` does after the first command
 #   scripts/test.sh soak [MINUTES]     all tests with new random choices, again and again for so long (60)
+#   scripts/test.sh storms [COUNT]     simulated storms with new seeds: so many, or until one finds something
 #   scripts/test.sh quick              lints, documentation, unit tests
 #   scripts/test.sh cluster [FILTER]   whole clusters, or only the tests whose names contain FILTER
 #
@@ -13,7 +14,10 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 part=${1:-first}
-case $part in first | all | rest | soak | quick | cluster) ;; *) sed -n '2,13s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
+case $part in first | all | rest | soak | storms | quick | cluster) ;; *) sed -n '2,13s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
+new_seed() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
+[ "$part" != storms ] ||
+  exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --findings 1
 [ "$(id -u)" = 0 ] || { echo "test.sh: the tests mount, which needs root: sudo scripts/test.sh $*" >&2; exit 1; }
 target=${CARGO_TARGET_DIR:-$PWD/target}
 # Settings for the programs are not meant for the tests.
@@ -130,11 +134,20 @@ build_earlier() {
 # Runs the tests that the filter $1 selects. Those of whole clusters limit their number by themselves (tests/src/sandbox.rs).
 run() { step "$2"; cargo nextest run --cargo-quiet --test-threads 6 -E "($1) and not $left_out"; }
 
-first() { build 0; run "not binary(cluster) or ($first_clusters)" "unit tests and a few whole clusters"; }
+# Runs storms of the simulation (tests/sim).
+storms() { step "simulated storms: $*"; "$target/debug/quorumfs-sim" "$@"; }
+
+first() {
+  build 0
+  run "not binary(cluster) or ($first_clusters)" "unit tests and a few whole clusters"
+  storms --count 30
+}
 rest() {
   lints
   install_tools
   build 1
+  storms --seed 31 --count 5 --twice
+  storms --seed 36 --count 45
   build_earlier
   run "binary(cluster) and not ($first_clusters)" "all other whole clusters"
   step "the model of the leases, and the imports"
@@ -154,9 +167,10 @@ case $part in
     build_earlier
     end=$((SECONDS + 60 * ${2:-60}))
     while [ $SECONDS -lt $end ]; do
-      seed=$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')
+      seed=$(new_seed)
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed
       run 'all()' "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed"
+      storms --seed "$seed" --count 200
     done
     ;;
 esac

@@ -46,7 +46,13 @@ pub fn binary(name: &str) -> PathBuf {
                 .current_dir(workspace_folder())
                 // The runner sets it. Build scripts that look at it would run again, and all that depends on them.
                 .env_remove("CARGO_MANIFEST_DIR")
-                .args(["build", "--quiet", "--bins"])
+                .args([
+                    "build",
+                    "--quiet",
+                    "--bin=quorumfs-node",
+                    "--bin=quorumfs-mount",
+                    "--bin=quorumfs",
+                ])
                 .arg("--target-dir")
                 .arg(target_folder());
             if folder.ends_with("release") {

@@ -1,0 +1,99 @@
+//! The functions of the C library that this crate replaces: those that a node and a client use to wait, to read a clock, to draw random
+//! bytes, and to reach the network and the disk. `nm -Du quorumfs-node` lists what is used.
+//!
+//! They take pointers apart and put them together; the world decides. A simulated descriptor means nothing to the kernel, so a function that
+//! is missing here fails with EBADF.
+//!
+//! Safety: each function trusts its arguments as far as the one that it replaces does.
+
+use std::ffi::{c_int, c_void};
+
+use crate::world::{Answer, DESCRIPTOR_FIRST};
+
+/// Calls the C library's own function.
+macro_rules! real {
+    ($name:ident($($argument:ident: $type:ty),*) -> $returned:ty) => {{
+        use std::sync::atomic::{AtomicPtr, Ordering::Relaxed};
+        // Not a `OnceLock`, which may wait by one of these functions.
+        static FOUND: AtomicPtr<std::ffi::c_void> = AtomicPtr::new(std::ptr::null_mut());
+        if FOUND.load(Relaxed).is_null() {
+            FOUND.store(libc::dlsym(libc::RTLD_NEXT, concat!(stringify!($name), "\0").as_ptr().cast()), Relaxed);
+        }
+        type Function = unsafe extern "C" fn($($type),*) -> $returned;
+        std::mem::transmute::<*mut std::ffi::c_void, Function>(FOUND.load(Relaxed))($($argument),*)
+    }};
+}
+
+/// Defines functions of the C library. The closure answers for a simulated thread, if the condition holds.
+///
+/// Variadic ones are given their longest list of arguments: Linux passes integers alike in both cases.
+macro_rules! replace {
+    ($(fn $name:ident($($argument:ident: $type:ty),*) -> $returned:ty $(where $condition:expr)? => $answer:expr;)*) => {$(
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $name($($argument: $type),*) -> $returned {
+            // SAFETY: see the module.
+            unsafe {
+                if $($condition &&)? let Some(call) = crate::scheduler::Call::begin() {
+                    return crate::calls::answer(call, $answer);
+                }
+                real!($name($($argument: $type),*) -> $returned)
+            }
+        }
+    )*};
+}
+
+mod descriptors;
+mod files;
+mod sockets;
+mod threads;
+
+/// What a function of the C library returns.
+trait Returned {
+    const FAILED: Self;
+    fn of(value: usize) -> Self;
+}
+
+impl Returned for c_int {
+    const FAILED: c_int = -1;
+    fn of(value: usize) -> c_int {
+        value as c_int
+    }
+}
+
+impl Returned for isize {
+    const FAILED: isize = -1;
+    fn of(value: usize) -> isize {
+        value as isize
+    }
+}
+
+impl Returned for *mut c_void {
+    const FAILED: *mut c_void = std::ptr::null_mut();
+    fn of(value: usize) -> *mut c_void {
+        value as *mut c_void
+    }
+}
+
+fn answer<R: Returned>(
+    mut call: crate::scheduler::Call,
+    work: impl FnOnce(&mut crate::scheduler::Call) -> Answer,
+) -> R {
+    let answer = work(&mut call);
+    drop(call);
+    answer.map(R::of).unwrap_or_else(|errno| {
+        // SAFETY: each thread has its errno.
+        unsafe { *libc::__errno_location() = errno };
+        R::FAILED
+    })
+}
+
+fn is_simulated(descriptor: c_int) -> bool {
+    descriptor >= DESCRIPTOR_FIRST
+}
+
+/// Joins the parts of a vectored write.
+unsafe fn gathered(parts: *const libc::iovec, count: c_int) -> Vec<u8> {
+    // SAFETY: `IoSlice` has the layout of `iovec`.
+    let parts = unsafe { std::slice::from_raw_parts(parts.cast::<std::io::IoSlice<'_>>(), count as usize) };
+    Vec::from_iter(parts.iter().map(|part| &**part)).concat()
+}

@@ -1,0 +1,82 @@
+//! Sockets: TCP over IPv4 that does not block. Other kinds and names of hosts are refused, so nothing reaches a real network.
+
+use std::ffi::{c_char, c_int, c_void};
+use std::net::SocketAddrV4;
+use std::slice::{from_raw_parts, from_raw_parts_mut};
+
+use libc::{sockaddr_in, socklen_t};
+
+use super::is_simulated;
+use crate::world::{Answer, Packet};
+
+replace! {
+    fn getaddrinfo(host: *const c_char, service: *const c_char, hints: *const c_void, found: *mut c_void) -> c_int =>
+        |_| Ok(libc::EAI_NONAME as usize);
+    fn socket(family: c_int, kind: c_int, protocol: c_int) -> c_int => |call| {
+        let host = call.caller.host;
+        match (family, kind & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK)) {
+            (libc::AF_INET, libc::SOCK_STREAM) => Ok(call.new_socket(host) as usize),
+            _ => Err(libc::EAFNOSUPPORT),
+        }
+    };
+    fn bind(socket: c_int, address: *const sockaddr_in, length: socklen_t) -> c_int where is_simulated(socket) => |call| {
+        let (local, wanted) = (&mut call.socket(socket)?.local, address_in(&*address));
+        *local = SocketAddrV4::new(*wanted.ip(), if wanted.port() == 0 { local.port() } else { wanted.port() });
+        Ok(0)
+    };
+    fn listen(socket: c_int, backlog: c_int) -> c_int where is_simulated(socket) => |call| {
+        call.socket(socket)?.backlog = Some([].into());
+        Ok(0)
+    };
+    fn accept4(socket: c_int, from: *mut sockaddr_in, length: *mut socklen_t, flags: c_int) -> c_int where is_simulated(socket) => |call| {
+        let accepted = call.socket(socket)?.backlog.as_mut().ok_or(libc::EINVAL)?.pop_front().ok_or(libc::EAGAIN)?;
+        tell(call.socket(accepted)?.remote, from, length)?;
+        Ok(accepted as usize)
+    };
+    fn connect(socket: c_int, to: *const sockaddr_in, length: socklen_t) -> c_int where is_simulated(socket) =>
+        |call| call.connect(socket, address_in(&*to));
+    fn getsockname(socket: c_int, address: *mut sockaddr_in, length: *mut socklen_t) -> c_int where is_simulated(socket) =>
+        |call| tell(Some(call.socket(socket)?.local), address, length);
+    fn getpeername(socket: c_int, address: *mut sockaddr_in, length: *mut socklen_t) -> c_int where is_simulated(socket) =>
+        |call| tell(call.socket(socket)?.remote, address, length);
+    fn setsockopt(socket: c_int, level: c_int, name: c_int, value: *const c_void, length: socklen_t) -> c_int where is_simulated(socket) =>
+        |_| Ok(0);
+    fn ioctl(socket: c_int, request: u64, argument: usize) -> c_int where is_simulated(socket) && request == libc::FIONBIO => |_| Ok(0);
+    fn getsockopt(socket: c_int, level: c_int, name: c_int, value: *mut c_int, length: *mut socklen_t) -> c_int where is_simulated(socket) => |call| {
+        if (level, name) != (libc::SOL_SOCKET, libc::SO_ERROR) {
+            return Err(libc::ENOPROTOOPT);
+        }
+        *value = call.socket(socket)?.error.unwrap_or(0);
+        Ok(0)
+    };
+    fn send(socket: c_int, bytes: *const u8, length: usize, flags: c_int) -> isize where is_simulated(socket) =>
+        |call| call.send(socket, from_raw_parts(bytes, length).to_vec());
+    fn recv(socket: c_int, buffer: *mut u8, length: usize, flags: c_int) -> isize where is_simulated(socket) && flags == 0 =>
+        |call| call.receive(socket, from_raw_parts_mut(buffer, length));
+    fn shutdown(socket: c_int, how: c_int) -> c_int where is_simulated(socket) => |call| call.send_packet(socket, Packet::End);
+}
+
+fn address_in(address: &sockaddr_in) -> SocketAddrV4 {
+    SocketAddrV4::new(
+        u32::from_be(address.sin_addr.s_addr).into(),
+        u16::from_be(address.sin_port),
+    )
+}
+
+unsafe fn tell(address: Option<SocketAddrV4>, to: *mut sockaddr_in, length: *mut socklen_t) -> Answer {
+    let address = address.ok_or(libc::ENOTCONN)?;
+    let told = sockaddr_in {
+        sin_family: libc::AF_INET as u16,
+        sin_port: address.port().to_be(),
+        sin_addr: libc::in_addr {
+            s_addr: address.ip().to_bits().to_be(),
+        },
+        sin_zero: [0; 8],
+    };
+    // SAFETY: as for getsockname(2).
+    unsafe {
+        to.write(told);
+        length.write(size_of::<sockaddr_in>() as socklen_t);
+    }
+    Ok(0)
+}

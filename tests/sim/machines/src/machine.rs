@@ -1,0 +1,241 @@
+//! What a test does with machines: starts programs on them, and breaks them.
+
+use std::net::Ipv4Addr;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use crate::disk::Disk;
+use crate::network::address_of;
+use crate::scheduler::{self, Call, Caller};
+use crate::world::{Activity, Host, Link, World};
+
+/// The wall clocks when a world begins, since 1970.
+const EPOCH: Duration = Duration::from_secs(1_800_000_000);
+/// As the main thread of a process has.
+const STACK_BYTES: usize = 8 << 20;
+
+/// What a machine is made of.
+#[derive(Clone, Copy, Debug)]
+pub struct Hardware {
+    /// The size of its disk.
+    pub disk_bytes: u64,
+    /// A flush takes from half of this to all of it, and now and then longer.
+    pub flush_time: Duration,
+    /// Whether its filesystem knows O_DIRECT.
+    pub writes_directly: bool,
+    /// Seconds of its clocks in one true second.
+    pub clock_rate: f64,
+}
+
+impl Default for Hardware {
+    fn default() -> Hardware {
+        Hardware {
+            disk_bytes: 512 << 20,
+            flush_time: Duration::from_millis(2),
+            writes_directly: true,
+            clock_rate: 1.0,
+        }
+    }
+}
+
+/// A machine with one address, one disk and at most one process. Only threads of its simulation may use it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Machine(usize);
+
+/// Runs `test` on the first machine of a new world, which stands still for ever afterwards. Libraries keep state for the whole
+/// process, so a seed repeats a run only if each has a process of its own.
+pub fn simulate<T: Send + 'static>(seed: u64, test: impl FnOnce() -> T + Send + 'static) -> T {
+    // A new thread has drawn no random number yet.
+    spawn(move || simulate_here(seed, test))
+        .join()
+        .unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+pub(crate) fn simulate_here<T>(seed: u64, test: impl FnOnce() -> T) -> T {
+    let mut world = World::new(seed);
+    let host = world.add_host("test", Hardware::default());
+    world.hosts[host].activity = Activity::Running;
+    let (thread, turn) = world.add_thread(host);
+    scheduler::give(&world.next_turn());
+    let world = &*Box::leak(Box::new(Mutex::new(world)));
+    stay_on_one_core();
+    scheduler::enter(Caller { world, thread, host }, &turn);
+    let result = catch_unwind(AssertUnwindSafe(test));
+    scheduler::freeze();
+    result.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// Returns the true time since the world began.
+pub fn elapsed() -> Duration {
+    call().now
+}
+
+fn call() -> Call {
+    Call::begin().expect("this thread belongs to a simulation")
+}
+
+fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> std::thread::JoinHandle<T> {
+    std::thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(work)
+        .expect("start a thread")
+}
+
+/// Makes the change from one thread to the next cheap: no other core is woken, and who hands on the turn may go to sleep first.
+fn stay_on_one_core() {
+    // SAFETY: both are plain data for which zeros are valid, and live longer than the calls. A refusal costs only time.
+    unsafe {
+        let mut cores = std::mem::zeroed();
+        libc::CPU_SET(libc::sched_getcpu().max(0) as usize, &mut cores);
+        libc::sched_setaffinity(0, size_of_val(&cores), &cores);
+        libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed());
+    }
+}
+
+impl World {
+    fn add_host(&mut self, name: &str, hardware: Hardware) -> usize {
+        self.hosts.push(Host {
+            name: name.to_owned(),
+            activity: Activity::Idle,
+            clock_rate: hardware.clock_rate,
+            epoch: EPOCH,
+            lag: Duration::ZERO,
+            disk: Disk::new(hardware.disk_bytes, hardware.writes_directly, hardware.flush_time),
+            port_last: 0,
+        });
+        self.hosts.len() - 1
+    }
+}
+
+impl Machine {
+    /// Adds a machine with an empty disk.
+    pub fn new(name: &str, hardware: Hardware) -> Machine {
+        Machine(call().add_host(name, hardware))
+    }
+
+    /// Returns the machine of this thread, if it is simulated.
+    pub fn current() -> Option<Machine> {
+        Call::begin().map(|call| Machine(call.caller.host))
+    }
+
+    /// Returns the name that it was given.
+    pub fn name(self) -> String {
+        call().hosts[self.0].name.clone()
+    }
+
+    /// Returns its address in the simulated network.
+    pub fn address(self) -> Ipv4Addr {
+        address_of(self.0)
+    }
+
+    /// Starts a process in place of the present one. It ends, with all its threads, when `main` returns.
+    pub fn start(self, main: impl FnOnce() + Send + 'static) {
+        self.kill();
+        let mut call = call();
+        call.hosts[self.0].activity = Activity::Running;
+        let (thread, turn) = call.add_thread(self.0);
+        let caller = Caller {
+            thread,
+            host: self.0,
+            ..call.caller
+        };
+        spawn(move || {
+            scheduler::enter(caller, &turn);
+            // The hook has told of a panic.
+            let _ = catch_unwind(AssertUnwindSafe(main));
+            self.kill();
+        });
+    }
+
+    /// Whether it has a process, which may be paused.
+    pub fn has_process(self) -> bool {
+        matches!(
+            call().hosts[self.0].activity,
+            Activity::Running | Activity::Paused
+        )
+    }
+
+    /// As SIGKILL: connections are closed, and what was written stays in the page cache.
+    pub fn kill(self) {
+        let world = &mut *call();
+        world.threads.retain(|_, thread| thread.host != self.0);
+        world.runnable.retain(|thread| world.threads.contains_key(thread));
+        world
+            .futexes
+            .retain(|(_, thread)| world.threads.contains_key(thread));
+        while let Some((open, _)) = world.descriptors.iter().find(|(_, open)| open.host == self.0) {
+            world.close(*open).expect("it is open");
+        }
+        world.hosts[self.0].activity = Activity::Idle;
+    }
+
+    /// Nobody is told, and what was not flushed is lost or torn. The next process brings the power back.
+    pub fn cut_power(self) {
+        self.kill();
+        let world = &mut *call();
+        world.flights.retain(|_, flight| flight.hosts.0 != self.0);
+        world.hosts[self.0].activity = Activity::WithoutPower;
+        world.hosts[self.0].disk.lose_power(&mut world.random);
+    }
+
+    /// As SIGSTOP and SIGCONT.
+    pub fn set_paused(self, is_paused: bool) {
+        if self.has_process() {
+            call().hosts[self.0].activity = if is_paused {
+                Activity::Paused
+            } else {
+                Activity::Running
+            };
+        }
+    }
+
+    /// From now on some of its threads wait up to so long for a processor when they are woken.
+    pub fn set_lag(self, lag: Duration) {
+        call().hosts[self.0].lag = lag;
+    }
+
+    /// Sets its wall clock so far ahead of where it would be, or behind.
+    pub fn set_clock_error(self, error_s: i64) {
+        call().hosts[self.0].epoch = Duration::from_secs(EPOCH.as_secs().saturating_add_signed(error_s));
+    }
+
+    /// Changes the way from this machine to another, not the way back.
+    pub fn set_link(self, to: Machine, link: Link) {
+        call().links.insert((self.0, to.0), link);
+    }
+
+    /// Changes [`Hardware::flush_time`].
+    pub fn set_flush_time(self, time: Duration) {
+        call().hosts[self.0].disk.flush_time = time;
+    }
+
+    /// Makes flushes at or below a path slow, so that those of other files overtake them.
+    pub fn set_stalling(self, below: Option<&Path>) {
+        call().hosts[self.0].disk.stalling = below.map(Path::to_owned);
+    }
+
+    /// Lets another program fill the disk until so much is free; `None` removes its files.
+    pub fn fill_disk(self, free_bytes: Option<u64>) {
+        let disk = &mut call().hosts[self.0].disk;
+        disk.foreign_bytes = 0;
+        disk.foreign_bytes = free_bytes.map_or(0, |left| disk.free_bytes().saturating_sub(left));
+    }
+
+    /// Removes all files.
+    pub fn wipe_disk(self) {
+        call().hosts[self.0].disk.wipe();
+    }
+
+    /// Flips a bit in what was written at or below a path. Returns the file and the offset, if there is any.
+    pub fn flip_bit(self, below: &Path) -> Option<(PathBuf, u64)> {
+        let world = &mut *call();
+        world.hosts[self.0].disk.flip_bit(below, &mut world.random)
+    }
+
+    /// Returns a checksum of all names and bytes on its disk.
+    pub fn disk_checksum(self) -> u32 {
+        call().hosts[self.0].disk.checksum()
+    }
+}

@@ -1,0 +1,243 @@
+//! TCP as programs see it: the bytes of one connection arrive in order or not at all, and connections overtake each other.
+//!
+//! A lost packet is sent again after a growing pause. Acknowledgements are not simulated, so over a link that is cut in one direction
+//! requests arrive and their answers do not.
+
+use std::collections::VecDeque;
+use std::ffi::c_int;
+use std::io::Read as _;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
+
+use libc::{EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT, EPOLLRDHUP};
+use rand::RngExt as _;
+
+use crate::world::{Activity, Answer, Flight, Object, Packet, Socket, World};
+
+/// The first pause before a lost packet is sent again, as in Linux; it doubles so many times.
+const RESEND_PAUSE: Duration = Duration::from_millis(200);
+const RESEND_DOUBLINGS_MAX: u32 = 4;
+/// Most bytes that are sent and not read.
+const WINDOW_BYTES: usize = 2 << 20;
+const PORT_FIRST: u16 = 32_768;
+
+/// Returns the address of a machine, in a range that is set aside for documentation.
+pub fn address_of(host: usize) -> Ipv4Addr {
+    Ipv4Addr::new(192, 0, 2, host as u8)
+}
+
+impl Socket {
+    fn at(local: SocketAddrV4) -> Socket {
+        Socket {
+            local,
+            remote: None,
+            peer: None,
+            backlog: None,
+            received: VecDeque::new(),
+            unread_bytes: 0,
+            is_at_end: false,
+            error: None,
+        }
+    }
+
+    /// Returns what epoll(7) says of it.
+    pub fn events(&self) -> c_int {
+        let is_called = self.backlog.as_ref().is_some_and(|backlog| !backlog.is_empty());
+        let cases = [
+            (is_called || !self.received.is_empty(), EPOLLIN),
+            (self.peer.is_some() && self.unread_bytes < WINDOW_BYTES, EPOLLOUT),
+            (self.is_at_end, EPOLLIN | EPOLLRDHUP),
+            (self.error.is_some(), EPOLLIN | EPOLLOUT | EPOLLERR | EPOLLHUP),
+        ];
+        cases
+            .iter()
+            .filter(|(holds, _)| *holds)
+            .fold(0, |all, (_, events)| all | events)
+    }
+}
+
+impl World {
+    pub fn new_socket(&mut self, host: usize) -> c_int {
+        let port = &mut self.hosts[host].port_last;
+        *port = port.wrapping_add(1).max(PORT_FIRST);
+        let local = SocketAddrV4::new(address_of(host), *port);
+        self.open(host, Object::Socket(Socket::at(local)))
+    }
+
+    pub fn socket(&mut self, descriptor: c_int) -> Answer<&mut Socket> {
+        match self.object(descriptor)? {
+            Object::Socket(socket) => Ok(socket),
+            _ => Err(libc::ENOTSOCK),
+        }
+    }
+
+    pub fn connect(&mut self, descriptor: c_int, to: SocketAddrV4) -> Answer {
+        if !to.ip().is_loopback() && !(0..self.hosts.len()).any(|host| address_of(host) == *to.ip()) {
+            return Err(libc::EHOSTUNREACH);
+        }
+        self.socket(descriptor)?.remote = Some(to);
+        self.send_packet(descriptor, Packet::Connect(to))?;
+        Err(libc::EINPROGRESS)
+    }
+
+    pub fn send(&mut self, descriptor: c_int, mut bytes: Vec<u8>) -> Answer {
+        let socket = self.socket(descriptor)?;
+        if socket.error.is_some() {
+            return Err(libc::EPIPE);
+        }
+        if socket.events() & EPOLLOUT == 0 {
+            return Err(libc::EAGAIN);
+        }
+        bytes.truncate(WINDOW_BYTES - socket.unread_bytes);
+        let length = bytes.len();
+        socket.unread_bytes += length;
+        self.send_packet(descriptor, Packet::Data(bytes))?;
+        Ok(length)
+    }
+
+    pub fn receive(&mut self, descriptor: c_int, buffer: &mut [u8]) -> Answer {
+        let socket = self.socket(descriptor)?;
+        if socket.received.is_empty() && !socket.is_at_end {
+            return Err(socket.error.unwrap_or(libc::EAGAIN));
+        }
+        let length = buffer.len().min(socket.received.len());
+        socket
+            .received
+            .read_exact(&mut buffer[..length])
+            .expect("so many are there");
+        if let Some(peer) = socket.peer
+            && let Ok(sender) = self.socket(peer)
+        {
+            let was_full = sender.unread_bytes == WINDOW_BYTES;
+            sender.unread_bytes -= length;
+            if was_full {
+                self.notify(peer, EPOLLOUT);
+            }
+        }
+        Ok(length)
+    }
+
+    /// Closes a descriptor of any kind; the other end of a connection is told.
+    pub fn close(&mut self, descriptor: c_int) -> Answer {
+        if let Ok(socket) = self.socket(descriptor) {
+            let last = if socket.received.is_empty() {
+                Packet::End
+            } else {
+                Packet::Reset
+            };
+            let waiting = socket.backlog.take().unwrap_or_default();
+            if socket.peer.is_some() {
+                self.send_packet(descriptor, last)?;
+            }
+            for connection in waiting {
+                self.close(connection)?;
+            }
+        }
+        self.unwatch(descriptor);
+        let closed = self.descriptors.remove(&descriptor).ok_or(libc::EBADF)?;
+        if let Object::File(file) = closed.object {
+            self.hosts[closed.host].disk.close(file.inode);
+        }
+        Ok(0)
+    }
+
+    pub fn send_packet(&mut self, from: c_int, packet: Packet) -> Answer {
+        let socket = self.socket(from)?;
+        let (remote, to) = (*socket.remote.ok_or(libc::ENOTCONN)?.ip(), socket.peer);
+        let host = self.descriptors[&from].host;
+        let hosts = (
+            host,
+            if remote.is_loopback() {
+                host
+            } else {
+                remote.octets()[3].into()
+            },
+        );
+        self.launch(hosts, from, to, packet);
+        Ok(0)
+    }
+
+    fn launch(&mut self, hosts: (usize, usize), from: c_int, to: Option<c_int>, packet: Packet) {
+        let link = self.links.get(&hosts).copied().unwrap_or_default();
+        let arrival = self.now + self.about(link.delay);
+        let flight = self.flights.entry(from).or_insert(Flight {
+            hosts,
+            packets: VecDeque::new(),
+            losses: 0,
+        });
+        flight.packets.push_back((arrival, to, packet));
+        if flight.packets.len() == 1 {
+            self.at(arrival, move |world| world.land(from));
+        }
+    }
+
+    /// Delivers the first packet that is on its way from a socket, or loses it.
+    fn land(&mut self, from: c_int) {
+        let Some(mut flight) = self.flights.remove(&from) else {
+            return;
+        };
+        let hosts = flight.hosts;
+        let loss = self.links.get(&hosts).map_or(0.0, |link| link.loss);
+        let mut earliest = self.now;
+        if self.hosts[hosts.1].activity == Activity::WithoutPower || self.random.random_bool(loss) {
+            earliest += RESEND_PAUSE * (1 << flight.losses.min(RESEND_DOUBLINGS_MAX));
+            flight.losses += 1;
+        } else if let Some((_, to, packet)) = flight.packets.pop_front() {
+            flight.losses = 0;
+            let is_reset = matches!(packet, Packet::Reset);
+            if self.deliver(hosts.1, from, to, packet).is_none() && !is_reset {
+                let nobody = self.new_descriptor();
+                self.launch((hosts.1, hosts.0), nobody, Some(from), Packet::Reset);
+            }
+        }
+        if let Some((arrival, ..)) = flight.packets.front() {
+            self.at(earliest.max(*arrival), move |world| world.land(from));
+            self.flights.insert(from, flight);
+        }
+    }
+
+    /// Returns nothing if nobody takes the packet.
+    fn deliver(&mut self, host: usize, from: c_int, to: Option<c_int>, packet: Packet) -> Option<()> {
+        let to = match packet {
+            Packet::Connect(address) => self.listener_at(host, address.port())?,
+            _ => to?,
+        };
+        let socket = self.socket(to).ok()?;
+        match packet {
+            Packet::Connect(address) => {
+                let remote = Some(self.socket(from).ok()?.local);
+                let accepted = self.open(
+                    host,
+                    Object::Socket(Socket {
+                        remote,
+                        peer: Some(from),
+                        ..Socket::at(address)
+                    }),
+                );
+                self.socket(to).ok()?.backlog.as_mut()?.push_back(accepted);
+                self.send_packet(accepted, Packet::Accepted).ok()?;
+            }
+            Packet::Accepted => socket.peer = Some(from),
+            Packet::Data(bytes) => socket.received.extend(bytes),
+            Packet::End => socket.is_at_end = true,
+            Packet::Reset if socket.peer.is_none() => socket.error = Some(libc::ECONNREFUSED),
+            Packet::Reset => socket.error = Some(libc::ECONNRESET),
+        }
+        let events = self.socket(to).ok()?.events();
+        self.notify(to, events);
+        Some(())
+    }
+
+    fn listener_at(&self, host: usize, port: u16) -> Option<c_int> {
+        self.descriptors
+            .iter()
+            .find_map(|(number, descriptor)| match &descriptor.object {
+                Object::Socket(socket)
+                    if socket.backlog.is_some() && (descriptor.host, socket.local.port()) == (host, port) =>
+                {
+                    Some(*number)
+                }
+                _ => None,
+            })
+    }
+}

@@ -1,0 +1,53 @@
+//! What `#[tokio::test(crate = "quorumfs_machines")]` calls in place of tokio: the test runs on one simulated machine, with sockets on
+//! loopback and a folder for temporary files. So no time-out in it depends on how busy the real machine is.
+
+use std::convert::Infallible;
+
+use crate::machine::simulate_here;
+
+/// A runtime that is built only in the simulation. Its methods are those of [`tokio::runtime::Builder`].
+#[derive(Debug)]
+pub struct Builder {
+    workers: Option<usize>,
+}
+
+impl Builder {
+    /// For one thread.
+    pub fn new_current_thread() -> Builder {
+        Builder { workers: None }
+    }
+
+    /// For two workers, however many cores there are.
+    pub fn new_multi_thread() -> Builder {
+        Builder { workers: Some(2) }
+    }
+
+    /// Everything is enabled in any case.
+    pub fn enable_all(self) -> Builder {
+        self
+    }
+
+    /// Leaves the building to [`Builder::block_on`].
+    pub fn build(self) -> Result<Builder, Infallible> {
+        Ok(self)
+    }
+
+    /// Runs `test` under the seed `QUORUMFS_TEST_SEED`.
+    pub fn block_on<T>(self, test: impl Future<Output = T>) -> T {
+        let seed =
+            std::env::var("QUORUMFS_TEST_SEED").map_or(1, |seed| seed.parse().expect("the seed is a number"));
+        eprintln!("QUORUMFS_TEST_SEED={seed}");
+        simulate_here(seed, || {
+            std::fs::create_dir_all(std::env::temp_dir()).expect("make the folder for temporary files");
+            let runtime = match self.workers {
+                None => tokio::runtime::Builder::new_current_thread().enable_all().build(),
+                Some(count) => tokio::runtime::Builder::new_multi_thread()
+                    .worker_threads(count)
+                    .enable_all()
+                    .build(),
+            };
+            // Its threads stand still with the world.
+            Box::leak(Box::new(runtime.expect("start a runtime"))).block_on(test)
+        })
+    }
+}

@@ -1,0 +1,240 @@
+//! Lets one thread of a world run at a time. A thread that must wait chooses the next one by the seed, and moves the time on if none can
+//! run.
+//!
+//! A thread that was killed is never chosen again. It runs no destructor, and what it has allocated stays until the process ends.
+
+use std::cell::Cell;
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use rand::RngExt as _;
+
+use crate::world::{Activity, Host, Thread, World};
+
+/// Time of each turn, so that a loop that never sleeps does not stop the clocks.
+const TURN: Duration = Duration::from_micros(5);
+/// The share of wake-ups that wait for a processor on a busy machine.
+const LAGGING_SHARE: f64 = 0.05;
+/// The monotonic clocks when the world begins; programs subtract from them.
+const UPTIME_FIRST: Duration = Duration::from_secs(100_000);
+
+/// A thread of a world.
+#[derive(Clone, Copy)]
+pub struct Caller {
+    pub world: &'static Mutex<World>,
+    pub thread: usize,
+    pub host: usize,
+}
+
+thread_local! {
+    /// Empty in other threads, and during a call: what the simulation itself asks of the C library is real.
+    static CALLER: Cell<Option<Caller>> = const { Cell::new(None) };
+    static EXIT: Exit = const { Exit };
+}
+
+/// A system call in progress.
+pub struct Call {
+    pub caller: Caller,
+    /// Empty while another thread runs.
+    world: Option<MutexGuard<'static, World>>,
+}
+
+impl Call {
+    /// Begins a call if this thread is a simulated one.
+    pub fn begin() -> Option<Call> {
+        CALLER.take().map(|caller| Call {
+            caller,
+            world: caller.world.lock().ok(),
+        })
+    }
+
+    pub fn host(&mut self) -> &mut Host {
+        let host = self.caller.host;
+        &mut self.hosts[host]
+    }
+
+    /// Reads a clock of the caller's machine.
+    pub fn clock(&mut self, clock: libc::clockid_t) -> Duration {
+        let (now, host) = (self.now, self.host());
+        let first = match clock {
+            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => host.epoch,
+            _ => UPTIME_FIRST,
+        };
+        first + now.mul_f64(host.clock_rate)
+    }
+
+    /// Lets others run until this thread is woken, or until `limit` has passed on its machine.
+    pub fn wait(&mut self, limit: Option<Duration>) {
+        self.switch(limit);
+        self.lag();
+    }
+
+    /// Lets others run now and then, if the machine is busy.
+    pub fn lag(&mut self) {
+        let lag = self.host().lag;
+        if !lag.is_zero() && self.random.random_bool(LAGGING_SHARE) {
+            let lag = self.about(lag);
+            self.switch(Some(lag));
+        }
+    }
+
+    /// Like [`Call::wait`], but never late.
+    pub fn switch(&mut self, limit: Option<Duration>) {
+        let id = self.caller.thread;
+        let rate = self.host().clock_rate;
+        let end = limit.and_then(|limit| {
+            self.now
+                .checked_add(Duration::try_from_secs_f64(limit.as_secs_f64() / rate).ok()?)
+        });
+        let timeout = end.map(|end| self.at(end, move |world| world.wake(id)));
+        // It is gone if it has ended its own process.
+        let turn = self.threads.get_mut(&id).map_or_else(Arc::default, |thread| {
+            (thread.waits, thread.timeout) = (true, timeout);
+            thread.turn.clone()
+        });
+        let next = self.next_turn();
+        self.hand_on(&turn, &next);
+    }
+
+    /// Lets a thread of this machine that was just woken run before any other, this one included.
+    pub fn make_way_for(&mut self, woken: usize) {
+        let Caller { thread, host, .. } = self.caller;
+        if self.threads[&woken].host == host {
+            self.runnable.retain(|other| *other != woken);
+            self.runnable.push(thread);
+            let [turn, next] = [thread, woken].map(|id| self.threads[&id].turn.clone());
+            self.hand_on(&turn, &next);
+        }
+    }
+
+    fn hand_on(&mut self, turn: &AtomicU32, next: &AtomicU32) {
+        if !std::ptr::eq(next, turn) {
+            self.world = None;
+            give(next);
+            take(turn);
+            self.world = self.caller.world.lock().ok();
+        }
+    }
+}
+
+impl Deref for Call {
+    type Target = World;
+
+    fn deref(&self) -> &World {
+        self.world.as_ref().expect("no call has panicked")
+    }
+}
+
+impl DerefMut for Call {
+    fn deref_mut(&mut self) -> &mut World {
+        self.world.as_mut().expect("no call has panicked")
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.world = None;
+        CALLER.set(Some(self.caller));
+    }
+}
+
+impl World {
+    /// Notes a thread that is about to begin. Returns its number, and where it waits for its turn.
+    pub fn add_thread(&mut self, host: usize) -> (usize, Arc<AtomicU32>) {
+        let (id, turn) = (self.number() as usize, Arc::<AtomicU32>::default());
+        let thread = Thread {
+            host,
+            turn: turn.clone(),
+            handle: 0,
+            waits: false,
+            timeout: None,
+            joiner: None,
+        };
+        self.threads.insert(id, thread);
+        self.runnable.push(id);
+        (id, turn)
+    }
+
+    /// Chooses who runs next.
+    pub fn next_turn(&mut self) -> Arc<AtomicU32> {
+        self.now += TURN;
+        loop {
+            while let Some(due) = self
+                .events
+                .first_entry()
+                .filter(|first| first.key().0 <= self.now)
+            {
+                due.remove()(self);
+            }
+            let count = self.runnable.len();
+            let first = self.random.random_range(0..count.max(1));
+            let may_run =
+                |at: &usize| self.hosts[self.threads[&self.runnable[*at]].host].activity == Activity::Running;
+            if let Some(at) = (first..count).chain(0..first).find(may_run) {
+                return self.threads[&self.runnable.swap_remove(at)].turn.clone();
+            }
+            self.now = self
+                .events
+                .keys()
+                .next()
+                .expect("deadlock: all threads wait for ever")
+                .0;
+        }
+    }
+}
+
+/// Makes this new thread a simulated one; returns at its first turn.
+pub fn enter(caller: Caller, turn: &AtomicU32) {
+    take(turn);
+    // The destructors of thread-local values run in reverse order, so all others still run in this thread's turn.
+    EXIT.with(|_| ());
+    CALLER.set(Some(caller));
+}
+
+/// Leaves the world without handing on the turn: nothing happens there any more.
+pub fn freeze() {
+    CALLER.set(None);
+}
+
+struct Exit;
+
+impl Drop for Exit {
+    fn drop(&mut self) {
+        let Some(mut call) = Call::begin() else { return };
+        let id = call.caller.thread;
+        if let Some(joiner) = call.threads.remove(&id).and_then(|thread| thread.joiner) {
+            call.wake(joiner);
+        }
+        let next = call.next_turn();
+        drop(call);
+        freeze();
+        give(&next);
+    }
+}
+
+/// Wakes the thread that waits for `turn`. Not by `Thread::unpark`, which the code under test uses for itself.
+pub fn give(turn: &AtomicU32) {
+    turn.store(1, Ordering::Release);
+    futex(turn, libc::FUTEX_WAKE, 1);
+}
+
+fn take(turn: &AtomicU32) {
+    while turn.swap(0, Ordering::Acquire) == 0 {
+        futex(turn, libc::FUTEX_WAIT, 0);
+    }
+}
+
+fn futex(word: &AtomicU32, operation: i32, value: u32) {
+    // SAFETY: the word lives longer than the call, and there is no time-out to read.
+    unsafe {
+        libc::syscall(
+            libc::SYS_futex,
+            word.as_ptr(),
+            operation | libc::FUTEX_PRIVATE_FLAG,
+            value,
+            0_usize,
+        )
+    };
+}

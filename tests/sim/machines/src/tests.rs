@@ -1,0 +1,162 @@
+//! The machines break as real ones do: a simulation on them proves no more than that.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt as _;
+use std::sync::mpsc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+
+use crate::{Hardware, Link, Machine, elapsed, simulate};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn machine() -> Machine {
+    Machine::new("machine", Hardware::default())
+}
+
+fn on<T: Send + 'static>(machine: Machine, work: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, result) = mpsc::channel();
+    machine.start(move || sender.send(work()).unwrap());
+    result.recv().unwrap()
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(work)
+}
+
+#[test]
+fn a_seed_decides_the_order_of_threads_and_their_random_numbers() {
+    let race = || {
+        let (sender, results) = mpsc::channel();
+        for number in 0..8 {
+            let sender = sender.clone();
+            let hashed = || Vec::from_iter(HashSet::<u8>::from_iter(0..20));
+            std::thread::spawn(move || sender.send((number, (rand::random::<u64>(), hashed()))));
+        }
+        results.iter().take(8).collect::<(Vec<_>, Vec<_>)>()
+    };
+    let [first, again, other] = [1, 1, 2].map(|seed| simulate(seed, race));
+    assert_eq!(first, again);
+    assert!(first.0 != other.0 && first.1 != other.1);
+}
+
+#[test]
+fn each_machine_has_its_clock_which_runs_on_while_its_process_is_paused() {
+    simulate(1, || {
+        let fast = Machine::new(
+            "fast",
+            Hardware {
+                clock_rate: 2.0,
+                ..Hardware::default()
+            },
+        );
+        on(fast, || sleep(2 * HOUR));
+        assert_eq!(elapsed().as_secs(), 3600);
+        let (sender, slept) = mpsc::channel();
+        fast.start(move || {
+            let start = Instant::now();
+            sleep(4 * HOUR);
+            sender.send(start.elapsed()).unwrap();
+        });
+        sleep(HOUR);
+        fast.set_paused(true);
+        assert!(slept.recv_timeout(9 * HOUR).is_err());
+        fast.set_paused(false);
+        assert_eq!((slept.recv().unwrap() + HOUR / 2).as_secs() / 3600, 20);
+    });
+}
+
+#[test]
+fn a_loss_of_power_keeps_what_was_flushed_and_tears_the_rest() {
+    let after = |seed, fail: fn(Machine)| {
+        simulate(seed, move || {
+            let machine = machine();
+            on(machine, || {
+                let file = File::create("/file").unwrap();
+                file.write_all_at(&[1; 2048], 0).unwrap();
+                file.sync_all().unwrap();
+                File::open("/").unwrap().sync_all().unwrap();
+                file.write_all_at(&[2; 1024], 0).unwrap();
+                File::create("/new").unwrap().sync_all().unwrap();
+            });
+            fail(machine);
+            let (bytes, has_new) = on(machine, || {
+                (fs::read("/file").unwrap(), fs::exists("/new").unwrap())
+            });
+            assert_eq!(bytes[1024..], [1; 1024]);
+            (bytes[0], bytes[512], has_new)
+        })
+    };
+    let outcomes = |fail| BTreeSet::from_iter((0..200).map(|seed| after(seed, fail)));
+    assert_eq!(outcomes(Machine::kill), [(2, 2, true)].into());
+    assert_eq!(outcomes(Machine::cut_power).len(), 8);
+}
+
+#[test]
+fn a_full_disk_takes_as_much_as_is_removed() {
+    simulate(1, || {
+        fs::write("/old", [1; 8192]).unwrap();
+        Machine::current().unwrap().fill_disk(Some(0));
+        assert_eq!(fs::write("/new", [1]).unwrap_err().kind(), ErrorKind::StorageFull);
+        fs::remove_file("/old").unwrap();
+        fs::write("/new", [1; 8192]).unwrap();
+    });
+}
+
+#[test]
+fn a_connection_waits_out_a_cut_and_learns_of_a_kill_but_not_of_a_loss_of_power() {
+    async fn echo_of(server: Machine) -> TcpStream {
+        server.start(move || {
+            block_on(async {
+                let listener = TcpListener::bind((server.address(), 7)).await.unwrap();
+                let (mut from, mut to) = listener.accept().await.unwrap().0.into_split();
+                tokio::io::copy(&mut from, &mut to).await.unwrap();
+            });
+        });
+        TcpStream::connect((server.address(), 7)).await.unwrap()
+    }
+    simulate(1, || {
+        block_on(async {
+            let (server, here) = (machine(), Machine::current().unwrap());
+            let mut stream = echo_of(server).await;
+            server.set_link(
+                here,
+                Link {
+                    loss: 1.0,
+                    ..Link::default()
+                },
+            );
+            stream.write_u8(42).await.unwrap();
+            assert!(timeout(HOUR, stream.read_u8()).await.is_err());
+            server.set_link(here, Link::default());
+            assert_eq!(stream.read_u8().await.unwrap(), 42);
+            server.kill();
+            assert_eq!(
+                stream.read_u8().await.unwrap_err().kind(),
+                ErrorKind::UnexpectedEof
+            );
+            let refused = TcpStream::connect((server.address(), 7)).await;
+            assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+
+            let mut stream = echo_of(server).await;
+            server.cut_power();
+            stream.write_u8(42).await.unwrap();
+            assert!(timeout(HOUR, stream.read_u8()).await.is_err());
+            server.start(|| ());
+            assert_eq!(
+                stream.read_u8().await.unwrap_err().kind(),
+                ErrorKind::ConnectionReset
+            );
+        });
+    });
+}

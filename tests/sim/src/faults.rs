@@ -1,0 +1,314 @@
+//! What each kind of fault does, and how it ends. Faults overlap, so one may end another early; when all have ended, everything runs.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use quorumfs_machines::{Link, Machine};
+use quorumfs_node_parts::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
+use rand::seq::SliceRandom as _;
+use rand::{random_bool, random_range};
+use serde_json::json;
+
+use crate::calls::cut_power_at_next_commit;
+use crate::mounts::Mounts;
+use crate::nodes::{DATA_FOLDER, Node, Nodes};
+use crate::plan::{Fault, one_of, some_flush_time};
+use crate::story::tell_fault;
+use crate::time::{sleep_ms, sleep_up_to, some_time, wait_until};
+
+/// Longer than leases and elections take.
+const LASTS_MS_MAX: u64 = 6_000;
+
+pub struct Faults<'a> {
+    pub nodes: &'a Nodes,
+    pub mounts: &'static Mounts,
+}
+
+async fn a_while() {
+    sleep_up_to(LASTS_MS_MAX).await;
+}
+
+fn names(machines: &[Machine]) -> String {
+    Vec::from_iter(machines.iter().map(|machine| machine.name())).join(" ")
+}
+
+fn cut() -> Link {
+    Link {
+        loss: 1.0,
+        ..Link::default()
+    }
+}
+
+/// Changes the links from some machines to others while `meanwhile` lasts.
+async fn with_links(from: &[Machine], to: &[Machine], link: Link, meanwhile: impl Future<Output = ()>) {
+    let pairs = || {
+        from.iter().flat_map(|one| {
+            to.iter()
+                .filter(move |other| one != *other)
+                .map(move |other| (one, other))
+        })
+    };
+    tell_fault(format_args!("from {} to {}: {link:?}", names(from), names(to)));
+    pairs().for_each(|(one, other)| one.set_link(*other, link));
+    meanwhile.await;
+    pairs().for_each(|(one, other)| one.set_link(*other, Link::default()));
+}
+
+async fn both_ways(some: &[Machine], others: &[Machine], link: Link, meanwhile: impl Future<Output = ()>) {
+    with_links(some, others, link, with_links(others, some, link, meanwhile)).await;
+}
+
+async fn paused(machine: Machine, meanwhile: impl Future<Output = ()>) {
+    tell_fault(format_args!("{} is paused", machine.name()));
+    machine.set_paused(true);
+    meanwhile.await;
+    machine.set_paused(false);
+}
+
+fn flip_bits(machine: Machine, part: &str, count: usize) {
+    for (file, offset) in (0..count).filter_map(|_| machine.flip_bit(&Path::new(DATA_FOLDER).join(part))) {
+        tell_fault(format_args!(
+            "{}: a bit flips at {offset} of {}",
+            machine.name(),
+            file.display()
+        ));
+    }
+}
+
+impl Faults<'_> {
+    /// Returns when the fault has ended.
+    pub async fn strike(&self, fault: Fault) {
+        let node = match self.nodes.leader().await {
+            Some((leader, _)) if random_bool(0.5) => leader,
+            _ => one_of(&self.nodes.members()),
+        };
+        let mount = one_of(&self.mounts.machines);
+        let victim = match fault {
+            Fault::MountCrash | Fault::MountAway | Fault::MountLongAway => mount,
+            Fault::ClockJump | Fault::OneWay | Fault::BadLinks | Fault::Busy if random_bool(0.4) => mount,
+            _ => node.machine,
+        };
+        tell_fault(format_args!("{fault:?} at {}", victim.name()));
+        self.strike_at(fault, node, victim).await;
+        tell_fault(format_args!("{fault:?} at {} is over", victim.name()));
+    }
+
+    fn members(&self) -> Vec<Machine> {
+        self.nodes.members().iter().map(|node| node.machine).collect()
+    }
+
+    async fn strike_at(&self, fault: Fault, node: &'static Node, victim: Machine) {
+        let (members, alone) = (self.members(), [victim]);
+        let all = [&members[..], &self.mounts.machines].concat();
+        let is_with_victim = |machine: &Machine| *machine == victim || random_bool(0.4);
+        match fault {
+            Fault::Kill => self.down(node, Machine::kill).await,
+            Fault::PowerCut => self.down(node, Machine::cut_power).await,
+            Fault::Wipe => {
+                cut_power_at_next_commit(&alone).await;
+                // Another fault may have started it again.
+                victim.cut_power();
+                self.down(node, Machine::wipe_disk).await;
+            }
+            Fault::Terminate => {
+                wait_until("a node ends after SIGTERM", async || {
+                    node.terminate();
+                    ensure!(!victim.has_process(), "{} runs", victim.name());
+                    Ok(())
+                })
+                .await;
+                self.down(node, |_| ()).await;
+            }
+            Fault::Blackout => {
+                match random_bool(0.5) {
+                    true => members.into_iter().for_each(Machine::cut_power),
+                    false => {
+                        let part = Path::new(DATA_FOLDER).join(one_of(&[LOG_FOLDER, CONTENT_FOLDER]));
+                        members
+                            .iter()
+                            .for_each(|machine| machine.set_stalling(Some(&part)));
+                        cut_power_at_next_commit(&members).await;
+                        members.iter().for_each(|machine| machine.set_stalling(None));
+                    }
+                }
+                // Who comes back first decides what is kept.
+                futures::future::join_all(
+                    self.nodes
+                        .members()
+                        .into_iter()
+                        .map(|node| self.down(node, |_| ())),
+                )
+                .await;
+            }
+            Fault::BlackoutAtElection => self.blackout_at_election().await,
+            Fault::Pause => paused(victim, a_while()).await,
+            Fault::Isolation => both_ways(&alone, &all, cut(), a_while()).await,
+            Fault::Partition => {
+                let (some, others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_with_victim);
+                both_ways(&some, &others, cut(), a_while()).await;
+            }
+            Fault::OneWay if random_bool(0.5) => with_links(&alone, &all, cut(), a_while()).await,
+            Fault::OneWay => with_links(&all, &alone, cut(), a_while()).await,
+            Fault::CutPair => both_ways(&alone, &[one_of(&all)], cut(), a_while()).await,
+            Fault::BadLinks => {
+                let link = Link {
+                    delay: some_time(500),
+                    loss: one_of(&[0.0, 0.02, 0.2]),
+                };
+                both_ways(&alone, &all, link, a_while()).await;
+            }
+            Fault::ClockJump => {
+                victim.set_clock_error(one_of(&[-86_400, -100, -2, 2, 100, 86_400]));
+                a_while().await;
+                victim.set_clock_error(0);
+            }
+            Fault::Busy => {
+                victim.set_lag(some_time(300));
+                a_while().await;
+                victim.set_lag(std::time::Duration::ZERO);
+            }
+            Fault::SlowDisks => {
+                let slow = Vec::from_iter(members.into_iter().filter(is_with_victim));
+                tell_fault(format_args!("slow: {}", names(&slow)));
+                slow.iter()
+                    .for_each(|machine| machine.set_flush_time(some_time(2_500)));
+                a_while().await;
+                slow.iter()
+                    .for_each(|machine| machine.set_flush_time(some_flush_time()));
+            }
+            Fault::FullDisks => {
+                let full = Vec::from_iter(members.into_iter().filter(is_with_victim));
+                tell_fault(format_args!("full: {}", names(&full)));
+                full.iter()
+                    .for_each(|machine| machine.fill_disk(Some(one_of(&[0, 64 << 10, 10 << 20]))));
+                a_while().await;
+                full.iter().for_each(|machine| machine.fill_disk(None));
+            }
+            Fault::MountCrash => {
+                // A silent end costs a minute, until the session lapses.
+                if random_bool(0.1) {
+                    victim.cut_power()
+                } else {
+                    victim.kill()
+                }
+                sleep_up_to(2_000).await;
+                self.mounts.revive_all();
+            }
+            Fault::MountAway | Fault::MountLongAway => {
+                let away = sleep_ms(random_range(if fault == Fault::MountAway {
+                    0..LASTS_MS_MAX
+                } else {
+                    58_000..80_000
+                }));
+                match random_bool(0.5) {
+                    true => paused(victim, away).await,
+                    false => both_ways(&alone, &all, cut(), away).await,
+                }
+            }
+            Fault::FlippedBits => {
+                flip_bits(
+                    victim,
+                    one_of(&[LOG_FOLDER, METADATA_FILE, CONTENT_FOLDER]),
+                    random_range(1..10),
+                );
+                if random_bool(0.5) {
+                    self.down(node, Machine::kill).await;
+                }
+            }
+            Fault::RottenMajority => self.rot_majority().await,
+            Fault::Members => self.change_members().await,
+        }
+    }
+
+    async fn down(&self, node: &'static Node, how: fn(Machine)) {
+        how(node.machine);
+        a_while().await;
+        self.nodes.revive(node);
+    }
+
+    /// A node that forgets its vote does harm only if it is asked again in the same term, which a storm hardly ever meets. So this looks at
+    /// the votes themselves: who was elected, a majority remembers.
+    async fn blackout_at_election(&self) {
+        let Some((old, old_term)) = self.nodes.leader().await else {
+            return;
+        };
+        let members = self.members();
+        members
+            .iter()
+            .for_each(|machine| machine.set_flush_time(std::time::Duration::from_millis(150)));
+        old.machine.kill();
+        let mut elected = old_term;
+        for _ in 0..60 {
+            sleep_ms(50).await;
+            if let Some((_, term)) = self.nodes.leader().await.filter(|(_, term)| *term > old_term) {
+                elected = term;
+                break;
+            }
+        }
+        for machine in &members {
+            machine.cut_power();
+            machine.set_flush_time(some_flush_time());
+        }
+        with_links(&members, &members, cut(), async {
+            self.nodes.revive_all();
+            sleep_ms(1_000).await;
+            let terms = Vec::from_iter(
+                self.nodes
+                    .get_all("/status")
+                    .await
+                    .iter()
+                    .flatten()
+                    .filter_map(|status| status["term"].as_u64()),
+            );
+            let behind = terms.iter().filter(|term| **term < elected).count();
+            assert!(
+                behind <= members.len() / 2,
+                "a leader was elected in term {elected}, and the nodes remember {terms:?}"
+            );
+        })
+        .await;
+    }
+
+    /// The leader is spared, at a moment at which it has all entries: nodes without metadata cannot lead, and elect no node that is behind.
+    async fn rot_majority(&self) {
+        let members = self.members();
+        both_ways(&self.mounts.machines, &members, cut(), sleep_ms(3_000)).await;
+        let Some((leader, _)) = self.nodes.leader().await else {
+            return;
+        };
+        members.iter().for_each(|machine| machine.kill());
+        let others = members.iter().filter(|machine| **machine != leader.machine);
+        others
+            .take(members.len() / 2 + 1)
+            .for_each(|machine| flip_bits(*machine, METADATA_FILE, 20));
+        self.nodes.revive_all();
+    }
+
+    async fn change_members(&self) {
+        let mut staying = Vec::from_iter(self.nodes.all);
+        if self.nodes.members().len() < staying.len() {
+            return self.nodes.set_members(staying);
+        }
+        staying.shuffle(&mut rand::rng());
+        let leaving = staying.split_off(3);
+        let request = json!({ "slots": Vec::from_iter(leaving.iter().map(|node| node.slot)) });
+        tell_fault(format_args!("to be removed: {request}"));
+        wait_until("two members are removed", async || {
+            let answer = self
+                .nodes
+                .post(one_of(&staying), "/membership/remove", &request)
+                .await;
+            for node in &staying {
+                let view = self.nodes.get(node, "/membership").await?;
+                ensure!(
+                    view["members"].as_array().map(Vec::len) == Some(staying.len()),
+                    "{answer:?}, {view}"
+                );
+            }
+            Ok(())
+        })
+        .await;
+        self.nodes.set_members(staying);
+        leaving.iter().for_each(|node| node.machine.cut_power());
+    }
+}

@@ -1,0 +1,398 @@
+//! Calls by path on the real filesystem of a mount. This stands where the kernel and the FUSE edge do, and caches nothing.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, ready};
+use futures::{FutureExt as _, TryFutureExt as _};
+use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder};
+use quorumfs_fs::{
+    Durability, Filesystem, FsOptions, Handle, HoldsNames, Leased, Order, Reader, WantedLock, WritePosition,
+};
+use quorumfs_machines::elapsed;
+use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, RenameMode};
+use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
+use quorumfs_proto::{Attributes, FsError, InodeNumber};
+use quorumfs_tasks::Tasks;
+
+use crate::calls::{blocking_call, call, note_commit};
+use crate::content;
+
+pub type Outcome<T = ()> = Result<T, FsError>;
+type Mounted = Filesystem<HoldsNames<Leased<Client>>>;
+
+/// The longest request of the kernel.
+const REQUEST_BYTES: usize = 1 << 20;
+
+/// One mount, from its start to its end.
+pub struct Mount {
+    /// No other mount of the storm has it.
+    pub number: u32,
+    pub durability: Durability,
+    pub fs: Arc<Mounted>,
+    client: Client,
+}
+
+struct NoKernel(Weak<Mounted>);
+
+impl LeaseHolder for NoKernel {
+    fn recall(&self, _index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+        let released = recalled.iter().map(|recalled| recalled.inode).collect();
+        match self.0.upgrade() {
+            Some(fs) => fs.recall_content(recalled).map(|()| released).boxed(),
+            None => ready(released).boxed(),
+        }
+    }
+
+    fn forget_all(&self) -> BoxFuture<'static, bool> {
+        ready(true).boxed()
+    }
+
+    fn commit_all(&self) -> BoxFuture<'static, ()> {
+        let fs = self.0.upgrade();
+        quorumfs_tasks::spawn(async move { fs?.commit_all().await.ok() })
+            .map(drop)
+            .boxed()
+    }
+}
+
+impl Mount {
+    pub async fn new(addresses: Vec<String>, durability: Durability) -> Mount {
+        let tasks = Arc::new(Tasks::default());
+        let options = ClientOptions {
+            addresses,
+            connect_timeout: Duration::from_secs(600),
+            tasks: tasks.clone(),
+            ..ClientOptions::default()
+        };
+        let client = Client::connect(options).await.expect("a mount starts");
+        let options = FsOptions {
+            durability,
+            ..FsOptions::default()
+        };
+        let fs = Filesystem::new(HoldsNames::new(Leased::new(client.clone())), options, &tasks);
+        fs.cluster().take_leases(Box::new(NoKernel(Arc::downgrade(&fs))));
+        Mount {
+            number: content::unique(),
+            durability,
+            fs,
+            client,
+        }
+    }
+
+    /// Whether what has returned is durable.
+    pub fn is_strict(&self) -> bool {
+        self.durability == Durability::Close
+    }
+
+    pub async fn unmount(&self) -> Outcome {
+        let flushed = call("umount".to_owned(), self.fs.flush_all().boxed_local()).await;
+        self.client.close().await;
+        flushed
+    }
+
+    async fn walk(&self, path: &str) -> Outcome<InodeNumber> {
+        let mut inode = self.fs.root();
+        for name in path.split('/').skip(1) {
+            inode = self.fs.lookup(inode, name.as_bytes()).await?.inode;
+        }
+        Ok(inode)
+    }
+
+    /// Makes a call on a name in a directory.
+    async fn at<T: std::fmt::Debug>(
+        &self,
+        verb: &str,
+        path: &str,
+        work: impl AsyncFnOnce(InodeNumber, &[u8]) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let (parent, name) = path.rsplit_once('/').expect("paths begin with a slash");
+        call(
+            format!("{verb} {path}"),
+            async { work(self.walk(parent).await?, name.as_bytes()).await }.boxed_local(),
+        )
+        .await
+    }
+
+    /// Makes a call on an inode.
+    pub async fn on<T: std::fmt::Debug>(
+        &self,
+        verb: &str,
+        path: &str,
+        work: impl AsyncFnOnce(InodeNumber) -> Outcome<T>,
+    ) -> Outcome<T> {
+        call(
+            format!("{verb} {path}"),
+            async { work(self.walk(path).await?).await }.boxed_local(),
+        )
+        .await
+    }
+
+    pub async fn stat<T: std::fmt::Debug>(&self, path: &str, field: fn(Attributes) -> T) -> Outcome<T> {
+        self.at("stat", path, async |parent, name| {
+            self.fs.lookup(parent, name).await.map(field)
+        })
+        .await
+    }
+
+    pub async fn chown(&self, path: &str, uid: u32) -> Outcome {
+        let changes = AttributeChanges {
+            uid: Some(uid),
+            ..AttributeChanges::default()
+        };
+        self.on(&format!("chown {uid}"), path, async |inode| {
+            self.fs.set_attributes(inode, None, changes).await.map(drop)
+        })
+        .await
+    }
+
+    /// The kernel looks a name up before it makes it, and a mount holds back only what it knows to be free.
+    async fn require_free(&self, parent: InodeNumber, name: &[u8]) -> Outcome {
+        match self.fs.lookup(parent, name).await {
+            Err(FsError::NotFound) => Ok(()),
+            found => found.and(Err(FsError::Exists)),
+        }
+    }
+
+    pub async fn mkdir(&self, path: &str) -> Outcome {
+        let new = NewInode {
+            kind: NewKind::Directory,
+            mode: 0o755,
+            uid: 0,
+            gid: 0,
+        };
+        self.at("mkdir", path, async |parent, name| {
+            self.require_free(parent, name).await?;
+            self.fs.make_node(parent, name, new, 0).await.map(drop)
+        })
+        .await
+    }
+
+    /// Removes a file or an empty directory.
+    pub async fn remove(&self, path: &str) -> Outcome {
+        self.at("remove", path, async |parent, name| {
+            match self.fs.lookup(parent, name).await?.kind {
+                quorumfs_proto::FileKind::Directory => self.fs.remove_directory(parent, name).await,
+                _ => self.fs.unlink(parent, name).await,
+            }
+        })
+        .await
+    }
+
+    pub async fn rename(&self, from: &str, to: &str) -> Outcome {
+        let (from_parent, from_name) = from.rsplit_once('/').expect("paths begin with a slash");
+        self.at(&format!("rename {from}"), to, async |parent, name| {
+            self.walk(from).await?;
+            let _either = self.require_free(parent, name).await;
+            self.fs
+                .rename(
+                    self.walk(from_parent).await?,
+                    from_name.as_bytes(),
+                    parent,
+                    name,
+                    RenameMode::Replace,
+                )
+                .await
+                .map(drop)
+        })
+        .await
+    }
+
+    pub async fn list(&self, path: &str) -> Outcome<Vec<String>> {
+        self.on("list", path, async |directory| {
+            let (mut names, mut after) = (Vec::new(), 0);
+            loop {
+                let page = self.fs.list_directory(directory, after).await?;
+                after = page.entries.last().map_or(after, |last| last.cookie);
+                names.extend(
+                    page.entries
+                        .iter()
+                        .map(|entry| String::from_utf8_lossy(entry.name.as_bytes()).into_owned()),
+                );
+                if page.end {
+                    return Ok(names);
+                }
+            }
+        })
+        .await
+    }
+
+    /// Opens a file, uses it, and closes it in any case. O_EXCL creates it.
+    pub async fn with_file<T>(
+        &self,
+        path: &str,
+        flags: i32,
+        work: impl AsyncFnOnce(&File<'_>) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let file = File {
+            fs: &self.fs,
+            path,
+            handle: self.open(path, flags).await?,
+        };
+        let result = work(&file).boxed_local().await;
+        let closed = file.close().await;
+        result.and_then(|value| closed.and(Ok(value)))
+    }
+
+    async fn open(&self, path: &str, flags: i32) -> Outcome<Handle> {
+        let creates = flags & libc::O_EXCL != 0;
+        self.at(
+            if creates { "create" } else { "open" },
+            path,
+            async |parent, name| {
+                if creates {
+                    self.require_free(parent, name).await?;
+                    return Ok(self
+                        .fs
+                        .create(parent, name, 0o644, 0, 0, flags.into())
+                        .await?
+                        .1
+                        .handle);
+                }
+                loop {
+                    match self
+                        .fs
+                        .open(self.fs.lookup(parent, name).await?.inode, flags.into())
+                        .await
+                    {
+                        // The name was replaced long after the look-up.
+                        Err(FsError::Stale) => crate::time::sleep_ms(1).await,
+                        opened => return Ok(opened?.handle),
+                    }
+                }
+            },
+        )
+        .await
+    }
+
+    pub async fn create(&self, path: &str, value: u32, length: usize) -> Outcome {
+        self.with_file(path, libc::O_WRONLY | libc::O_EXCL, async |file| {
+            file.write(value, length).await
+        })
+        .await
+    }
+
+    pub async fn read(&self, path: &str) -> Outcome<Vec<u32>> {
+        self.with_file(path, libc::O_RDONLY, async |file| file.read().await)
+            .await
+    }
+}
+
+pub struct File<'a> {
+    fs: &'a Arc<Mounted>,
+    path: &'a str,
+    handle: Handle,
+}
+
+impl File<'_> {
+    async fn call<T: std::fmt::Debug>(
+        &self,
+        verb: &str,
+        work: impl Future<Output = Outcome<T>>,
+    ) -> Outcome<T> {
+        let began = elapsed();
+        let result = call(format!("{verb} {}", self.path), work.boxed_local()).await;
+        if verb != "read" && elapsed() > began {
+            note_commit();
+        }
+        result
+    }
+
+    /// Writes the content of `value` at the start.
+    pub async fn write(&self, value: u32, length: usize) -> Outcome {
+        let bytes = content::of(value, length);
+        for at in (0..length).step_by(REQUEST_BYTES) {
+            self.send(
+                value,
+                WritePosition::At(at as u64),
+                bytes.slice(at..length.min(at + REQUEST_BYTES)),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    pub async fn append(&self, value: u32, length: usize) -> Outcome {
+        let offset = self.fs.known_attributes(self.handle)?.size;
+        self.send(
+            value,
+            WritePosition::End {
+                offset,
+                more_bytes: None,
+            },
+            content::of(value, length),
+        )
+        .await
+    }
+
+    async fn send(&self, value: u32, at: WritePosition, bytes: bytes::Bytes) -> Outcome {
+        let writing = self
+            .fs
+            .write(self.handle, at, bytes, Privileges::Keep, Order::default());
+        self.call(&format!("write {value} to"), writing)
+            .map_ok(drop)
+            .await
+    }
+
+    /// Reads and checks all of it; returns the values of its pieces.
+    pub async fn read(&self) -> Outcome<Vec<u32>> {
+        self.call("read", async {
+            let mut bytes = Vec::new();
+            loop {
+                let part = self
+                    .fs
+                    .read(
+                        self.handle,
+                        bytes.len() as u64,
+                        REQUEST_BYTES as u32,
+                        Order::default(),
+                        Reader::default(),
+                    )
+                    .await?;
+                bytes.extend_from_slice(&part);
+                if part.len() < REQUEST_BYTES {
+                    return Ok(content::values_in(self.path, &bytes));
+                }
+            }
+        })
+        .await
+    }
+
+    pub async fn fsync(&self) -> Outcome {
+        self.call("fsync", self.fs.fsync(self.handle)).await
+    }
+
+    pub async fn lock(&self) -> Outcome {
+        let wanted = WantedLock {
+            owner: LockOwner::Flock(self.handle),
+            range: LockRange::WHOLE,
+            mode: LockMode::Exclusive,
+            process: 1,
+        };
+        blocking_call(
+            &format!("lock {}", self.path),
+            self.fs.lock(self.handle, wanted, true).boxed_local(),
+        )
+        .await
+    }
+
+    pub async fn unlock(&self) -> Outcome {
+        self.call(
+            "unlock",
+            self.fs
+                .unlock(self.handle, LockOwner::Flock(self.handle), LockRange::WHOLE),
+        )
+        .await
+    }
+
+    async fn close(self) -> Outcome {
+        self.call("close", async {
+            self.fs
+                .flush(self.handle)
+                .await
+                .and(self.fs.release(self.handle).await)
+        })
+        .await
+    }
+}

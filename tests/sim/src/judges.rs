@@ -1,0 +1,108 @@
+//! What must become true of the nodes by itself, once a storm is over (P7, P8).
+
+use anyhow::{Context as _, ensure};
+use serde_json::{Value, json};
+
+use crate::nodes::Nodes;
+use crate::time::wait_until;
+
+fn number(of: &Value, pointer: &str) -> anyhow::Result<u64> {
+    of.pointer(pointer)
+        .and_then(Value::as_u64)
+        .with_context(|| format!("no {pointer} in {of}"))
+}
+
+/// Every member votes, follows one leader and can be written through.
+pub async fn all_take_part(nodes: &Nodes) {
+    wait_until("all members take part (P7)", async || {
+        let all = nodes.get_all("/status").await?;
+        for status in &all {
+            let (node, role) = (&status["node"], &status["role"]);
+            ensure!(status["writable"] == true, "{node}: {}", status["reason"]);
+            ensure!(role == "leader" || role == "follower", "{node} is {role}");
+            ensure!(status["leader"] == all[0]["leader"], "{node} has another leader");
+            ensure!(
+                status["members"].as_array().map(Vec::len) == Some(all.len()),
+                "{node} knows {}",
+                status["members"]
+            );
+        }
+        Ok(())
+    })
+    .await;
+}
+
+/// Each chunk that a file names is on as many nodes as it should be, and no other is anywhere.
+pub async fn chunks_are_in_place(nodes: &Nodes) {
+    wait_until("the nodes hold what is named and nothing else (P7)", async || {
+        let (all, mut held) = (nodes.get_all("/recovery/status").await?, 0);
+        for status in &all {
+            ensure!(
+                status["missing_chunks"] == 0 && status["named_chunks"] == all[0]["named_chunks"],
+                "{status}"
+            );
+            held += number(status, "/held_chunks")?;
+        }
+        let (named, copies) = (number(&all[0], "/named_chunks")?, number(&all[0], "/copies")?);
+        ensure!(held == named * copies, "{held} copies of {named} chunks");
+        Ok(())
+    })
+    .await;
+}
+
+/// All nodes have the same metadata at one index.
+pub async fn states_are_equal(nodes: &Nodes) {
+    let after = wait_until("a node tells its index", async || {
+        number(&nodes.get(nodes.members()[0], "/status").await?, "/applied_index")
+    })
+    .await;
+    wait_until("all nodes have made a digest of their state", async || {
+        let all = nodes.get_all("/repair/audit").await?;
+        if all.iter().all(|audit| {
+            audit["index"].as_u64() > Some(after)
+                && audit["index"] == all[0]["index"]
+                && audit["sha256"].is_string()
+        }) {
+            assert!(
+                all.iter().all(|audit| audit["sha256"] == all[0]["sha256"]),
+                "the states differ: {}",
+                json!(all)
+            );
+            return Ok(());
+        }
+        nodes
+            .post(nodes.members()[0], "/repair/audit", &json!({}))
+            .await?;
+        anyhow::bail!("{}", json!(all))
+    })
+    .await;
+}
+
+/// After all files were removed and all mounts have ended, only the nodes' own sessions are left.
+pub async fn nothing_is_left(nodes: &Nodes) {
+    wait_until("nothing is left (P8)", async || {
+        let all = nodes.get_all("/status").await?;
+        for status in &all {
+            let (slot, chunks) = (&status["node"]["slot"], &status["chunks"]);
+            ensure!(
+                chunks["held"] == 0 && chunks["named"] == 0,
+                "node-{slot} has chunks: {chunks}"
+            );
+            ensure!(
+                number(status, "/snapshots/count")? == 0,
+                "node-{slot} has snapshots"
+            );
+        }
+        let leader = all
+            .iter()
+            .find(|status| status["is_leader"] == true)
+            .context("nobody leads")?;
+        ensure!(
+            number(leader, "/sessions")? <= all.len() as u64,
+            "{} sessions",
+            leader["sessions"]
+        );
+        Ok(())
+    })
+    .await;
+}

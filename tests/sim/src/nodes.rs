@@ -1,0 +1,208 @@
+//! The nodes of a storm: whole daemons, which are started with flags and asked by REST, as an administrator does it.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Parser as _;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quorumfs_machines::Machine;
+use quorumfs_node::server::{StartAgain, serve};
+use quorumfs_node_parts::config::Settings;
+use serde_json::Value;
+use tokio::net::TcpListener;
+use tokio::sync::Notify;
+
+use crate::plan::{Fault, Plan, some_hardware};
+use crate::story::tell;
+use crate::time::sleep_ms;
+
+pub const DATA_FOLDER: &str = "/data";
+const SLOTS: usize = 5;
+/// A node that has not answered a question by then is taken to be away.
+const ANSWER_TIME: Duration = Duration::from_millis(200);
+const ORDER_TIME: Duration = Duration::from_secs(15);
+
+pub struct Node {
+    pub slot: usize,
+    pub machine: Machine,
+    flags: String,
+    /// SIGTERM for its present process.
+    terminate: Mutex<Arc<Notify>>,
+    /// Why its last process ended, if nobody asked for that.
+    failure: Mutex<Option<anyhow::Error>>,
+}
+
+fn grpc_address(machine: &Machine) -> String {
+    format!("{}:7000", machine.address())
+}
+
+impl Node {
+    fn start(&'static self) {
+        let terminate = Arc::new(Notify::new());
+        *self.terminate.lock() = terminate.clone();
+        self.machine.start(move || {
+            let config = Settings::parse_from(self.flags.split_whitespace())
+                .resolve()
+                .expect("valid settings");
+            let runtime = tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()
+                .expect("start a runtime");
+            let ended = runtime.block_on(async {
+                let (grpc, http) = (
+                    TcpListener::bind(config.listen_grpc).await?,
+                    TcpListener::bind(config.listen_http).await?,
+                );
+                serve(config, grpc, http, terminate.notified_owned().boxed()).await
+            });
+            runtime.shutdown_timeout(Duration::from_secs(1));
+            *self.failure.lock() = ended.err();
+        });
+    }
+
+    pub fn terminate(&self) {
+        self.terminate.lock().notify_one();
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("http://{}:8000{path}", self.machine.address())
+    }
+}
+
+pub struct Nodes {
+    pub all: &'static [Node],
+    /// Those that are meant to run.
+    members: RefCell<Vec<&'static Node>>,
+    http: reqwest::Client,
+}
+
+impl Nodes {
+    /// Starts the founders.
+    pub fn start(plan: &Plan) -> Nodes {
+        let machines =
+            Vec::from_iter((1..=SLOTS).map(|slot| Machine::new(&format!("node-{slot}"), some_hardware())));
+        let founders = Vec::from_iter(machines[..plan.founders].iter().map(grpc_address)).join(",");
+        let node = |(slot, machine): (usize, Machine)| {
+            let others = match slot <= plan.founders {
+                true => format!("--members {founders}"),
+                false => format!("--join {founders} --grpc {}", grpc_address(&machine)),
+            };
+            let flags = format!(
+                "quorumfs-node --slot {slot} {others} --data {DATA_FOLDER} --http {}:8000 --open --insecure-plaintext --ntp none \
+                 --usual-schedule false --sweep-interval-s 2 --scrub-interval-s 10",
+                machine.address()
+            );
+            Node {
+                slot,
+                machine,
+                flags,
+                terminate: Mutex::default(),
+                failure: Mutex::default(),
+            }
+        };
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .build()
+            .expect("make a client");
+        let nodes = Nodes {
+            all: Vec::from_iter((1..).zip(machines).map(node)).leak(),
+            members: RefCell::default(),
+            http,
+        };
+        nodes.set_members(nodes.all[..plan.founders].iter().collect());
+        nodes
+    }
+
+    pub fn addresses(&self) -> Vec<String> {
+        self.all.iter().map(|node| grpc_address(&node.machine)).collect()
+    }
+
+    pub fn members(&self) -> Vec<&'static Node> {
+        self.members.borrow().clone()
+    }
+
+    pub fn set_members(&self, members: Vec<&'static Node>) {
+        self.members.replace(members);
+        self.revive_all();
+    }
+
+    /// Starts a member that does not run.
+    pub fn revive(&self, node: &'static Node) {
+        if !node.machine.has_process() && self.members().iter().any(|member| member.slot == node.slot) {
+            node.start();
+        }
+    }
+
+    pub fn revive_all(&self) {
+        self.all.iter().for_each(|node| self.revive(node));
+    }
+
+    /// Starts nodes again that have ended, as they do themselves or systemd does. Only a bad disk excuses a failure.
+    pub async fn supervise(&self, plan: &Plan) {
+        loop {
+            sleep_ms(200).await;
+            for node in self.all {
+                let Some(failure) = node.failure.lock().take() else {
+                    continue;
+                };
+                let told = format!("node-{} has ended: {failure:#}", node.slot);
+                let is_damaged = plan.has(Fault::FlippedBits) || plan.has(Fault::RottenMajority);
+                let is_excused = match failure.downcast_ref() {
+                    Some(StartAgain::AsItWas(_)) => true,
+                    Some(_) => is_damaged,
+                    None => is_damaged || plan.has(Fault::FullDisks),
+                };
+                assert!(is_excused, "{told}");
+                tell(told);
+                self.revive(node);
+            }
+        }
+    }
+
+    pub async fn get(&self, node: &Node, path: &str) -> anyhow::Result<Value> {
+        answer_to(self.http.get(node.url(path)).timeout(ANSWER_TIME)).await
+    }
+
+    pub async fn post(&self, node: &Node, path: &str, body: &Value) -> anyhow::Result<Value> {
+        answer_to(self.http.post(node.url(path)).json(body).timeout(ORDER_TIME)).await
+    }
+
+    /// Returns the answers of all members.
+    pub async fn get_all(&self, path: &str) -> anyhow::Result<Vec<Value>> {
+        join_all(self.members().into_iter().map(|node| self.get(node, path)))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    /// Returns the node that says that it leads in the latest term, and that term.
+    pub async fn leader(&self) -> Option<(&'static Node, u64)> {
+        let claim = async |node| {
+            let status = self
+                .get(node, "/status")
+                .await
+                .ok()
+                .filter(|status| status["is_leader"] == true)?;
+            Some((node, status["term"].as_u64()?))
+        };
+        let running = self
+            .members()
+            .into_iter()
+            .filter(|node| node.machine.has_process());
+        join_all(running.map(claim))
+            .await
+            .into_iter()
+            .flatten()
+            .max_by_key(|(_, term)| *term)
+    }
+}
+
+async fn answer_to(request: reqwest::RequestBuilder) -> anyhow::Result<Value> {
+    let response = request.send().await?;
+    anyhow::ensure!(response.status().is_success(), "{}", response.text().await?);
+    Ok(response.json().await?)
+}

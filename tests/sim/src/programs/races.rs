@@ -1,0 +1,105 @@
+//! Mounts make the same name at the same moment, by `mkdir` or O_EXCL: one of them wins, is told so, and keeps it (P4, P5).
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use quorumfs_machines::elapsed;
+use quorumfs_proto::FsError;
+
+use super::{Program, Work};
+use crate::files::Mount;
+use crate::time::sleep_ms;
+
+const PATH: &str = "/races";
+const ROUND_MS: u64 = 300;
+
+#[derive(Debug, Default, Clone)]
+struct Round {
+    /// Mounts that have begun, and were not told that the name is taken.
+    runners: Vec<u32>,
+    winner: Option<u32>,
+}
+
+#[derive(Default)]
+pub struct Races(Mutex<BTreeMap<u64, Round>>);
+
+fn is_for_file(round: u64) -> bool {
+    !round.is_multiple_of(3)
+}
+
+impl Program for Races {
+    fn path(&self) -> &'static str {
+        PATH
+    }
+
+    fn needs_session(&self) -> bool {
+        true
+    }
+
+    fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+        Box::pin(mount.mkdir(PATH))
+    }
+
+    fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+        Box::pin(async {
+            // What it holds back may be refused after it has returned.
+            if !mount.is_strict() {
+                return mount.list(PATH).await.map(drop);
+            }
+            let now_ms = elapsed().as_millis() as u64;
+            let number = now_ms / ROUND_MS + 1;
+            sleep_ms(number * ROUND_MS - now_ms).await;
+            self.0
+                .lock()
+                .entry(number)
+                .or_default()
+                .runners
+                .push(mount.number);
+            let path = format!("{PATH}/{number}");
+            let made = match is_for_file(number) {
+                true => mount.create(&path, mount.number, 100).await,
+                false => mount.mkdir(&path).await,
+            };
+            let mut rounds = self.0.lock();
+            let round = rounds.entry(number).or_default();
+            match made {
+                Ok(()) => assert!(
+                    round.winner.replace(mount.number).is_none(),
+                    "P5: two mounts have made {path}"
+                ),
+                // The name was taken while this mount was away with it, or its session has ended.
+                Err(FsError::Io) if is_for_file(number) && round.runners.len() > 1 => {}
+                Err(FsError::Exists) => {
+                    let at = round.runners.iter().position(|runner| *runner == mount.number);
+                    round.runners.swap_remove(at.expect("it has begun"));
+                    assert!(
+                        !round.runners.is_empty(),
+                        "P4: all were told that another has made {path}"
+                    );
+                }
+                Err(_) => return made,
+            }
+            Ok(())
+        })
+    }
+
+    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+        Box::pin(async {
+            let (names, rounds) = (mount.list(PATH).await?, self.0.lock().clone());
+            for (number, round) in rounds {
+                let (Some(winner), path) = (round.winner, format!("{PATH}/{number}")) else {
+                    continue;
+                };
+                assert!(names.contains(&number.to_string()), "P1: {path} is gone");
+                if is_for_file(number) {
+                    assert_eq!(
+                        mount.read(&path).await?,
+                        [winner],
+                        "P5: {path} is not the winner's"
+                    );
+                }
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,134 @@
+//! Runs many seeds, each in a process of its own, and reports their findings.
+
+use std::io::Write as _;
+use std::num::NonZero;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
+
+use nix::sys::resource::{Resource, setrlimit};
+
+use crate::Arguments;
+use crate::story::{FAULT, FINDING};
+
+/// A storm that computes for so long is in a loop. Not time on a clock, which a busy machine could pass.
+const PROCESSOR_S_MAX: u64 = 600;
+/// One thread runs at a time, and memory that is given back to the kernel is wanted again at once.
+const ALLOCATOR: &str =
+    "glibc.malloc.arena_max=1:glibc.malloc.top_pad=67108864:glibc.malloc.mmap_threshold=33554432";
+
+pub fn run(arguments: &Arguments) -> ExitCode {
+    let start = Instant::now();
+    let [begun, passed, failed] = [0; 3].map(AtomicU64::new);
+    let work = || {
+        while failed.load(Relaxed) < arguments.findings.get() {
+            let number = begun.fetch_add(1, Relaxed);
+            if number >= arguments.count.get() {
+                return;
+            }
+            let seed = arguments.seed.wrapping_add(number);
+            match judge(seed, arguments) {
+                Ok(has_run) => passed.fetch_add(has_run.into(), Relaxed),
+                Err(finding) => {
+                    say(&format!("seed {seed}: {finding}"));
+                    failed.fetch_add(1, Relaxed)
+                }
+            };
+        }
+    };
+    let jobs = arguments.jobs.or(std::thread::available_parallelism().ok());
+    std::thread::scope(|scope| (0..jobs.map_or(1, NonZero::get)).for_each(|_| drop(scope.spawn(work))));
+    let (passed, failed) = (passed.into_inner(), failed.into_inner());
+    let per_minute = (passed + failed) as f64 * 60.0 / start.elapsed().as_secs_f64();
+    say(&format!(
+        "seeds from {}: {passed} passed, {failed} failed; {per_minute:.0} a minute",
+        arguments.seed
+    ));
+    if passed + failed == 0 {
+        say("no plan has all words of --with: check their spelling, or raise --count");
+        return ExitCode::FAILURE;
+    }
+    if failed == 0 {
+        return ExitCode::SUCCESS;
+    }
+    let program = std::env::args().next().unwrap_or_default();
+    say(&format!(
+        "`{program} --seed SEED --trace ''` repeats a storm and tells its story"
+    ));
+    ExitCode::FAILURE
+}
+
+/// Returns whether the seed was run, or its finding.
+fn judge(seed: u64, arguments: &Arguments) -> Result<bool, String> {
+    let (story, verdict) = run_one(seed, arguments)?;
+    if story.is_empty() {
+        return verdict.and(Ok(false));
+    }
+    if let Some(text) = &arguments.trace {
+        say(&Vec::from_iter(
+            story
+                .lines()
+                .filter(|line| line.contains(text) || line.contains(FAULT)),
+        )
+        .join("\n"));
+    }
+    if arguments.twice {
+        let (again, _) = run_one(seed, arguments)?;
+        if story != again {
+            let (one, other) = story
+                .lines()
+                .zip(again.lines())
+                .find(|(one, other)| one != other)
+                .unwrap_or_default();
+            return Err(format!("two runs differ:\n{one}\n{other}"));
+        }
+    }
+    verdict.and(Ok(true))
+}
+
+/// Returns the story of a seed, and its finding.
+fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), String>), String> {
+    // Also if the file has been built anew meanwhile.
+    let mut command = Command::new("/proc/self/exe");
+    command.args([
+        "--here",
+        "--seed",
+        &seed.to_string(),
+        "--log",
+        &arguments.log.to_string(),
+    ]);
+    command.args(arguments.with.iter().map(|word| format!("--with={word}")));
+    // Nodes take settings from the environment.
+    command
+        .env_clear()
+        .env("GLIBC_TUNABLES", ALLOCATOR)
+        .stderr(Stdio::inherit());
+    // SAFETY: it makes one system call and touches no memory.
+    unsafe {
+        command.pre_exec(|| {
+            Ok(setrlimit(
+                Resource::RLIMIT_CPU,
+                PROCESSOR_S_MAX,
+                PROCESSOR_S_MAX + 1,
+            )?)
+        })
+    };
+    let output = command
+        .output()
+        .map_err(|error| format!("cannot start its process: {error}"))?;
+    let story = String::from_utf8_lossy(&output.stdout).into_owned();
+    let verdict = match story.split_once(FINDING) {
+        Some((_, finding)) => Err(finding.trim().to_owned()),
+        None if output.status.success() => Ok(()),
+        None => Err(format!("its process ended with {}", output.status)),
+    };
+    Ok((story, verdict))
+}
+
+/// Prints lines; ends the program if nobody reads them any more.
+fn say(lines: &str) {
+    if writeln!(std::io::stdout(), "{lines}").is_err() {
+        std::process::exit(1);
+    }
+}

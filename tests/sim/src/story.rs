@@ -1,0 +1,45 @@
+//! The story of a storm: faults, calls and the logs of all machines on standard output, in the one order in which they happened.
+
+use std::fmt::{self, Display};
+use std::io::Write as _;
+
+use quorumfs_machines::{Machine, elapsed};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::prelude::*;
+
+/// Marks a line that tells what the storm does.
+pub const FAULT: &str = " STORM ";
+/// Marks the last lines of a story that ends badly.
+pub const FINDING: &str = " FINDING ";
+
+/// From now on logs are part of the story, and a panic of any thread ends it.
+pub fn begin(log: Targets) {
+    let time: fn(&mut Writer<'_>) -> fmt::Result = |line| line.write_str(&when_and_where());
+    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(time);
+    tracing_subscriber::registry().with(log).with(lines).init();
+    std::panic::set_hook(Box::new(|panic| {
+        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        tell(format_args!(
+            "{FINDING}{} ({place})",
+            panic.payload_as_str().unwrap_or("a panic")
+        ));
+        // SAFETY: it ends the process. `exit` would run this thread's destructors, which let the storm go on.
+        unsafe { libc::_exit(1) }
+    }));
+}
+
+pub fn tell(what: impl Display) {
+    // Nobody may be reading.
+    let _ = writeln!(std::io::stdout(), "{} {what}", when_and_where());
+}
+
+pub fn tell_fault(what: impl Display) {
+    tell(format_args!("{FAULT}{what}"));
+}
+
+fn when_and_where() -> String {
+    Machine::current().map_or_else(String::new, |machine| {
+        format!("{:10.6} {:7}", elapsed().as_secs_f64(), machine.name())
+    })
+}
