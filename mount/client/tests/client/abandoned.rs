@@ -38,7 +38,7 @@ fn void() -> Command {
     Command::single(Operation::ReleaseUnlinked { inodes: Vec::new() })
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_timed_out_call_that_took_effect_is_settled_before_the_next_is_sent() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(300 * MS)).await;
@@ -51,7 +51,7 @@ async fn a_timed_out_call_that_took_effect_is_settled_before_the_next_is_sent() 
     assert_once_and_in_order(&fake, 2);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_timed_out_call_that_was_lost_takes_effect_never() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(300 * MS)).await;
@@ -65,7 +65,7 @@ async fn a_timed_out_call_that_was_lost_takes_effect_never() {
 }
 
 /// As when a cluster regains its quorum: an abandoned call would be sent again after later ones.
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_call_in_back_off_that_timed_out_is_not_sent_again() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(1_500 * MS)).await;
@@ -82,7 +82,7 @@ async fn a_call_in_back_off_that_timed_out_is_not_sent_again() {
     assert_eq!(executed(&fake), [void(), make("new")]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn as_long_as_nothing_is_decided_later_calls_time_out_unsent() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(300 * MS)).await;
@@ -100,7 +100,7 @@ async fn as_long_as_nothing_is_decided_later_calls_time_out_unsent() {
     assert_eq!(executed(&fake), [void(), make("d")], "two were never sent");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_call_that_was_given_up_puts_no_chunk_again() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(300 * MS)).await;
@@ -119,7 +119,7 @@ async fn a_call_that_was_given_up_puts_no_chunk_again() {
     assert_eq!(executed(&fake), [void(), make("later")]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_call_that_waits_for_a_lane_is_sent_after_what_was_given_up_meanwhile() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;

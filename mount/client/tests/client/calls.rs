@@ -103,7 +103,7 @@ pub fn received_requests(fake: &Fake) -> Vec<RequestId> {
         .collect()
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn one_follower_is_enough_to_find_the_leader() {
     let fake = Fake::start(3).await;
     let follower = fake.addresses()[2].clone();
@@ -124,7 +124,7 @@ async fn one_follower_is_enough_to_find_the_leader() {
     assert_once_and_in_order(&fake, 2);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_cluster_that_is_not_there_is_reported_with_the_reason() {
     let options = ClientOptions::default();
     assert_eq!(
@@ -163,7 +163,7 @@ async fn a_cluster_that_is_not_there_is_reported_with_the_reason() {
     assert!(error.contains("two voters are away"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_node_that_does_not_lead_names_the_one_that_does() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -174,7 +174,7 @@ async fn a_node_that_does_not_lead_names_the_one_that_does() {
     assert_once_and_in_order(&fake, 2);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn nodes_that_name_each_other_are_not_believed_for_ever_nor_asked_without_pause() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -199,7 +199,7 @@ async fn nodes_that_name_each_other_are_not_believed_for_ever_nor_asked_without_
     assert_once_and_in_order(&fake, 1);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_swallowed_answer_is_asked_for_again_and_is_the_first_one() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -213,7 +213,7 @@ async fn a_swallowed_answer_is_asked_for_again_and_is_the_first_one() {
     assert_eq!(client.mutate(make("a"), &[]).await, Err(FsError::Exists));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_lost_call_and_a_stream_broken_after_the_effect_are_both_sent_again() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -269,17 +269,17 @@ async fn work_through_a_loss(lose: impl FnOnce(&Fake)) {
     assert_eq!(client.generation(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_killed_leader_costs_a_pause_and_nothing_else() {
     work_through_a_loss(|fake| fake.cut(0)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_stopped_leader_costs_a_pause_and_nothing_else() {
     work_through_a_loss(|fake| fake.freeze(0)).await;
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_leader_that_cannot_decide_is_left_for_one_that_can() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -310,7 +310,7 @@ async fn a_leader_that_cannot_decide_is_left_for_one_that_can() {
     assert_once_and_in_order(&fake, 2);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_slow_leader_is_not_left() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -326,7 +326,7 @@ async fn a_slow_leader_is_not_left() {
     assert_eq!(world.calls_streams, 1, "over one stream");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn lanes_bound_what_is_under_way() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -347,7 +347,7 @@ async fn lanes_bound_what_is_under_way() {
     assert_eq!(world.lanes.len(), usize::from(LANES_MAX));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_dropped_call_is_decided_and_frees_its_lane() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -379,7 +379,7 @@ async fn a_dropped_call_is_decided_and_frees_its_lane() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn without_a_leader_calls_wait_or_end_at_the_time_out() {
     let fake = Fake::start(3).await;
     let patient = connect(&fake, None).await;
@@ -396,7 +396,7 @@ async fn without_a_leader_calls_wait_or_end_at_the_time_out() {
     assert!(waiting.await.unwrap().is_ok());
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn chunks_are_put_again_when_a_new_leader_is_not_sure_of_them() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -421,7 +421,7 @@ async fn chunks_are_put_again_when_a_new_leader_is_not_sure_of_them() {
     assert_once_and_in_order(&fake, 1);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -453,7 +453,7 @@ async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
     assert_eq!(lane.collect::<Vec<_>>(), [(0, 1), (0, 2), (0, 3), (0, 4)]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_void_that_comes_late_answers_what_happened() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -474,7 +474,7 @@ async fn a_void_that_comes_late_answers_what_happened() {
     assert_once_and_in_order(&fake, 1);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_forgotten_session_is_replaced_and_unsent_work_goes_on() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -495,7 +495,7 @@ async fn a_forgotten_session_is_replaced_and_unsent_work_goes_on() {
     assert_once_and_in_order(&fake, 2);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_call_of_unknown_outcome_is_never_sent_under_another_session() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -522,7 +522,7 @@ async fn a_call_of_unknown_outcome_is_never_sent_under_another_session() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn the_low_water_mark_follows_what_is_held() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -559,7 +559,7 @@ async fn the_low_water_mark_follows_what_is_held() {
     assert_eq!(marks(), 3);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn keep_alives_release_what_is_not_open_and_notice_a_lost_session() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -586,7 +586,7 @@ async fn keep_alives_release_what_is_not_open_and_notice_a_lost_session() {
     assert_eq!(client.query(Query::Space).await, Err(FsError::Io));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn an_idle_client_is_quiet() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;

@@ -47,7 +47,7 @@ fn first_puts(
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_put_is_tried_until_a_quorum_holds_it() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -68,7 +68,7 @@ async fn a_put_is_tried_until_a_quorum_holds_it() {
     assert_eq!(client.leader(), Some(fake.addresses()[2].clone()));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_full_disk_is_heard_of_at_once() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -82,7 +82,7 @@ async fn a_full_disk_is_heard_of_at_once() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_put_without_a_quorum_ends_at_the_time_out() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(300 * MS)).await;
@@ -94,7 +94,7 @@ async fn a_put_without_a_quorum_ends_at_the_time_out() {
     assert!(fake.world.lock().puts.len() < 20, "it pauses between attempts");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn puts_survive_a_stopped_leader() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -115,7 +115,7 @@ async fn puts_survive_a_stopped_leader() {
     assert!(began.elapsed() < 3_000 * MS, "{:?}", began.elapsed());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn bytes_under_way_are_bounded() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -136,7 +136,7 @@ async fn bytes_under_way_are_bounded() {
     assert!(most > MIB, "but several at once");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_swallowed_put_answer_is_asked_for_again() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -147,7 +147,7 @@ async fn a_swallowed_put_answer_is_asked_for_again() {
     assert_eq!(world.puts[0], world.puts[1]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn exactly_the_range_is_read() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -167,7 +167,7 @@ async fn exactly_the_range_is_read() {
     assert_eq!(beyond, Err(FsError::InvalidArgument));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_damaged_or_missing_copy_is_passed_over() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -183,7 +183,7 @@ async fn a_damaged_or_missing_copy_is_passed_over() {
     assert_eq!(asked, [0, 1, 2], "in the order of the list");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_node_that_swallows_a_read_is_passed_over() {
     let fake = Fake::start(2).await;
     let client = connect(&fake, None).await;
@@ -196,7 +196,7 @@ async fn a_node_that_swallows_a_read_is_passed_over() {
     assert_eq!(read, Ok(bytes(10)));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_chunk_that_nobody_has_is_stale() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -210,7 +210,7 @@ async fn a_chunk_that_nobody_has_is_stale() {
     assert!(began.elapsed() < 2_000 * MS);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_chunk_of_which_every_copy_is_damaged_is_an_error_after_a_while() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
@@ -222,7 +222,7 @@ async fn a_chunk_of_which_every_copy_is_damaged_is_an_error_after_a_while() {
     assert!(fake.world.lock().gets.len() < 150, "with pauses");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn reads_go_on_while_nodes_die_and_stop() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;

@@ -30,7 +30,7 @@ async fn through_the_end_of_its_session(
     (pending.await.unwrap(), first)
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn what_an_ended_session_never_decided_is_sent_again_under_the_next() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -49,7 +49,7 @@ async fn what_an_ended_session_never_decided_is_sent_again_under_the_next() {
     assert_eq!(world.executed.len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn what_an_ended_session_decided_is_told_and_not_done_again() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;

@@ -12,7 +12,7 @@ use crate::waiting::Stopwatch;
 
 const MS: Duration = Duration::from_millis(1);
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_client_that_is_nudged_answers_what_it_is_asked_at_once() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -50,7 +50,7 @@ fn nudge(fake: &Fake, question: UnlinkedQuestion) -> impl Future<Output = ()> + 
 }
 
 /// A release that overtakes the answer "held" would have no effect, and the inode would stay held.
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_release_does_not_overtake_the_answer_that_says_held() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -93,7 +93,7 @@ async fn a_release_does_not_overtake_the_answer_that_says_held() {
     assert!(after >= taken, "after {after:?} it was not decided");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_stream_is_told_once_for_whom_it_speaks() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
@@ -122,7 +122,7 @@ async fn a_stream_is_told_once_for_whom_it_speaks() {
 }
 
 /// The leader behaves like one that has lost its quorum.
-#[tokio::test]
+#[tokio::test(crate = "quorumfs_machines")]
 async fn a_leader_that_answers_keep_alives_and_refuses_the_rest_is_not_called_without_pause() {
     const STREAMS_MAX: usize = 40;
     let fake = Fake::start(1).await;

@@ -13,7 +13,7 @@ use crate::types::VoterId;
 /// Duration of a flush on a slow disk, in milliseconds.
 const SLOW_FLUSH_MS: u64 = 300;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_node_that_has_stood_down_is_not_made_leader() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
@@ -41,7 +41,7 @@ async fn a_node_that_has_stood_down_is_not_made_leader() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_node_that_has_stood_down_refuses_leadership_that_comes_to_it_all_the_same() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
@@ -71,7 +71,7 @@ async fn a_node_that_has_stood_down_refuses_leadership_that_comes_to_it_all_the_
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn p1_a_node_is_not_let_go_while_the_others_lack_what_was_acknowledged() {
     const COMMANDS: u64 = 1_000;
     const COMMAND_BYTES: usize = 16 << 10;

@@ -43,7 +43,7 @@ fn is_installed(effects: &AppliedEffects) -> bool {
     matches!(effects, AppliedEffects::Installed { .. })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn followers_name_the_leader() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
@@ -77,7 +77,7 @@ async fn followers_name_the_leader() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn three_nodes_agree_and_survive_the_loss_of_any_one() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.open_sessions(1..51).await;
@@ -108,7 +108,7 @@ async fn three_nodes_agree_and_survive_the_loss_of_any_one() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_node_that_was_away_too_long_gets_a_snapshot() {
     let mut cluster = Cluster::start(3, |options| {
         options.wal.file_bytes = 32 << 10;
@@ -158,7 +158,7 @@ async fn a_node_that_was_away_too_long_gets_a_snapshot() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_wiped_node_is_replaced_by_its_next_incarnation() {
     let mut cluster = Cluster::start(3, steady).await;
     cluster.open_sessions(1..21).await;
@@ -200,7 +200,7 @@ async fn a_wiped_node_is_replaced_by_its_next_incarnation() {
 }
 
 /// Makes the command for a new file with `payload` inside.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn the_next_leader_completes_a_change_of_voters_that_stopped_half_way() {
     let mut cluster = Cluster::start(3, steady).await;
     cluster.open_sessions(1..2).await;
@@ -294,7 +294,7 @@ pub fn create_inline(session: u64, sequence: u64, name: &str, payload: Bytes) ->
     (command, id)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_command_is_not_proposed_when_what_it_relies_on_has_changed_while_it_waited() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.open_sessions(1..2).await;
@@ -314,7 +314,7 @@ async fn a_command_is_not_proposed_when_what_it_relies_on_has_changed_while_it_w
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn content_inside_commands_reaches_every_content_store_and_outlives_a_kill() {
     let mut cluster = Cluster::start(3, |options| options.flush_age_ms = 600_000).await;
     cluster.open_sessions(1..2).await;
@@ -351,7 +351,7 @@ async fn content_inside_commands_reaches_every_content_store_and_outlives_a_kill
 /// Most time for a log to be purged.
 const PURGED_WITHIN: Duration = Duration::from_secs(60);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_snapshot_leaves_the_content_that_the_log_alone_had() {
     let mut cluster = Cluster::start(3, |options| {
         options.wal.file_bytes = 32 << 10;
@@ -404,7 +404,7 @@ async fn a_snapshot_leaves_the_content_that_the_log_alone_had() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn many_readers_share_few_rounds_and_see_what_was_acknowledged() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
@@ -426,7 +426,7 @@ async fn many_readers_share_few_rounds_and_see_what_was_acknowledged() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_leader_without_a_quorum_says_so_and_serves_no_reads() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
@@ -450,7 +450,7 @@ async fn a_leader_without_a_quorum_says_so_and_serves_no_reads() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn leadership_goes_to_who_is_asked() {
     // Nothing else moves it.
     let mut cluster = Cluster::start(3, steady).await;
@@ -462,7 +462,7 @@ async fn leadership_goes_to_who_is_asked() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_leader_whose_disk_is_slow_hands_leadership_on() {
     // Every flush counts as slow, so the first leader hands on leadership at once.
     let mut cluster = Cluster::start(3, |options| options.slow_flush_ms = 0).await;
@@ -475,7 +475,7 @@ async fn a_leader_whose_disk_is_slow_hands_leadership_on() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_node_without_its_log_does_not_start_under_its_old_name() {
     let mut cluster = Cluster::start(1, |options| options.flush_age_ms = 50).await;
     cluster.open_sessions(1..5).await;
@@ -490,7 +490,7 @@ async fn a_node_without_its_log_does_not_start_under_its_old_name() {
     assert!(matches!(started, Err(ConsensusError::LogLost { .. })));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn what_takes_more_than_may_be_under_way_waits_its_turn() {
     let cluster = Cluster::start(3, |options| options.admission_bytes_max = 64 << 10).await;
     let proposals = (0..64).map(|number| cluster.propose(open_session(1000 + number, "d".repeat(30 << 10))));

@@ -25,7 +25,7 @@ async fn write(cluster: &Cluster, next: &mut u64) {
     *next += TOGETHER;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn p6_there_is_a_next_leader_where_every_flush_takes_longer_than_an_election() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.open_sessions(1..2).await;
@@ -43,7 +43,7 @@ async fn p6_there_is_a_next_leader_where_every_flush_takes_longer_than_an_electi
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn p8_a_slow_follower_does_not_keep_the_log_and_catches_up_under_load() {
     const WRITTEN_BYTES: u64 = 10 << 20;
     const LOG_BYTES_MAX: u64 = 4 << 20;
