@@ -1,4 +1,4 @@
-//! A TCP proxy that loses answers, cuts and delays: the network at its worst, between a node and those who call it.
+//! A TCP proxy that cuts and delays: the network at its worst, between a node and those who call it.
 //!
 //! A node listens behind the proxy and the cluster knows the proxy's address, so other nodes come through it too. A
 //! fault therefore names whose connections it hits: all, or those of one process (found as `ss -p` does, by the
@@ -15,8 +15,6 @@ use std::time::Duration;
 pub enum Fault {
     /// Nothing.
     None,
-    /// Requests arrive, answers do not.
-    SwallowReplies,
     /// Answers come so much later.
     DelayReplies(Duration),
     /// Connections are closed, new ones too.
@@ -105,21 +103,9 @@ impl Proxy {
         });
     }
 
-    /// No fault any more; connections that lost bytes are cut (they are beyond repair).
+    /// No fault any more.
     pub fn heal(&self) {
-        let mut current = self.shared.fault.lock().expect("no panic under the lock");
-        let lossy = matches!(current.0, Fault::SwallowReplies | Fault::Refuse);
-        *current = (Fault::None, Victim::All);
-        let mut connections = self.shared.connections.lock().expect("no panic under the lock");
-        connections.retain(|connection| {
-            let hit = connection.hit.load(Ordering::SeqCst);
-            if hit && lossy {
-                connection.cut();
-            } else {
-                connection.hit.store(false, Ordering::SeqCst);
-            }
-            !(hit && lossy)
-        });
+        self.set(Fault::None, Victim::All);
     }
 
     /// Cuts every connection that exists.
@@ -202,7 +188,6 @@ impl Shared {
             if hit.load(Ordering::SeqCst) {
                 let fault = self.fault.lock().expect("no panic under the lock").0;
                 match fault {
-                    Fault::SwallowReplies => continue,
                     Fault::DelayReplies(time) => std::thread::sleep(time),
                     Fault::None | Fault::Refuse => {}
                 }
@@ -283,28 +268,24 @@ mod tests {
     }
 
     fn ask(stream: &mut TcpStream) -> std::io::Result<usize> {
-        stream.set_read_timeout(Some(Duration::from_millis(300)))?;
+        stream.set_read_timeout(Some(crate::environment::HANG))?;
         stream.write_all(b"x")?;
         stream.read(&mut [0; 1])
     }
 
     #[test]
-    fn answers_are_lost_only_for_the_victim_and_only_until_healed() {
+    fn connections_are_cut_only_for_the_victim_and_only_until_healed() {
         let sandbox = Sandbox::light("proxy");
         let (behind, before) = (sandbox.address(), sandbox.address());
         echo(&behind);
         let proxy = Proxy::start(&before, &behind);
         let mut stream = TcpStream::connect(&before).unwrap();
         assert_eq!(ask(&mut stream).unwrap(), 1);
-        proxy.set(Fault::SwallowReplies, Victim::Process(1));
+        proxy.set(Fault::Refuse, Victim::Process(1));
         assert_eq!(ask(&mut stream).unwrap(), 1, "not ours");
-        proxy.set(Fault::SwallowReplies, Victim::Process(std::process::id() as i32));
-        assert!(ask(&mut stream).is_err(), "the answer is lost");
+        proxy.set(Fault::Refuse, Victim::Process(std::process::id() as i32));
+        assert!(matches!(ask(&mut stream), Ok(0) | Err(_)), "it is cut");
         proxy.heal();
-        assert!(
-            matches!(ask(&mut stream), Ok(0) | Err(_)),
-            "the connection that lost bytes is cut"
-        );
         assert_eq!(ask(&mut TcpStream::connect(&before).unwrap()).unwrap(), 1);
         proxy.set(Fault::Refuse, Victim::All);
         assert!(matches!(

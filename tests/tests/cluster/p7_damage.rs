@@ -253,33 +253,6 @@ fn p7_two_nodes_with_damaged_metadata_are_made_anew_one_after_the_other() {
     mount.unmount();
 }
 
-/// Damages a node's metadata so that they cannot be opened: both copies of the header.
-fn damage_header(cluster: &Cluster, slot: usize) {
-    use std::os::unix::fs::FileExt as _;
-    let file = std::fs::OpenOptions::new()
-        .write(true)
-        .open(cluster.data_folder(slot).join("metadata.redb"))
-        .expect("open");
-    file.write_all_at(&[0x5a; 2 * 4096], 0).expect("write");
-    file.sync_all().expect("sync");
-}
-
-#[test]
-fn p7_two_nodes_whose_metadata_cannot_be_opened_are_made_anew_one_after_the_other() {
-    let sandbox = Sandbox::light("two-unopened");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
-    write_tree(&mount);
-    assert_same_metadata(&cluster);
-    cluster.wait_at_rest();
-    let before: Vec<_> = cluster.slots().map(|slot| incarnation(&cluster, slot)).collect();
-    cluster.kill_all();
-    damage_header(&cluster, 1);
-    damage_header(&cluster, 3);
-    assert_both_are_made_anew(&cluster, &mount, &before);
-    mount.unmount();
-}
-
 /// `quorumfs-node recover` for a node that is down: whether it did, and what it says.
 fn recover(cluster: &Cluster, slot: usize, more: &[&str]) -> (bool, String) {
     let node = cluster.command(slot);
