@@ -276,6 +276,8 @@ fn says(http: &Http, text: &str) -> TcpStream {
 
 /// Small calls, each in time.
 fn assert_small_calls(http: &Http) {
+    // Not on a connection that was kept: it is idle the longest, so the node may be closing it just now.
+    let http = Http::new(http.address());
     for path in [
         "/download/small",
         "/healthz",
