@@ -193,7 +193,7 @@ fn p7_one_three_five_three_nodes_under_load() {
             .collect::<Vec<u64>>()
     });
     eprintln!("measured: files written meanwhile: {written:?}");
-    assert!(written.iter().all(|count| *count > 0), "{written:?}");
+    assert!(written.iter().all(|count| *count > 10), "{written:?}");
     cluster.wait_at_rest();
     for slot in [3, 4, 5] {
         let recovery = cluster.recovery_status(slot).expect("recovery status");
