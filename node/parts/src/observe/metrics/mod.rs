@@ -209,8 +209,8 @@ impl Metrics {
     /// Samples once a second; never returns.
     pub async fn run(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await;
             self.sample();
+            tokio::time::sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await;
         }
     }
 
