@@ -27,6 +27,8 @@ fn config(folder: &std::path::Path, grpc: &str, http: &str) -> Config {
         "--ntp",
         "none",
         "--open",
+        // The snapshot of a full minute would keep what the test deletes.
+        "--usual-schedule=false",
         "--data",
     ];
     let arguments = arguments
@@ -85,7 +87,7 @@ async fn run_until_chosen(chosen: Arc<watch::Sender<Option<&'static str>>>, name
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
     let folder = tempfile::tempdir().unwrap();
     let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
