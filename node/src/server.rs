@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use quorumfs_proto::{Addresses, Member};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use self::edges::{serve_grpc, serve_http};
 use self::leaving::leave;
@@ -554,7 +554,13 @@ async fn hand_on_effects(
 ) {
     let mut applied = applied.lock().await;
     while let Some(effects) = applied.recv().await {
-        if let AppliedEffects::Entries { dead, .. } = &effects {
+        if let AppliedEffects::Entries { index, named, dead } = &effects {
+            for chunk in named {
+                debug!(target: "chunks", %chunk, index, "a file refers to it");
+            }
+            for chunk in dead {
+                debug!(target: "chunks", %chunk, index, "no file refers to it any more");
+            }
             sweeper.dead(dead);
         }
         recovery.on_applied(&effects);

@@ -324,6 +324,9 @@ impl<C: Cluster> Filesystem<C> {
                 if part.packs.is_empty() {
                     continue;
                 }
+                for chunk in chunks {
+                    tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "it is being committed");
+                }
                 command.operations.push(Operation::Write {
                     inode: Target::Inode(part.node.inode),
                     extents: extents.last().cloned().unwrap_or_default(),

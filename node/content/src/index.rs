@@ -207,6 +207,7 @@ impl Index {
 
     /// Sets the location of a chunk to `entry` of `segment`.
     pub fn insert(&self, segment: &Segment, entry: &Entry) {
+        tracing::debug!(target: "chunks", chunk = %entry.id, bytes = entry.length, segment = segment.sequence, "a copy is here");
         let mut inner = self.inner.write();
         segment.add_live(entry.layout());
         inner.payload_bytes += u64::from(entry.length);
@@ -235,6 +236,7 @@ impl Index {
         let mut gone = Vec::new();
         for id in ids {
             if let Some(place) = inner.places.remove(id) {
+                tracing::debug!(target: "chunks", chunk = %id, "the copy is removed");
                 inner.payload_bytes -= u64::from(place.length);
                 gone.push((*id, place));
             }

@@ -39,7 +39,7 @@ struct Arguments {
     #[arg(long, value_name = "TEXT")]
     trace: Option<String>,
     /// What nodes and mounts log into the story, as a node's --log
-    #[arg(long, value_name = "FILTER", default_value = "info,openraft=off")]
+    #[arg(long, value_name = "FILTER", default_value = "info,chunks=debug,openraft=off")]
     log: tracing_subscriber::filter::Targets,
     /// Run each seed twice, and compare the stories and the disks
     #[arg(long)]

@@ -171,6 +171,7 @@ impl Recovery {
         let (id, bytes) = (chunk.id(), chunk.payload().len() as u64);
         match self.content.put(chunk).await {
             Ok(()) => {
+                debug!(target: "chunks", chunk = %id, "the missing copy was fetched");
                 self.fetched_chunks.fetch_add(1, Ordering::Relaxed);
                 self.fetched_bytes.fetch_add(bytes, Ordering::Relaxed);
                 self.rate.lock().add(Instant::now(), bytes);
