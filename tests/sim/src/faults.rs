@@ -154,6 +154,7 @@ impl Faults<'_> {
                 let link = Link {
                     delay: some_time(500),
                     loss: one_of(&[0.0, 0.02, 0.2]),
+                    ..Link::default()
                 };
                 both_ways(&alone, &all, link, a_while()).await;
             }

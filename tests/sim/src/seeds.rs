@@ -14,9 +14,9 @@ use crate::story::{FAULT, FINDING};
 
 /// A storm that computes for so long is in a loop. Not time on a clock, which a busy machine could pass.
 const PROCESSOR_S_MAX: u64 = 600;
-/// One thread runs at a time, and memory that is given back to the kernel is wanted again at once.
-const ALLOCATOR: &str =
-    "glibc.malloc.arena_max=1:glibc.malloc.top_pad=67108864:glibc.malloc.mmap_threshold=33554432";
+/// One thread runs at a time, memory that is given back to the kernel is wanted again at once, and huge pages spare page faults.
+const ALLOCATOR: &str = "glibc.malloc.arena_max=1:glibc.malloc.top_pad=67108864:glibc.malloc.mmap_threshold=33554432:\
+    glibc.malloc.hugetlb=1:glibc.malloc.tcache_count=1000:glibc.malloc.mxfast=0";
 
 pub fn run(arguments: &Arguments) -> ExitCode {
     let start = Instant::now();

@@ -17,9 +17,10 @@ pub mod runtime;
 mod scheduler;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod world;
 
-pub use machine::{Hardware, Machine, elapsed, simulate};
+pub use machine::{Hardware, Machine, Simulation, elapsed, seed_of_test, simulate};
 /// For `#[tokio::test]`: see [`runtime`].
 pub use tokio::pin;
 pub use world::Link;

@@ -54,17 +54,45 @@ pub fn simulate<T: Send + 'static>(seed: u64, test: impl FnOnce() -> T + Send + 
 }
 
 pub(crate) fn simulate_here<T>(seed: u64, test: impl FnOnce() -> T) -> T {
-    let mut world = World::new(seed);
-    let host = world.add_host("test", Hardware::default());
-    world.hosts[host].activity = Activity::Running;
-    let (thread, turn) = world.add_thread(host);
-    scheduler::give(&world.next_turn());
-    let world = &*Box::leak(Box::new(Mutex::new(world)));
-    stay_on_one_core();
-    scheduler::enter(Caller { world, thread, host }, &turn);
-    let result = catch_unwind(AssertUnwindSafe(test));
-    scheduler::freeze();
-    result.unwrap_or_else(|panic| resume_unwind(panic))
+    let _simulation = Simulation::enter(seed, Hardware::default());
+    test()
+}
+
+/// While it lives, the thread that made it runs on the first machine of a new world.
+#[derive(Debug)]
+pub struct Simulation(());
+
+impl Simulation {
+    /// Like [`simulate`], for a thread that has drawn no random number yet. The same thread must drop it.
+    pub fn enter(seed: u64, hardware: Hardware) -> Simulation {
+        let mut world = World::new(seed);
+        let host = world.add_host("test", hardware);
+        world.hosts[host].activity = Activity::Running;
+        let (thread, turn) = world.add_thread(host);
+        world.next_turn().take_first();
+        let world = &*Box::leak(Box::new(Mutex::new(world)));
+        scheduler::adopt(Caller {
+            world,
+            thread,
+            host,
+            turn,
+        });
+        Simulation(())
+    }
+}
+
+impl Drop for Simulation {
+    fn drop(&mut self) {
+        scheduler::freeze();
+    }
+}
+
+/// Returns `QUORUMFS_TEST_SEED`, or 1, and prints it.
+pub fn seed_of_test() -> u64 {
+    let seed =
+        std::env::var("QUORUMFS_TEST_SEED").map_or(1, |seed| seed.parse().expect("the seed is a number"));
+    eprintln!("QUORUMFS_TEST_SEED={seed}");
+    seed
 }
 
 /// Returns the true time since the world began.
@@ -83,17 +111,6 @@ fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> std::t
         .expect("start a thread")
 }
 
-/// Makes the change from one thread to the next cheap: no other core is woken, and who hands on the turn may go to sleep first.
-fn stay_on_one_core() {
-    // SAFETY: both are plain data for which zeros are valid, and live longer than the calls. A refusal costs only time.
-    unsafe {
-        let mut cores = std::mem::zeroed();
-        libc::CPU_SET(libc::sched_getcpu().max(0) as usize, &mut cores);
-        libc::sched_setaffinity(0, size_of_val(&cores), &cores);
-        libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed());
-    }
-}
-
 impl World {
     fn add_host(&mut self, name: &str, hardware: Hardware) -> usize {
         self.hosts.push(Host {
@@ -102,9 +119,14 @@ impl World {
             clock_rate: hardware.clock_rate,
             epoch: EPOCH,
             lag: Duration::ZERO,
-            disk: Disk::new(hardware.disk_bytes, hardware.writes_directly, hardware.flush_time),
+            disk: self.disks.len(),
             port_last: 0,
         });
+        self.disks.push(Disk::new(
+            hardware.disk_bytes,
+            hardware.writes_directly,
+            hardware.flush_time,
+        ));
         self.hosts.len() - 1
     }
 }
@@ -115,9 +137,26 @@ impl Machine {
         Machine(call().add_host(name, hardware))
     }
 
+    /// Adds a machine that has the disk of the caller's machine, so that a test can look at its files and damage them.
+    pub fn on_this_disk(name: &str) -> Machine {
+        let mut call = call();
+        let host = call.add_host(name, Hardware::default());
+        call.hosts[host].disk = call.host().disk;
+        Machine(host)
+    }
+
     /// Returns the machine of this thread, if it is simulated.
     pub fn current() -> Option<Machine> {
         Call::begin().map(|call| Machine(call.caller.host))
+    }
+
+    /// Returns the machine that has this address.
+    pub fn at(address: Ipv4Addr) -> Machine {
+        Machine(
+            (0..call().hosts.len())
+                .find(|host| address_of(*host) == address)
+                .expect("the address of a machine"),
+        )
     }
 
     /// Returns the name that it was given.
@@ -130,22 +169,21 @@ impl Machine {
         address_of(self.0)
     }
 
-    /// Starts a process in place of the present one. It ends, with all its threads, when `main` returns.
+    /// Starts a process in place of the present one. It ends, with all its threads, when `main` returns. A process may replace
+    /// itself as its last step.
     pub fn start(self, main: impl FnOnce() + Send + 'static) {
         self.kill();
         let mut call = call();
         call.hosts[self.0].activity = Activity::Running;
-        let (thread, turn) = call.add_thread(self.0);
-        let caller = Caller {
-            thread,
-            host: self.0,
-            ..call.caller
-        };
+        let caller = call.add_caller(self.0);
         spawn(move || {
-            scheduler::enter(caller, &turn);
+            scheduler::enter(caller);
             // The hook has told of a panic.
             let _ = catch_unwind(AssertUnwindSafe(main));
-            self.kill();
+            let is_replaced = !self::call().threads.contains_key(&caller.thread);
+            if !is_replaced {
+                self.kill();
+            }
         });
     }
 
@@ -177,7 +215,7 @@ impl Machine {
         let world = &mut *call();
         world.flights.retain(|_, flight| flight.hosts.0 != self.0);
         world.hosts[self.0].activity = Activity::WithoutPower;
-        world.hosts[self.0].disk.lose_power(&mut world.random);
+        world.disks[world.hosts[self.0].disk].lose_power(&mut world.random);
     }
 
     /// As SIGSTOP and SIGCONT.
@@ -208,34 +246,35 @@ impl Machine {
 
     /// Changes [`Hardware::flush_time`].
     pub fn set_flush_time(self, time: Duration) {
-        call().hosts[self.0].disk.flush_time = time;
+        call().disk(self.0).flush_time = time;
     }
 
     /// Makes flushes at or below a path slow, so that those of other files overtake them.
     pub fn set_stalling(self, below: Option<&Path>) {
-        call().hosts[self.0].disk.stalling = below.map(Path::to_owned);
+        call().disk(self.0).stalling = below.map(Path::to_owned);
     }
 
     /// Lets another program fill the disk until so much is free; `None` removes its files.
     pub fn fill_disk(self, free_bytes: Option<u64>) {
-        let disk = &mut call().hosts[self.0].disk;
+        let mut call = call();
+        let disk = call.disk(self.0);
         disk.foreign_bytes = 0;
         disk.foreign_bytes = free_bytes.map_or(0, |left| disk.free_bytes().saturating_sub(left));
     }
 
     /// Removes all files.
     pub fn wipe_disk(self) {
-        call().hosts[self.0].disk.wipe();
+        call().disk(self.0).wipe();
     }
 
     /// Flips a bit in what was written at or below a path. Returns the file and the offset, if there is any.
     pub fn flip_bit(self, below: &Path) -> Option<(PathBuf, u64)> {
         let world = &mut *call();
-        world.hosts[self.0].disk.flip_bit(below, &mut world.random)
+        world.disks[world.hosts[self.0].disk].flip_bit(below, &mut world.random)
     }
 
     /// Returns a checksum of all names and bytes on its disk.
     pub fn disk_checksum(self) -> u32 {
-        call().hosts[self.0].disk.checksum()
+        call().disk(self.0).checksum()
     }
 }

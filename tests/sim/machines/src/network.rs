@@ -12,7 +12,7 @@ use std::time::Duration;
 use libc::{EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT, EPOLLRDHUP};
 use rand::RngExt as _;
 
-use crate::world::{Activity, Answer, Flight, Object, Packet, Socket, World};
+use crate::world::{Activity, Answer, Flight, Link, Object, Packet, Socket, World};
 
 /// The first pause before a lost packet is sent again, as in Linux; it doubles so many times.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
@@ -37,6 +37,7 @@ impl Socket {
             unread_bytes: 0,
             is_at_end: false,
             error: None,
+            blocks: false,
         }
     }
 
@@ -136,7 +137,7 @@ impl World {
         self.unwatch(descriptor);
         let closed = self.descriptors.remove(&descriptor).ok_or(libc::EBADF)?;
         if let Object::File(file) = closed.object {
-            self.hosts[closed.host].disk.close(file.inode);
+            self.disk(closed.host).close(file.inode);
         }
         Ok(0)
     }
@@ -177,7 +178,7 @@ impl World {
             return;
         };
         let hosts = flight.hosts;
-        let loss = self.links.get(&hosts).map_or(0.0, |link| link.loss);
+        let Link { loss, refuses, .. } = self.links.get(&hosts).copied().unwrap_or_default();
         let mut earliest = self.now;
         if self.hosts[hosts.1].activity == Activity::WithoutPower || self.random.random_bool(loss) {
             earliest += RESEND_PAUSE * (1 << flight.losses.min(RESEND_DOUBLINGS_MAX));
@@ -185,7 +186,11 @@ impl World {
         } else if let Some((_, to, packet)) = flight.packets.pop_front() {
             flight.losses = 0;
             let is_reset = matches!(packet, Packet::Reset);
-            if self.deliver(hosts.1, from, to, packet).is_none() && !is_reset {
+            let is_refused = refuses
+                && self
+                    .socket(from)
+                    .is_ok_and(|socket| socket.local.port() >= PORT_FIRST);
+            if (is_refused || self.deliver(hosts.1, from, to, packet).is_none()) && !is_reset {
                 let nobody = self.new_descriptor();
                 self.launch((hosts.1, hosts.0), nobody, Some(from), Packet::Reset);
             }

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 
-use crate::machine::simulate_here;
+use crate::machine::{seed_of_test, simulate_here};
 
 /// A runtime that is built only in the simulation. Its methods are those of [`tokio::runtime::Builder`].
 #[derive(Debug)]
@@ -34,10 +34,7 @@ impl Builder {
 
     /// Runs `test` under the seed `QUORUMFS_TEST_SEED`.
     pub fn block_on<T>(self, test: impl Future<Output = T>) -> T {
-        let seed =
-            std::env::var("QUORUMFS_TEST_SEED").map_or(1, |seed| seed.parse().expect("the seed is a number"));
-        eprintln!("QUORUMFS_TEST_SEED={seed}");
-        simulate_here(seed, || {
+        simulate_here(seed_of_test(), || {
             std::fs::create_dir_all(std::env::temp_dir()).expect("make the folder for temporary files");
             let runtime = match self.workers {
                 None => tokio::runtime::Builder::new_current_thread().enable_all().build(),

@@ -5,12 +5,12 @@
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use rand::RngExt as _;
 
+use crate::turns::Turn;
 use crate::world::{Activity, Host, Thread, World};
 
 /// Time of each turn, so that a loop that never sleeps does not stop the clocks.
@@ -26,6 +26,7 @@ pub struct Caller {
     pub world: &'static Mutex<World>,
     pub thread: usize,
     pub host: usize,
+    pub turn: &'static Turn,
 }
 
 thread_local! {
@@ -48,6 +49,17 @@ impl Call {
             caller,
             world: caller.world.lock().ok(),
         })
+    }
+
+    /// Notes a thread that is about to begin on a machine.
+    pub fn add_caller(&mut self, host: usize) -> Caller {
+        let (thread, turn) = self.add_thread(host);
+        Caller {
+            thread,
+            host,
+            turn,
+            ..self.caller
+        }
     }
 
     pub fn host(&mut self) -> &mut Host {
@@ -90,12 +102,11 @@ impl Call {
         });
         let timeout = end.map(|end| self.at(end, move |world| world.wake(id)));
         // It is gone if it has ended its own process.
-        let turn = self.threads.get_mut(&id).map_or_else(Arc::default, |thread| {
+        if let Some(thread) = self.threads.get_mut(&id) {
             (thread.waits, thread.timeout) = (true, timeout);
-            thread.turn.clone()
-        });
+        }
         let next = self.next_turn();
-        self.hand_on(&turn, &next);
+        self.hand_on(next);
     }
 
     /// Lets a thread of this machine that was just woken run before any other, this one included.
@@ -104,16 +115,14 @@ impl Call {
         if self.threads[&woken].host == host {
             self.runnable.retain(|other| *other != woken);
             self.runnable.push(thread);
-            let [turn, next] = [thread, woken].map(|id| self.threads[&id].turn.clone());
-            self.hand_on(&turn, &next);
+            self.hand_on(self.threads[&woken].turn);
         }
     }
 
-    fn hand_on(&mut self, turn: &AtomicU32, next: &AtomicU32) {
-        if !std::ptr::eq(next, turn) {
+    fn hand_on(&mut self, next: &'static Turn) {
+        if !std::ptr::eq(next, self.caller.turn) {
             self.world = None;
-            give(next);
-            take(turn);
+            self.caller.turn.pass_to(next);
             self.world = self.caller.world.lock().ok();
         }
     }
@@ -142,11 +151,11 @@ impl Drop for Call {
 
 impl World {
     /// Notes a thread that is about to begin. Returns its number, and where it waits for its turn.
-    pub fn add_thread(&mut self, host: usize) -> (usize, Arc<AtomicU32>) {
-        let (id, turn) = (self.number() as usize, Arc::<AtomicU32>::default());
+    pub fn add_thread(&mut self, host: usize) -> (usize, &'static Turn) {
+        let (id, turn) = (self.number() as usize, &*Box::leak(Box::default()));
         let thread = Thread {
             host,
-            turn: turn.clone(),
+            turn,
             handle: 0,
             waits: false,
             timeout: None,
@@ -158,7 +167,7 @@ impl World {
     }
 
     /// Chooses who runs next.
-    pub fn next_turn(&mut self) -> Arc<AtomicU32> {
+    pub fn next_turn(&mut self) -> &'static Turn {
         self.now += TURN;
         loop {
             while let Some(due) = self
@@ -173,7 +182,7 @@ impl World {
             let may_run =
                 |at: &usize| self.hosts[self.threads[&self.runnable[*at]].host].activity == Activity::Running;
             if let Some(at) = (first..count).chain(0..first).find(may_run) {
-                return self.threads[&self.runnable.swap_remove(at)].turn.clone();
+                return self.threads[&self.runnable.swap_remove(at)].turn;
             }
             self.now = self
                 .events
@@ -186,8 +195,13 @@ impl World {
 }
 
 /// Makes this new thread a simulated one; returns at its first turn.
-pub fn enter(caller: Caller, turn: &AtomicU32) {
-    take(turn);
+pub fn enter(caller: Caller) {
+    caller.turn.wait();
+    adopt(caller);
+}
+
+/// Makes this thread, whose turn it is, a simulated one.
+pub fn adopt(caller: Caller) {
     // The destructors of thread-local values run in reverse order, so all others still run in this thread's turn.
     EXIT.with(|_| ());
     CALLER.set(Some(caller));
@@ -207,34 +221,9 @@ impl Drop for Exit {
         if let Some(joiner) = call.threads.remove(&id).and_then(|thread| thread.joiner) {
             call.wake(joiner);
         }
-        let next = call.next_turn();
+        let (turn, next) = (call.caller.turn, call.next_turn());
         drop(call);
         freeze();
-        give(&next);
+        turn.leave_to(next);
     }
-}
-
-/// Wakes the thread that waits for `turn`. Not by `Thread::unpark`, which the code under test uses for itself.
-pub fn give(turn: &AtomicU32) {
-    turn.store(1, Ordering::Release);
-    futex(turn, libc::FUTEX_WAKE, 1);
-}
-
-fn take(turn: &AtomicU32) {
-    while turn.swap(0, Ordering::Acquire) == 0 {
-        futex(turn, libc::FUTEX_WAIT, 0);
-    }
-}
-
-fn futex(word: &AtomicU32, operation: i32, value: u32) {
-    // SAFETY: the word lives longer than the call, and there is no time-out to read.
-    unsafe {
-        libc::syscall(
-            libc::SYS_futex,
-            word.as_ptr(),
-            operation | libc::FUTEX_PRIVATE_FLAG,
-            value,
-            0_usize,
-        )
-    };
 }

@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ffi::{OsString, c_int};
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::disk::Disk;
+use crate::turns::Turn;
 
 /// The result of a system call, or its error number.
 pub type Answer<T = usize> = Result<T, c_int>;
@@ -32,6 +31,8 @@ pub struct Link {
     pub delay: Duration,
     /// The share of packets that are lost, and sent again by TCP; 1 is a cut.
     pub loss: f64,
+    /// A firewall resets the connections that are made in this direction; those of the other direction work.
+    pub refuses: bool,
 }
 
 impl Default for Link {
@@ -39,6 +40,7 @@ impl Default for Link {
         Link {
             delay: Duration::from_micros(400),
             loss: 0.0,
+            refuses: false,
         }
     }
 }
@@ -64,14 +66,14 @@ pub struct Host {
     pub epoch: Duration,
     /// Longest time that one of its threads waits for a processor.
     pub lag: Duration,
-    pub disk: Disk,
+    /// Its place in [`World::disks`].
+    pub disk: usize,
     pub port_last: u16,
 }
 
 pub struct Thread {
     pub host: usize,
-    /// The real thread sleeps on this until it is its turn.
-    pub turn: Arc<AtomicU32>,
+    pub turn: &'static Turn,
     pub handle: libc::pthread_t,
     pub waits: bool,
     pub timeout: Option<EventId>,
@@ -128,6 +130,8 @@ pub struct Socket {
     /// The other end sends no more.
     pub is_at_end: bool,
     pub error: Option<c_int>,
+    /// Its calls wait instead of failing with EAGAIN.
+    pub blocks: bool,
 }
 
 pub enum Packet {
@@ -150,6 +154,7 @@ pub struct World {
     pub now: Duration,
     pub random: Xoshiro256PlusPlus,
     pub hosts: Vec<Host>,
+    pub disks: Vec<Disk>,
     /// Those that differ from the default.
     pub links: BTreeMap<(usize, usize), Link>,
     pub threads: BTreeMap<usize, Thread>,
@@ -168,6 +173,7 @@ impl World {
             now: Duration::ZERO,
             random: Xoshiro256PlusPlus::seed_from_u64(seed),
             hosts: Vec::new(),
+            disks: Vec::new(),
             links: BTreeMap::new(),
             threads: BTreeMap::new(),
             runnable: Vec::new(),
@@ -177,6 +183,10 @@ impl World {
             events: BTreeMap::new(),
             numbers: 0,
         }
+    }
+
+    pub fn disk(&mut self, host: usize) -> &mut Disk {
+        &mut self.disks[self.hosts[host].disk]
     }
 
     /// Returns a number above all earlier ones.

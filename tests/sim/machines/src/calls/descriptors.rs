@@ -27,7 +27,12 @@ replace! {
         match (command, call.object(descriptor)?) {
             (libc::F_DUPFD_CLOEXEC, Object::Poller { .. }) => open(call, Object::Duplicate(descriptor)),
             (libc::F_DUPFD_CLOEXEC, _) => Err(libc::ENOSYS),
+            (libc::F_GETFL, Object::Socket(socket)) if socket.blocks => Ok(libc::O_RDWR as usize),
             (libc::F_GETFL, _) => Ok((libc::O_RDWR | libc::O_NONBLOCK) as usize),
+            (libc::F_SETFL, Object::Socket(socket)) => {
+                socket.blocks = argument as c_int & libc::O_NONBLOCK == 0;
+                Ok(0)
+            }
             _ => Ok(0),
         }
     };

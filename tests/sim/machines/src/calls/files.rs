@@ -95,7 +95,8 @@ unsafe fn path<'a>(name: *const c_char) -> &'a Path {
 }
 
 fn disk(call: &mut Call) -> &mut Disk {
-    &mut call.host().disk
+    let host = call.caller.host;
+    call.disk(host)
 }
 
 fn file(call: &mut Call, descriptor: c_int) -> Answer<&mut OpenFile> {
@@ -245,8 +246,8 @@ fn begin_flush(
     disk(call).inode(number).busy_until = end;
     let (flush, outages) = (disk(call).begin_flush(number, &bytes), disk(call).outages);
     call.at(end, move |world| {
-        if world.hosts[host].disk.outages == outages {
-            world.hosts[host].disk.end_flush(flush);
+        if world.disk(host).outages == outages {
+            world.disk(host).end_flush(flush);
             then(world);
         }
     });

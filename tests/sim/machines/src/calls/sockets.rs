@@ -1,12 +1,14 @@
-//! Sockets: TCP over IPv4 that does not block. Other kinds and names of hosts are refused, so nothing reaches a real network.
+//! Sockets: TCP over IPv4; only those that connect may block. Other kinds and names of hosts are refused, so nothing reaches a real network.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::net::SocketAddrV4;
 use std::slice::{from_raw_parts, from_raw_parts_mut};
+use std::time::Duration;
 
 use libc::{sockaddr_in, socklen_t};
 
 use super::is_simulated;
+use crate::scheduler::Call;
 use crate::world::{Answer, Packet};
 
 replace! {
@@ -15,7 +17,11 @@ replace! {
     fn socket(family: c_int, kind: c_int, protocol: c_int) -> c_int => |call| {
         let host = call.caller.host;
         match (family, kind & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK)) {
-            (libc::AF_INET, libc::SOCK_STREAM) => Ok(call.new_socket(host) as usize),
+            (libc::AF_INET, libc::SOCK_STREAM) => {
+                let new = call.new_socket(host);
+                call.socket(new)?.blocks = kind & libc::SOCK_NONBLOCK == 0;
+                Ok(new as usize)
+            }
             _ => Err(libc::EAFNOSUPPORT),
         }
     };
@@ -33,15 +39,25 @@ replace! {
         tell(call.socket(accepted)?.remote, from, length)?;
         Ok(accepted as usize)
     };
-    fn connect(socket: c_int, to: *const sockaddr_in, length: socklen_t) -> c_int where is_simulated(socket) =>
-        |call| call.connect(socket, address_in(&*to));
+    fn connect(socket: c_int, to: *const sockaddr_in, length: socklen_t) -> c_int where is_simulated(socket) => |call| {
+        match call.connect(socket, address_in(&*to)) {
+            Err(libc::EINPROGRESS) if call.socket(socket)?.blocks => patiently(call, socket, |call| {
+                let socket = call.socket(socket)?;
+                socket.peer.map(|_| 0).ok_or(socket.error.unwrap_or(libc::EAGAIN))
+            }),
+            begun => begun,
+        }
+    };
     fn getsockname(socket: c_int, address: *mut sockaddr_in, length: *mut socklen_t) -> c_int where is_simulated(socket) =>
         |call| tell(Some(call.socket(socket)?.local), address, length);
     fn getpeername(socket: c_int, address: *mut sockaddr_in, length: *mut socklen_t) -> c_int where is_simulated(socket) =>
         |call| tell(call.socket(socket)?.remote, address, length);
     fn setsockopt(socket: c_int, level: c_int, name: c_int, value: *const c_void, length: socklen_t) -> c_int where is_simulated(socket) =>
         |_| Ok(0);
-    fn ioctl(socket: c_int, request: u64, argument: usize) -> c_int where is_simulated(socket) && request == libc::FIONBIO => |_| Ok(0);
+    fn ioctl(socket: c_int, request: u64, argument: usize) -> c_int where is_simulated(socket) && request == libc::FIONBIO => |call| {
+        call.socket(socket)?.blocks = *(argument as *const c_int) == 0;
+        Ok(0)
+    };
     fn getsockopt(socket: c_int, level: c_int, name: c_int, value: *mut c_int, length: *mut socklen_t) -> c_int where is_simulated(socket) => |call| {
         if (level, name) != (libc::SOL_SOCKET, libc::SO_ERROR) {
             return Err(libc::ENOPROTOOPT);
@@ -50,10 +66,20 @@ replace! {
         Ok(0)
     };
     fn send(socket: c_int, bytes: *const u8, length: usize, flags: c_int) -> isize where is_simulated(socket) =>
-        |call| call.send(socket, from_raw_parts(bytes, length).to_vec());
+        |call| patiently(call, socket, |call| call.send(socket, from_raw_parts(bytes, length).to_vec()));
     fn recv(socket: c_int, buffer: *mut u8, length: usize, flags: c_int) -> isize where is_simulated(socket) && flags == 0 =>
-        |call| call.receive(socket, from_raw_parts_mut(buffer, length));
+        |call| patiently(call, socket, |call| call.receive(socket, from_raw_parts_mut(buffer, length)));
     fn shutdown(socket: c_int, how: c_int) -> c_int where is_simulated(socket) => |call| call.send_packet(socket, Packet::End);
+}
+
+/// Makes a call; a socket that blocks repeats it each millisecond until it can be answered.
+fn patiently(call: &mut Call, socket: c_int, attempt: impl Fn(&mut Call) -> Answer) -> Answer {
+    loop {
+        match attempt(call) {
+            Err(libc::EAGAIN) if call.socket(socket)?.blocks => call.wait(Some(Duration::from_millis(1))),
+            answer => return answer,
+        }
+    }
 }
 
 fn address_in(address: &sockaddr_in) -> SocketAddrV4 {

@@ -2,8 +2,6 @@
 
 use std::ffi::{c_int, c_uint, c_void};
 use std::slice::from_raw_parts_mut;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use libc::{clockid_t, pthread_t, timespec};
@@ -28,10 +26,10 @@ const NUMBERED: [i64; 6] = [
 replace! {
     fn pthread_create(handle: *mut pthread_t, how: *const libc::pthread_attr_t, routine: Routine, with: *mut c_void) -> c_int => |call| {
         let host = call.caller.host;
-        let (thread, turn) = call.add_thread(host);
-        let start = Box::new(Start { caller: Caller { thread, ..call.caller }, turn, routine, with });
+        let caller = call.add_caller(host);
+        let start = Box::new(Start { caller, routine, with });
         assert_eq!(libc::pthread_create(handle, how, begin, Box::into_raw(start).cast()), 0, "start a thread");
-        call.threads.entry(thread).and_modify(|thread| thread.handle = *handle);
+        call.threads.entry(caller.thread).and_modify(|thread| thread.handle = *handle);
         Ok(0)
     };
     fn pthread_join(handle: pthread_t, result: *mut *mut c_void) -> c_int => |call| {
@@ -73,7 +71,6 @@ replace! {
 
 struct Start {
     caller: Caller,
-    turn: Arc<AtomicU32>,
     routine: Routine,
     with: *mut c_void,
 }
@@ -81,7 +78,7 @@ struct Start {
 extern "C" fn begin(start: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` has made the box for this thread.
     let start = unsafe { Box::from_raw(start.cast::<Start>()) };
-    scheduler::enter(start.caller, &start.turn);
+    scheduler::enter(start.caller);
     (start.routine)(start.with)
 }
 
