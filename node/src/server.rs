@@ -309,6 +309,7 @@ async fn run_parts(
         }
         Err(error) => return Err(error).context("cannot start the consensus"),
     };
+    let is_new = consensus.is_empty();
     // A node that was accepted later has no founders with which to create a cluster.
     if membership
         .founders
@@ -320,6 +321,13 @@ async fn run_parts(
 
     let logged = (node.clone(), consensus.clone());
     let tasks = node.tasks();
+    if is_new && config.election_ms.is_some() && membership.founders.last() == Some(node.own()) {
+        tasks.supervise_until_done(
+            "first-election",
+            consensus.clone(),
+            Consensus::hasten_first_election,
+        );
+    }
     tasks.supervise_until_done("took-part", logged, |(node, consensus)| {
         note_took_part(node, consensus)
     });

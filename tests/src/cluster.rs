@@ -1,4 +1,4 @@
-//! A cluster of real nodes on this machine, and what can be done to it.
+//! A cluster of nodes on this machine or on simulated ones, and what can be done to it.
 
 mod builder;
 
@@ -18,7 +18,7 @@ use crate::environment::{HANG, binary, wait_for, wait_until};
 use crate::http::Http;
 use crate::mount::{Mount, MountOptions};
 use crate::process::{ManagedProcess, read_log};
-use crate::proxy::Proxy;
+use crate::simulated::Host;
 use crate::stopwatch::Stopwatch;
 
 /// From a start or a failure to a leader that can commit; generous, for a loaded machine.
@@ -30,13 +30,13 @@ const REST_LIMIT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 struct Node {
     slot: usize,
-    listen: String,
     http: Http,
     data: PathBuf,
     log: PathBuf,
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
-    proxy: Option<Proxy>,
+    /// Its machine, in a simulation.
+    host: Option<Box<dyn Host>>,
     process: Mutex<Option<ManagedProcess>>,
 }
 
@@ -115,19 +115,23 @@ impl<'a> Cluster<'a> {
         &self.node(slot).data
     }
 
-    /// The proxy in front of one node.
-    pub fn proxy(&self, slot: usize) -> &Proxy {
-        self.node(slot).proxy.as_ref().expect("a proxied cluster")
-    }
-
     /// All that one node logged.
     pub fn log(&self, slot: usize) -> String {
         read_log(&self.node(slot).log)
     }
 
+    /// Whether a node has logged that; which one leads may change at any time.
+    pub fn any_log_says(&self, text: &str) -> bool {
+        self.slots().any(|slot| self.log(slot).contains(text))
+    }
+
     /// The command that starts one node.
     pub fn command(&self, slot: usize) -> Command {
-        self.command_of(&binary("quorumfs-node"), slot)
+        const PROGRAM: &str = "quorumfs-node";
+        match self.node(slot).host {
+            Some(_) => self.command_of(Path::new(PROGRAM), slot),
+            None => self.command_of(&binary(PROGRAM), slot),
+        }
     }
 
     /// The command that starts one node with another program, such as that of an earlier release.
@@ -151,9 +155,6 @@ impl<'a> Cluster<'a> {
             .envs(node.environment.iter().cloned())
             .env("RUST_BACKTRACE", "1")
             .env("NO_COLOR", "1");
-        if node.proxy.is_some() {
-            command.args(["--listen-grpc", &node.listen]);
-        }
         command
     }
 
@@ -167,7 +168,11 @@ impl<'a> Cluster<'a> {
         let mut process = self.node(slot).process.lock().expect("no panic under the lock");
         assert!(process.is_none(), "node {slot} runs already");
         let name = format!("node {slot}");
-        *process = Some(ManagedProcess::start(&name, command, &self.node(slot).log));
+        let Node { host, log, .. } = self.node(slot);
+        *process = Some(match host {
+            Some(host) => ManagedProcess::start_by(&name, command, log, |command| host.start_node(&command)),
+            None => ManagedProcess::start(&name, command, log),
+        });
     }
 
     /// Starts every node.
@@ -283,6 +288,16 @@ impl<'a> Cluster<'a> {
         Ok(membership.members)
     }
 
+    /// Who is the member in `slot`, as the leader says.
+    #[track_caller]
+    pub fn incarnation(&self, slot: usize) -> Option<String> {
+        let members = wait_until("the leader tells the members", HANG, || {
+            self.membership(self.leader()).ok()
+        });
+        let member = members.into_iter().find(|member| member.slot == slot);
+        member.map(|member| member.incarnation)
+    }
+
     /// What the running nodes have counted: the rows of `operations` in their `GET /metrics`. The one that leads counts the
     /// calls of mounts, and another may lead from one moment to the next.
     #[track_caller]
@@ -333,7 +348,7 @@ impl<'a> Cluster<'a> {
                 start.elapsed() < READY_LIMIT,
                 "no leader within {READY_LIMIT:?}; last seen: {last}"
             );
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(50));
         }
     }
 
@@ -357,6 +372,15 @@ impl<'a> Cluster<'a> {
                 self.status(slot).is_ok_and(|status| status.leader.is_some())
             });
         }
+    }
+
+    /// Waits until each node of a new cluster has applied its feature level. Before that, locks and more are refused.
+    #[track_caller]
+    fn wait_feature_level(&self) {
+        wait_for("the cluster has its feature level", READY_LIMIT, || {
+            self.any_log_says("the feature level was raised")
+        });
+        self.wait_at_rest();
     }
 
     /// Waits until the running nodes have applied all that is committed and hold every chunk that it names.

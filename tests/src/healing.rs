@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::Cluster;
 use crate::damage::{files_below, find_bytes, flip};
-use crate::environment::{wait_for, wait_until};
+use crate::environment::{wait_for, wait_until, wait_within};
 use crate::random::{Content, Random};
 
 /// A file: its path, and the seed and length of its content.
@@ -108,4 +108,12 @@ pub fn damage(cluster: &Cluster, slot: usize, (_, seed, length): &SeededFile, at
     assert_eq!(places.len(), 1, "the content lies once on node {slot}");
     let (file, place) = &places[0];
     flip(file, place + (at - from as u64).min(63));
+}
+
+/// Waits until the leader counts so many sessions: sooner than a session lapses by itself.
+#[track_caller]
+pub fn wait_for_sessions(cluster: &Cluster, count: u64) {
+    wait_within(&format!("{count} sessions live"), Duration::from_secs(30), || {
+        (ask(cluster, cluster.leader(), "/status")["sessions"] == count).then_some(())
+    });
 }

@@ -17,6 +17,8 @@
 //! (see [`sandbox`]) does the same when the test process itself is killed. When a test fails, the logs of all its
 //! processes are printed and kept in `target/test-logs/NAME`.
 //!
+//! The scenes of `tests/sim` use the same harness on [`simulated`] machines.
+//!
 //! What can be set from outside:
 //!
 //! | variable | meaning |
@@ -36,16 +38,17 @@ pub mod cluster;
 pub mod damage;
 pub mod environment;
 pub mod healing;
+pub mod health;
 pub mod http;
 pub mod machines;
 pub mod mount;
 pub mod posix;
 pub mod prober;
 pub mod process;
-pub mod proxy;
 pub mod random;
 pub mod sandbox;
 pub mod shell;
+pub mod simulated;
 pub mod sources;
 pub mod stopwatch;
 pub mod trace;

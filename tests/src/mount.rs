@@ -127,6 +127,13 @@ impl Mount {
     /// SIGTERM: flushes, unmounts, ends. Panics unless all of that happens.
     #[track_caller]
     pub fn unmount(mut self) {
+        let open = std::fs::read_dir("/proc/self/fd").expect("Linux has /proc");
+        let mut open = open.filter_map(|entry| entry.ok()?.path().read_link().ok());
+        let kept = open.find(|path| path.starts_with(&self.directory));
+        assert_eq!(
+            kept, None,
+            "close it first: the mount would wait half a minute for that"
+        );
         self.process.signal(Signal::SIGTERM);
         let status = self.wait_ended(UNMOUNT_LIMIT);
         assert!(

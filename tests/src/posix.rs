@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::fcntl::{AT_FDCWD, PosixFadviseAdvice, RenameFlags, posix_fadvise, renameat2};
 
 fn c_string(text: &OsStr) -> CString {
     CString::new(text.as_bytes()).expect("paths and names have no NUL")
@@ -124,8 +124,14 @@ pub fn close(file: File) -> io::Result<()> {
     checked(unsafe { libc::close(file.into_raw_fd()) } as libc::ssize_t).map(drop)
 }
 
-/// Empties the kernel's caches of pages, names and inodes (clean ones: what is dirty is synced first).
-pub fn drop_caches() {
-    nix::unistd::sync();
-    std::fs::write("/proc/sys/vm/drop_caches", "3").expect("dropping caches needs root");
+/// Makes the kernel forget the clean pages of a file, so that the next read asks the filesystem. Other tests keep theirs.
+pub fn drop_pages(file: &File) {
+    posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).expect("posix_fadvise");
+}
+
+/// Opens a file without the pages that the kernel has of it.
+pub fn open_uncached(path: &Path) -> File {
+    let file = File::open(path).expect("open");
+    drop_pages(&file);
+    file
 }

@@ -60,22 +60,69 @@ pub fn spawn_surviving(command: Command) -> std::io::Result<Child> {
     spawn_from_long_lived_thread(command)
 }
 
+/// A real process, or a simulated one.
+pub trait Process: std::fmt::Debug + Send + Sync {
+    /// Its number.
+    fn id(&self) -> i32;
+
+    /// Sends a signal.
+    fn signal(&self, signal: Signal);
+
+    /// kill -9, and waits until it is gone.
+    fn kill(&mut self);
+
+    /// How it ended, if it has.
+    fn ended(&mut self) -> Option<ExitStatus>;
+}
+
+impl Process for Child {
+    fn id(&self) -> i32 {
+        i32::try_from(Child::id(self)).expect("process ids fit")
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(Process::id(self)), signal).expect("send a signal");
+    }
+
+    fn kill(&mut self) {
+        // It may have ended by itself; there is nothing to kill then.
+        let _ = Child::kill(self);
+        let _ = self.wait();
+    }
+
+    fn ended(&mut self) -> Option<ExitStatus> {
+        self.try_wait().expect("wait for a process")
+    }
+}
+
 /// A running program whose output goes to a log file. Killed when dropped.
 #[derive(Debug)]
 pub struct ManagedProcess {
     name: String,
-    child: Child,
+    child: Box<dyn Process>,
     log: PathBuf,
 }
 
 impl ManagedProcess {
     /// Starts `command`; its output is appended to `log`.
-    pub fn start(name: &str, mut command: Command, log: &Path) -> ManagedProcess {
-        let mut file = open_log(log);
-        writeln!(file, "--- test: starting {name}: {command:?}").expect("write to the log file");
-        let errors = file.try_clone().expect("duplicate a file descriptor");
-        command.stdin(Stdio::null()).stdout(file).stderr(errors);
-        let child = spawn(command).unwrap_or_else(|e| panic!("start {name}: {e}"));
+    pub fn start(name: &str, command: Command, log: &Path) -> ManagedProcess {
+        ManagedProcess::start_by(name, command, log, |mut command| {
+            command
+                .stdin(Stdio::null())
+                .stdout(open_log(log))
+                .stderr(open_log(log));
+            Box::new(spawn(command).unwrap_or_else(|e| panic!("start {name}: {e}")))
+        })
+    }
+
+    pub(crate) fn start_by(
+        name: &str,
+        command: Command,
+        log: &Path,
+        start: impl FnOnce(Command) -> Box<dyn Process>,
+    ) -> ManagedProcess {
+        writeln!(open_log(log), "--- test: starting {name}: {command:?}").expect("write to the log file");
+        let child = start(command);
         ManagedProcess {
             name: name.to_string(),
             child,
@@ -85,29 +132,24 @@ impl ManagedProcess {
 
     /// Its process id.
     pub fn id(&self) -> i32 {
-        i32::try_from(self.child.id()).expect("process ids fit")
+        self.child.id()
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
         self.note(&format!("{signal}"));
-        kill(Pid::from_raw(self.id()), signal)
-            .unwrap_or_else(|e| panic!("send {signal} to {}: {e}", self.name));
+        self.child.signal(signal);
     }
 
     /// kill -9, and waits until it is gone.
     pub fn kill(&mut self) {
         self.note("SIGKILL");
-        // It may have ended by itself; there is nothing to kill then.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.kill();
     }
 
     /// How it ended, if it has.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child
-            .try_wait()
-            .unwrap_or_else(|e| panic!("wait for {}: {e}", self.name))
+        self.child.ended()
     }
 
     /// Waits until it ends by itself.

@@ -103,6 +103,15 @@ impl Read for Content {
         let mut at = 0;
         while at < length {
             if self.word_used == 8 {
+                // The last word may be needed in part.
+                let (words, _) = buffer[at..length - 1].as_chunks_mut::<8>();
+                let mut done = 0;
+                // No iterator: a build for tests does not inline it, and this makes gigabytes.
+                while done < words.len() {
+                    words[done] = self.random.number().to_le_bytes();
+                    done += 1;
+                }
+                at += 8 * done;
                 self.word = self.random.number().to_le_bytes();
                 self.word_used = 0;
             }

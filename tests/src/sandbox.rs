@@ -25,10 +25,11 @@ use nix::unistd::Pid;
 
 use crate::environment::target_folder;
 use crate::process::{processes_under, read_log, spawn_surviving};
+use crate::simulated::World;
 
 /// First port of the first block; below 32768, where Linux' ephemeral ports begin.
 const PORTS_FIRST: u16 = 20_000;
-/// Ports of a block: seven nodes with two ports and a proxy each, twice over.
+/// Ports of a block: seven nodes with two ports each, three times over.
 const PORTS_PER_BLOCK: u16 = 48;
 const PORT_BLOCKS: u16 = 250;
 /// Shares of the machine: a test takes as many as it needs.
@@ -40,6 +41,8 @@ const SHARES_POLL: Duration = Duration::from_millis(50);
 /// A light test that has not ended by then never will.
 const LIGHT_LIMIT: Duration = Duration::from_secs(900);
 const HEAVY_LIMIT: Duration = Duration::from_secs(1200);
+/// How a panic is told before a program has a log, and afterwards.
+const PANICS: [&str; 2] = ["panicked at", "a task panicked"];
 /// Lines of each log that are printed when a test fails; the whole logs are kept.
 const LOG_LINES_PRINTED: usize = 80;
 
@@ -47,18 +50,20 @@ const LOG_LINES_PRINTED: usize = 80;
 const GUARD: &str = r#"
 trap '' INT TERM HUP
 started() {
+  start=0
   read -r stat 2>/dev/null <"/proc/$1/stat" || return
   set -- ${stat##*) }
-  shift 19 && echo "$1"
+  shift 19 && start=$1
 }
-born=$(started $$)
+started $$
+born=$start
 cat >/dev/null
 # The arguments of a process with a thread that hangs (in a debugger, in someone's broken mount) cannot be read: the
 # reader hangs as well. So only those are looked at that are younger than this guard, as all that it must end are.
 for folder in /proc/[0-9]*; do
   process=${folder#/proc/}
-  start=$(started "$process")
-  [ "${start:-0}" -ge "$born" ] && [ "$process" != $$ ] || continue
+  started "$process"
+  [ "$start" -ge "$born" ] && [ "$process" != $$ ] || continue
   if grep -qF -f "$1/.guard" "$folder/cmdline" 2>/dev/null; then kill -9 "$process" 2>/dev/null; fi
 done
 for attempt in 1 2 3 4 5; do
@@ -77,10 +82,20 @@ pub struct Sandbox {
     folder: PathBuf,
     ports_next: AtomicU16,
     ports_end: u16,
-    over: Arc<AtomicBool>,
-    guard: Child,
-    _ports: Flock<File>,
-    _share: Vec<Flock<File>>,
+    place: Place,
+}
+
+/// Where the processes of a test run.
+#[derive(Debug)]
+enum Place {
+    Real {
+        over: Arc<AtomicBool>,
+        guard: Child,
+        _ports: Flock<File>,
+        _share: Vec<Flock<File>>,
+    },
+    /// Empty when the test's thread has left it.
+    Simulated(Option<Box<dyn World>>),
 }
 
 impl Sandbox {
@@ -130,10 +145,33 @@ impl Sandbox {
             folder,
             ports_next: AtomicU16::new(first),
             ports_end: first + PORTS_PER_BLOCK,
-            over,
-            guard,
-            _ports: ports,
-            _share: share,
+            place: Place::Real {
+                over,
+                guard,
+                _ports: ports,
+                _share: share,
+            },
+        }
+    }
+
+    /// For a test whose thread runs in `world`: nothing that it makes is real.
+    pub fn simulated(name: &str, world: Box<dyn World>) -> Sandbox {
+        crate::stopwatch::trust_the_clock();
+        let sandbox = Sandbox {
+            name: name.to_string(),
+            folder: PathBuf::from("/sandbox"),
+            ports_next: AtomicU16::new(PORTS_FIRST),
+            ports_end: PORTS_FIRST + PORTS_PER_BLOCK,
+            place: Place::Simulated(Some(world)),
+        };
+        sandbox.make_folder("logs");
+        sandbox
+    }
+
+    pub(crate) fn world(&self) -> Option<&dyn World> {
+        match &self.place {
+            Place::Simulated(world) => world.as_deref(),
+            Place::Real { .. } => None,
         }
     }
 
@@ -202,17 +240,17 @@ impl Sandbox {
         logs
     }
 
-    fn report_failure(&self) {
+    fn report_failure(&self, logs: &[(String, String)]) {
         let kept = target_folder().join("test-logs").join(&self.name);
         let _ = std::fs::remove_dir_all(&kept);
         let _ = std::fs::create_dir_all(&kept);
-        for (name, text) in self.logs() {
-            let _ = std::fs::write(kept.join(&name), &text);
+        for (name, text) in logs {
+            let _ = std::fs::write(kept.join(name), text);
             // Frames of backtraces are in the kept log.
             let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("  ")).collect();
             eprintln!(
                 "===== {name} (the last lines; whole: {})",
-                kept.join(&name).display()
+                kept.join(name).display()
             );
             let shown = &lines[lines.len().saturating_sub(LOG_LINES_PRINTED)..];
             shown.iter().for_each(|line| eprintln!("{line}"));
@@ -222,27 +260,31 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
-        let failed = std::thread::panicking();
-        let panicked = self
-            .logs()
-            .into_iter()
-            .find(|(_, text)| text.contains("panicked at"));
-        if failed || panicked.is_some() {
-            self.report_failure();
+        let (failed, logs) = (std::thread::panicking(), self.logs());
+        let mut is_left = false;
+        match &mut self.place {
+            Place::Real { over, guard, .. } => {
+                over.store(true, Ordering::Relaxed);
+                drop(guard.stdin.take());
+                let _ = guard.wait();
+                is_left = self.folder.exists();
+            }
+            Place::Simulated(world) => *world = None,
         }
-        drop(self.guard.stdin.take());
-        let _ = self.guard.wait();
+        let panicked = logs
+            .iter()
+            .find(|(_, text)| PANICS.iter().any(|words| text.contains(words)));
+        if failed || panicked.is_some() {
+            self.report_failure(&logs);
+        }
         if let (false, Some((log, _))) = (failed, panicked) {
             panic!("a process under test panicked: see {log} above");
         }
-        if !failed {
-            assert!(
-                !self.folder.exists(),
-                "the test left {} behind",
-                self.folder.display()
-            );
-        }
+        assert!(
+            failed || !is_left,
+            "the test left {} behind",
+            self.folder.display()
+        );
     }
 }
 

@@ -2,8 +2,8 @@
 //! them says nothing about what is tested.
 
 use std::sync::Once;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const TICK: Duration = Duration::from_millis(10);
 /// Most time that one tick counts for: a busy machine wakes a thread sooner than that.
@@ -12,8 +12,18 @@ const TICK_MAX: Duration = Duration::from_millis(200);
 /// Microseconds that the machine has run since [`running_time`] was first asked.
 static RUNNING_US: AtomicU64 = AtomicU64::new(0);
 
+static TRUSTS_CLOCK: AtomicBool = AtomicBool::new(false);
+
+/// For a process whose tests run on simulated machines, which nobody stops.
+pub(crate) fn trust_the_clock() {
+    TRUSTS_CLOCK.store(true, Ordering::Relaxed);
+}
+
 fn running_time() -> Duration {
     static TICKING: Once = Once::new();
+    if TRUSTS_CLOCK.load(Ordering::Relaxed) {
+        return UNIX_EPOCH.elapsed().expect("after 1970");
+    }
     TICKING.call_once(|| {
         std::thread::spawn(|| {
             let mut last = Instant::now();

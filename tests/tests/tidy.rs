@@ -231,7 +231,7 @@ fn every_file_says_what_it_owes() {
 #[test]
 fn every_promise_is_tested() {
     let mut named: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, text) in sources("tests/tests") {
+    for (_, text) in sources("tests") {
         let lines: Vec<&str> = text.lines().collect();
         for pair in lines.windows(2).filter(|pair| pair[0] == "#[test]") {
             for promise in PROMISES {

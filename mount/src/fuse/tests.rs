@@ -5,8 +5,11 @@ mod append;
 mod coherence;
 mod interrupt;
 mod names;
+mod posix;
 mod privileges;
+mod programs;
 mod sizes;
+mod two_mounts;
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -17,6 +20,7 @@ use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt, symli
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -47,6 +51,18 @@ pub(crate) struct TestMount {
 
 pub(crate) fn mount(cluster: &Arc<MemoryCluster>, session: u64) -> TestMount {
     mount_with(cluster, session, MsFlags::empty(), InodeNumber::ROOT)
+}
+
+/// For tests that need not know the session of a mount.
+trait Mounting {
+    fn mount(&self) -> TestMount;
+}
+
+impl Mounting for Arc<MemoryCluster> {
+    fn mount(&self) -> TestMount {
+        static SESSIONS: AtomicU64 = AtomicU64::new(1);
+        mount(self, SESSIONS.fetch_add(1, Ordering::Relaxed))
+    }
 }
 
 fn mount_with(cluster: &Arc<MemoryCluster>, session: u64, flags: MsFlags, root: InodeNumber) -> TestMount {
@@ -102,7 +118,11 @@ fn mount_as(cluster: &Arc<MemoryCluster>, session: u64, flags: MsFlags, options:
 }
 
 impl TestMount {
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub(crate) fn path(&self, name: impl AsRef<Path>) -> PathBuf {
         self.directory.path().join(name)
     }
 
@@ -255,13 +275,13 @@ fn a_large_directory_is_listed_once_each_while_it_changes() {
     const FILES: usize = 3000;
     let mount = mount(&MemoryCluster::new(), 1);
     for number in 0..FILES {
-        File::create(mount.path(&format!("steady-{number:05}"))).unwrap();
+        File::create(mount.path(format!("steady-{number:05}"))).unwrap();
     }
     let mut seen = Vec::new();
     for (count, entry) in fs::read_dir(mount.path("")).unwrap().enumerate() {
         seen.push(entry.unwrap().file_name().into_string().unwrap());
         if count % 10 == 0 {
-            let passing = mount.path(&format!("passing-{count}"));
+            let passing = mount.path(format!("passing-{count}"));
             File::create(&passing).unwrap();
             if count % 20 == 0 {
                 fs::remove_file(&passing).unwrap();

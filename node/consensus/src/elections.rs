@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::log::VoteStep;
+use super::options::Timings;
 use super::types::Vote;
 use super::{Consensus, Ordering};
 
@@ -96,12 +97,30 @@ impl Consensus {
         self.decide_whether_to_stand();
     }
 
+    /// Stands for election at the usual pace until there is a leader, however long elections are set to take. Founders begin
+    /// together and each votes for itself, so their first election mostly fails.
+    pub async fn hasten_first_election(self) {
+        loop {
+            tokio::time::sleep(Duration::from_millis(Timings::default().election_ms_min)).await;
+            if self.metrics().current_leader.is_some() {
+                return;
+            }
+            // With a pre-vote, which deposes nobody.
+            if self.may_stand() && self.0.raft.trigger().elect(true).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Tells openraft whether this node may stand for election now. Called again and again, since pauses end.
     pub(super) fn decide_whether_to_stand(&self) {
-        let may_stand = !self.0.stood_down.load(Ordering::Acquire)
+        self.0.raft.runtime_config().elect(self.may_stand());
+    }
+
+    fn may_stand(&self) -> bool {
+        !self.0.stood_down.load(Ordering::Acquire)
             && !self.0.log.waits_for_space()
-            && !self.0.elections.is_awaited();
-        self.0.raft.runtime_config().elect(may_stand);
+            && !self.0.elections.is_awaited()
     }
 }
 

@@ -1,8 +1,10 @@
 //! Calls by path on the real filesystem of a mount. This stands where the kernel and the FUSE edge do, and caches nothing.
 
+use std::fmt::Display;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt as _, TryFutureExt as _};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder};
@@ -67,6 +69,7 @@ impl Mount {
             ..ClientOptions::default()
         };
         let client = Client::connect(options).await.expect("a mount starts");
+        client.set_statistics_source(Default::default);
         let options = FsOptions {
             durability,
             ..FsOptions::default()
@@ -301,12 +304,16 @@ impl File<'_> {
 
     /// Writes the content of `value` at the start.
     pub async fn write(&self, value: u32, length: usize) -> Outcome {
-        let bytes = content::of(value, length);
-        for at in (0..length).step_by(REQUEST_BYTES) {
+        self.write_bytes(&value, content::of(value, length)).await
+    }
+
+    /// Writes at the start; the story calls the bytes `what`.
+    pub async fn write_bytes(&self, what: &dyn Display, bytes: Bytes) -> Outcome {
+        for at in (0..bytes.len()).step_by(REQUEST_BYTES) {
             self.send(
-                value,
+                what,
                 WritePosition::At(at as u64),
-                bytes.slice(at..length.min(at + REQUEST_BYTES)),
+                bytes.slice(at..bytes.len().min(at + REQUEST_BYTES)),
             )
             .await?;
         }
@@ -316,7 +323,7 @@ impl File<'_> {
     pub async fn append(&self, value: u32, length: usize) -> Outcome {
         let offset = self.fs.known_attributes(self.handle)?.size;
         self.send(
-            value,
+            &value,
             WritePosition::End {
                 offset,
                 more_bytes: None,
@@ -326,37 +333,35 @@ impl File<'_> {
         .await
     }
 
-    async fn send(&self, value: u32, at: WritePosition, bytes: bytes::Bytes) -> Outcome {
+    async fn send(&self, what: &dyn Display, at: WritePosition, bytes: Bytes) -> Outcome {
         let writing = self
             .fs
             .write(self.handle, at, bytes, Privileges::Keep, Order::default());
-        self.call(&format!("write {value} to"), writing)
-            .map_ok(drop)
-            .await
+        self.call(&format!("write {what} to"), writing).map_ok(drop).await
     }
 
     /// Reads and checks all of it; returns the values of its pieces.
     pub async fn read(&self) -> Outcome<Vec<u32>> {
-        self.call("read", async {
-            let mut bytes = Vec::new();
-            loop {
-                let part = self
-                    .fs
-                    .read(
-                        self.handle,
-                        bytes.len() as u64,
-                        REQUEST_BYTES as u32,
-                        Order::default(),
-                        Reader::default(),
-                    )
-                    .await?;
-                bytes.extend_from_slice(&part);
-                if part.len() < REQUEST_BYTES {
-                    return Ok(content::values_in(self.path, &bytes));
-                }
-            }
-        })
+        self.call(
+            "read",
+            self.bytes().map_ok(|bytes| content::values_in(self.path, &bytes)),
+        )
         .await
+    }
+
+    pub async fn bytes(&self) -> Outcome<Vec<u8>> {
+        let mut bytes = Vec::new();
+        loop {
+            let (at, length) = (bytes.len() as u64, REQUEST_BYTES as u32);
+            let part = self
+                .fs
+                .read(self.handle, at, length, Order::default(), Reader::default())
+                .await?;
+            bytes.extend_from_slice(&part);
+            if part.len() < REQUEST_BYTES {
+                return Ok(bytes);
+            }
+        }
     }
 
     pub async fn fsync(&self) -> Outcome {

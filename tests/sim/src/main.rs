@@ -13,6 +13,8 @@ mod mounts;
 mod nodes;
 mod plan;
 mod programs;
+#[cfg(test)]
+mod scenes;
 mod seeds;
 mod storm;
 mod story;

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_machines::Machine;
 use quorumfs_node::server::{StartAgain, serve};
-use quorumfs_node_parts::config::Settings;
+use quorumfs_node_parts::config::{Config, Settings};
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -39,6 +39,23 @@ fn grpc_address(machine: &Machine) -> String {
     format!("{}:7000", machine.address())
 }
 
+/// Does what `quorumfs-node` does on two cores.
+pub fn run_node(config: Config, terminate: Arc<Notify>) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    let ended = runtime.block_on(async {
+        let (grpc, http) = (
+            TcpListener::bind(config.listen_grpc).await?,
+            TcpListener::bind(config.listen_http).await?,
+        );
+        serve(config, grpc, http, terminate.notified_owned().boxed()).await
+    });
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    ended
+}
+
 impl Node {
     fn start(&'static self) {
         let terminate = Arc::new(Notify::new());
@@ -47,20 +64,7 @@ impl Node {
             let config = Settings::parse_from(self.flags.split_whitespace())
                 .resolve()
                 .expect("valid settings");
-            let runtime = tokio::runtime::Builder::new_multi_thread()
-                .worker_threads(1)
-                .enable_all()
-                .build()
-                .expect("start a runtime");
-            let ended = runtime.block_on(async {
-                let (grpc, http) = (
-                    TcpListener::bind(config.listen_grpc).await?,
-                    TcpListener::bind(config.listen_http).await?,
-                );
-                serve(config, grpc, http, terminate.notified_owned().boxed()).await
-            });
-            runtime.shutdown_timeout(Duration::from_secs(1));
-            *self.failure.lock() = ended.err();
+            *self.failure.lock() = run_node(config, terminate).err();
         });
     }
 

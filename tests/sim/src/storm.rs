@@ -19,7 +19,7 @@ use crate::time::{sleep_ms, sleep_up_to};
 use crate::{judges, programs};
 
 /// The longest pause of a call while one node fails (P6).
-const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
+pub const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
 /// The longest pause after a storm: TCP and time-outs take some seconds to notice its end.
 const LAST_PAUSE: Duration = Duration::from_secs(10);
 /// Only a hang takes so long.

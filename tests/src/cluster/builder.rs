@@ -1,12 +1,12 @@
 //! How a cluster of a test is to be, before its first node runs.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use super::{Cluster, Leadership, Node};
 use crate::Sandbox;
 use crate::http::Http;
-use crate::proxy::Proxy;
 
 /// Least time without a heartbeat after which nodes with a steady leader stand for election.
 const STEADY_ELECTION_MS: &str = "5000";
@@ -18,7 +18,6 @@ pub struct ClusterBuilder<'a> {
     name: String,
     nodes: usize,
     founders: Option<usize>,
-    proxied: bool,
     leadership: Leadership,
     data_folders: Vec<(usize, PathBuf)>,
     arguments: Vec<String>,
@@ -42,8 +41,11 @@ impl<'a> ClusterBuilder<'a> {
             name: String::new(),
             nodes: 3,
             founders: None,
-            proxied: false,
-            leadership: Leadership::Steady,
+            leadership: match sandbox.world() {
+                // No other program makes its machines busy.
+                Some(_) => Leadership::MayFail,
+                None => Leadership::Steady,
+            },
             data_folders: Vec::new(),
             arguments: Vec::new(),
             environment: Vec::new(),
@@ -73,12 +75,6 @@ impl<'a> ClusterBuilder<'a> {
     pub fn for_faults(mut self) -> Self {
         self.leadership = Leadership::MayFail;
         self
-    }
-
-    /// Every node is reached through a [`Proxy`], by mounts and by the other nodes.
-    pub fn proxied(mut self) -> Self {
-        self.proxied = true;
-        self.for_faults()
     }
 
     /// Where the node of this slot keeps its data.
@@ -121,11 +117,7 @@ impl<'a> ClusterBuilder<'a> {
 
     /// The cluster, with no node running.
     pub fn build(self) -> Cluster<'a> {
-        let listen: Vec<String> = (0..self.nodes).map(|_| self.sandbox.address()).collect();
-        let members = match self.proxied {
-            false => listen.clone(),
-            true => (0..self.nodes).map(|_| self.sandbox.address()).collect(),
-        };
+        let mut members = Vec::new();
         let node = |index: usize| {
             let slot = index + 1;
             let name = format!("{}node-{slot}", self.name);
@@ -135,7 +127,11 @@ impl<'a> ClusterBuilder<'a> {
                 .find(|(s, _)| *s == slot)
                 .map(|(_, folder)| folder.clone());
             let data = given.unwrap_or_else(|| self.sandbox.path(&name));
-            let address = self.sandbox.address();
+            let log = self.sandbox.log_path(&name);
+            let host = self.sandbox.world().map(|world| world.add_host(&log));
+            let ip = host.as_ref().map_or(Ipv4Addr::LOCALHOST, |host| host.address());
+            let [grpc, address] = [(); 2].map(|()| format!("{ip}:{}", self.sandbox.port()));
+            members.push(grpc);
             let token = || data.join("admin-token");
             let http = match &self.guard {
                 None => Http::new(&address),
@@ -146,10 +142,9 @@ impl<'a> ClusterBuilder<'a> {
             };
             Node {
                 slot,
-                listen: listen[index].clone(),
                 http,
                 data,
-                log: self.sandbox.log_path(&name),
+                log,
                 arguments: self.arguments.clone(),
                 environment: self
                     .environment
@@ -168,9 +163,7 @@ impl<'a> ClusterBuilder<'a> {
                             .then(|| ("QUORUMFS_ELECTION_MS".into(), STEADY_ELECTION_MS.into())),
                     )
                     .collect(),
-                proxy: self
-                    .proxied
-                    .then(|| Proxy::start(&members[index], &listen[index])),
+                host,
                 process: Mutex::new(None),
             }
         };
@@ -186,8 +179,12 @@ impl<'a> ClusterBuilder<'a> {
     /// The cluster, running and ready.
     pub fn start(self) -> Cluster<'a> {
         let cluster = self.build();
+        let is_new = !cluster.data_folder(1).join("wal").exists();
         (1..=cluster.founders).for_each(|slot| cluster.start_node(slot));
         cluster.wait_ready();
+        if is_new {
+            cluster.wait_feature_level();
+        }
         cluster
     }
 }

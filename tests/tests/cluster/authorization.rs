@@ -119,6 +119,7 @@ fn each_token_and_certificate_permits_what_it_should() {
     assert!(wrong.is_empty(), "{wrong:#?}\n{REQUESTS:#?}");
 
     // Every node knows the tokens; a revoked one is refused, and a node's own is for that node alone.
+    cluster.wait_at_rest();
     let tokens: Vec<Token> = cluster.http(2).get("/tokens").expect(&[200]).json();
     assert_eq!(tokens.len(), 5);
     let revoked = tokens

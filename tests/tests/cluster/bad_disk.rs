@@ -2,114 +2,14 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorumfs_tests::damage::{bad_sectors_library, files_below, find_bytes, flip, last_used_byte};
-use quorumfs_tests::environment::wait_for;
+use quorumfs_tests::damage::{bad_sectors_library, files_below};
+use quorumfs_tests::environment::{HANG, wait_for, wait_until};
 use quorumfs_tests::healing::{SeededFile, ask, assert_same_metadata, assert_served, content_folder, upload};
 use quorumfs_tests::random::Content;
 use quorumfs_tests::{Cluster, Random, Sandbox, posix, shell};
-
-/// The files of a node's log, by what their path says.
-fn log_files(cluster: &Cluster, slot: usize) -> Vec<PathBuf> {
-    let data = cluster.data_folder(slot);
-    let is_log = |path: &PathBuf| {
-        let below = path
-            .strip_prefix(data)
-            .expect("below the data folder")
-            .to_string_lossy()
-            .to_lowercase();
-        below.contains("wal") || below.contains("log")
-    };
-    let files: Vec<PathBuf> = files_below(data).into_iter().filter(is_log).collect();
-    assert!(!files.is_empty(), "no log in {:?}", files_below(data));
-    files
-}
-
-#[test]
-fn damage_in_the_flushed_part_of_the_log_is_named_and_the_node_does_not_vote_with_it() {
-    let sandbox = Sandbox::light("bad-wal");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
-    (0..400).for_each(|n| fs::create_dir(mount.path(format!("wal-marker-{n:04}"))).expect("mkdir"));
-    cluster.wait_at_rest();
-    let damaged = cluster.followers()[0];
-    let before = cluster.status(damaged).expect("status").node.incarnation;
-    cluster.kill(damaged);
-    let logs = log_files(&cluster, damaged);
-    // Not the last ones: those that later flushes are known to have followed. More than one, should a part of the
-    // log be done with already.
-    let mut places = Vec::new();
-    for n in [200, 300, 350, 380] {
-        let needle = format!("wal-marker-{n:04}");
-        places.extend(
-            find_bytes(cluster.data_folder(damaged), needle.as_bytes())
-                .into_iter()
-                .filter(|(file, _)| logs.contains(file)),
-        );
-    }
-    assert!(!places.is_empty(), "the log holds what was logged");
-    places.iter().for_each(|(file, at)| flip(file, *at + 3));
-    cluster.start_node(damaged);
-    let line = cluster.wait_log(damaged, "is damaged at byte", Duration::from_secs(20));
-    eprintln!("said: {line}");
-    // Whoever votes for this slot again is another one, which has promised nothing yet.
-    wait_for("it takes part again", Duration::from_secs(60), || {
-        let Ok(status) = cluster.status(damaged) else {
-            return false;
-        };
-        let votes = ["leader", "follower", "candidate"].contains(&status.role.as_str());
-        assert!(
-            !votes || status.node.incarnation != before,
-            "it votes with a damaged log: {status:?}"
-        );
-        votes
-    });
-    // The cluster goes on and has everything.
-    assert_eq!(fs::read_dir(mount.directory()).expect("list").count(), 400);
-    fs::create_dir(mount.path("after")).expect("mkdir");
-    mount.unmount();
-}
-
-#[test]
-fn a_torn_tail_of_the_log_is_cut_and_the_node_goes_on() {
-    let sandbox = Sandbox::light("bad-torn-tail");
-    let mut random = Random::announced();
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
-    (0..100).for_each(|n| fs::create_dir(mount.path(format!("before-{n}"))).expect("mkdir"));
-    let torn = cluster.followers()[0];
-    for round in 0..5 {
-        cluster.kill(torn);
-        // The newest file's last bytes, as a power cut in the middle of a write leaves them.
-        let newest = log_files(&cluster, torn)
-            .into_iter()
-            .filter(|path| last_used_byte(path).is_some())
-            .max_by_key(|path| path.metadata().expect("stat").modified().expect("mtime"))
-            .expect("a log with something in it");
-        let last = last_used_byte(&newest).expect("not empty");
-        (0..=random.below(6)).for_each(|back| flip(&newest, last - back));
-        fs::create_dir(mount.path(format!("meanwhile-{round}"))).expect("mkdir");
-        cluster.start_node(torn);
-        cluster.wait_ready();
-        cluster.wait_at_rest();
-        let role = cluster.status(torn).expect("status").role;
-        assert!(
-            ["follower", "candidate", "leader"].contains(&role.as_str()),
-            "{role}"
-        );
-    }
-    let other = cluster
-        .followers()
-        .into_iter()
-        .find(|slot| *slot != torn)
-        .expect("two followers");
-    cluster.kill(other);
-    cluster.leader();
-    assert_eq!(fs::read_dir(mount.directory()).expect("list").count(), 105);
-    mount.unmount();
-}
 
 fn write_synced(path: &Path, seed: u64, bytes: u64) -> std::io::Result<()> {
     let mut file = File::create(path)?;
@@ -154,10 +54,9 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
             cluster.log(slot)
         );
     }
-    posix::drop_caches();
     for number in 0..kept {
         let name = format!("file-{number}");
-        Content::new(number, FILE_BYTES).assert_equals(File::open(at(number)).expect("open"), &name);
+        Content::new(number, FILE_BYTES).assert_equals(posix::open_uncached(&at(number)), &name);
     }
     // Every node says so, whichever leads.
     for slot in cluster.slots() {
@@ -267,12 +166,10 @@ fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() 
     // What only its log has it finds again.
     cluster.restart(3);
     write_small(SMALL_FILES / 2, SMALL_FILES);
-    let missing = cluster
-        .recovery_status(3)
-        .expect("recovery status")
-        .missing_chunks;
+    let missing = wait_until("the disk was full", HANG, || {
+        Some(cluster.recovery_status(3).ok()?.missing_chunks).filter(|missing| *missing > 0)
+    });
     eprintln!("{missing} chunks found no room");
-    assert!(missing > 0, "the disk was not full");
     let is_kept = |number: &u64| number.is_multiple_of(KEPT);
     for number in (0..SMALL_FILES).filter(|number| !is_kept(number)) {
         fs::remove_file(small(number)).expect("deleting works");

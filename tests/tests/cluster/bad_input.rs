@@ -6,10 +6,8 @@ use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
-use std::time::{Duration, Instant};
 
-use quorumfs_tests::environment::{HANG, binary, wait_for};
-use quorumfs_tests::http::Http;
+use quorumfs_tests::environment::{HANG, binary};
 use quorumfs_tests::mount::is_mounted;
 use quorumfs_tests::process::{ManagedProcess, read_log};
 use quorumfs_tests::{Cluster, Sandbox};
@@ -166,128 +164,6 @@ fn a_data_folder_is_used_by_its_own_slot_and_by_one_process_only() {
     cluster.start_node(2);
     cluster.start_node(3);
     cluster.wait_ready();
-}
-
-#[test]
-fn a_data_folder_of_another_cluster_is_refused() {
-    let sandbox = Sandbox::light("bad-cluster");
-    let ours = Cluster::start_for_faults(&sandbox);
-    ours.http(1).post("/upload/ours", "ours").expect(&[201]);
-    let foreign = {
-        let other = Cluster::builder(&sandbox).for_faults().name("other").start();
-        other.http(1).post("/upload/theirs", "theirs").expect(&[201]);
-        other.wait_at_rest();
-        other.kill_all();
-        other.data_folder(3).to_path_buf()
-    };
-    ours.kill(3);
-    let (own, aside) = (ours.data_folder(3).to_path_buf(), sandbox.path("aside"));
-    fs::rename(&own, &aside).expect("put the own folder aside");
-    fs::rename(&foreign, &own).expect("put the foreign folder there");
-    ours.start_node(3);
-    let line = ours.wait_log(
-        3,
-        "this node's data folder belongs to cluster",
-        Duration::from_secs(30),
-    );
-    eprintln!("said: {line}");
-    // It has not joined: with it and one other there is no quorum.
-    ours.kill(2);
-    std::thread::sleep(Duration::from_secs(3));
-    let reply = ours.http(1).post("/upload/file", "x").expect(&[503]);
-    assert!(!reply.text().is_empty());
-    ours.start_node(2);
-    if ours.ended(3).is_none() {
-        ours.kill(3);
-    } else {
-        ours.wait_ended(3, HANG);
-    }
-    fs::remove_dir_all(&own).expect("remove the foreign folder");
-    fs::rename(&aside, &own).expect("put the own folder back");
-    ours.start_node(3);
-    ours.wait_ready();
-    assert_eq!(ours.http(3).get("/upload/ours").expect(&[200]).text(), "ours");
-    ours.http(3).get("/upload/theirs").expect(&[404]);
-}
-
-#[test]
-fn rest_refuses_paths_that_cannot_be() {
-    let sandbox = Sandbox::light("bad-rest-paths");
-    let cluster = Cluster::start(&sandbox);
-    let http = cluster.http(2);
-    let long = "n".repeat(256);
-    for bad in [
-        "..", "a/../b", "%2e%2e/b", "a/%2E%2E", ".", "a/./b", "a//b", "a/", "a%00b", "a%2Fb", "a%2fb", &long,
-        "a%zz", "%",
-    ] {
-        for method in ["POST", "GET", "DELETE"] {
-            let (status, body) = http.raw(method, format!("/upload/{bad}").as_bytes());
-            assert_eq!(status, 400, "{method} {bad}: {body}");
-            assert!(!body.trim().is_empty(), "{method} {bad}: says nothing");
-        }
-    }
-    for missing in ["/upload/missing", "/upload/missing/deeper"] {
-        assert_eq!(http.raw("GET", missing.as_bytes()).0, 404);
-        assert_eq!(http.raw("DELETE", missing.as_bytes()).0, 404);
-    }
-    assert_eq!(http.raw("GET", b"/no/such/endpoint").0, 404);
-    assert_eq!(
-        http.get("/files").expect(&[200]).text().trim(),
-        "[]",
-        "nothing was made"
-    );
-    // What is in the way is told, and stays.
-    http.post("/upload/file", "content").expect(&[201]);
-    http.post("/upload/directory/file", "content").expect(&[201]);
-    http.post("/upload/file/below", "x").expect(&[409]);
-    http.post("/upload/directory", "x").expect(&[409]);
-    http.delete("/upload/directory").expect(&[409]);
-    assert_eq!(http.get("/upload/file").expect(&[200]).text(), "content");
-}
-
-#[test]
-fn without_a_quorum_rest_says_503_and_why_within_its_timeout() {
-    let sandbox = Sandbox::light("bad-no-quorum");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    cluster.http(1).post("/upload/file", "content").expect(&[201]);
-    let left = cluster.leader();
-    for slot in cluster.followers() {
-        cluster.kill(slot);
-    }
-    let http = cluster.http(left);
-    wait_for(
-        "the node says that it cannot write",
-        Duration::from_secs(15),
-        || {
-            cluster.status(left).is_ok_and(|status| {
-                !status.writable && status.reason.is_some_and(|reason| !reason.is_empty())
-            })
-        },
-    );
-    type Request = (&'static str, fn(&Http) -> (u16, String));
-    // What is given up may still be done later, so the file that is looked at in the end is none of these.
-    let requests: [Request; 4] = [
-        ("POST", |http| http.raw("POST", b"/upload/new")),
-        ("GET", |http| http.raw("GET", b"/upload/file")),
-        ("DELETE", |http| http.raw("DELETE", b"/upload/other")),
-        ("list", |http| http.raw("GET", b"/files")),
-    ];
-    for (what, request) in requests {
-        let start = Instant::now();
-        let (status, body) = request(http);
-        assert_eq!(status, 503, "{what}: {body}");
-        assert!(body.len() > 10, "{what}: the reason is told, not {body:?}");
-        assert!(
-            start.elapsed() < Duration::from_secs(20),
-            "{what}: after {:?}",
-            start.elapsed()
-        );
-    }
-    for slot in cluster.slots().filter(|slot| *slot != left) {
-        cluster.start_node(slot);
-    }
-    cluster.wait_ready();
-    assert_eq!(http.get("/upload/file").expect(&[200]).text(), "content");
 }
 
 #[test]

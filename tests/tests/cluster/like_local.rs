@@ -1,19 +1,15 @@
 //! Random calls on two mounts and on a local filesystem: programs must not be able to tell them apart.
 
 use std::collections::VecDeque;
-use std::ffi::CString;
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, Read as _, Write as _};
-use std::os::fd::FromRawFd as _;
-use std::os::unix::ffi::OsStrExt as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use nix::fcntl::{FallocateFlags, RenameFlags, fallocate};
 use quorumfs_tests::mount::MountOptions;
-use quorumfs_tests::{Cluster, Random, Sandbox, posix, process};
+use quorumfs_tests::{Cluster, Random, Sandbox, posix};
 
 const STEPS: usize = 4000;
 /// Files that are kept open.
@@ -408,128 +404,4 @@ fn p5_two_mounts_behave_like_one_local_directory_while_leaders_are_killed() {
     let [first, second] = mounts;
     first.unmount();
     second.unmount();
-}
-
-/// What the random calls have found.
-#[test]
-fn p5_what_a_kernel_keeps_is_what_other_mounts_have_made_of_it() {
-    let sandbox = Sandbox::light("kept");
-    let cluster = Cluster::start(&sandbox);
-    let (here, there) = (cluster.mount(), cluster.mount());
-    let is_absent = |path: PathBuf| fs::symlink_metadata(path).is_err();
-
-    // A name that the kernel got by a rename.
-    fs::write(here.path("x"), "x").expect("write");
-    fs::metadata(here.path("x")).expect("stat");
-    fs::rename(here.path("x"), here.path("y")).expect("rename");
-    fs::rename(there.path("y"), there.path("z")).expect("rename");
-    assert!(is_absent(here.path("y")));
-
-    // Pages of a file whose attributes were changed here after its content was changed there.
-    let open = |path: PathBuf| {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).open(path).expect("open")
-    };
-    fs::write(here.path("pages"), "before").expect("write");
-    let kept = open(here.path("pages"));
-    assert_eq!(fs::read(here.path("pages")).expect("read"), b"before");
-    // So often that no mount gets a lease on the file any more, and none is told.
-    for round in 0..40 {
-        let content = format!("{round:06}");
-        open(there.path("pages"))
-            .write_all_at(content.as_bytes(), 0)
-            .expect("write");
-        let mode = Permissions::from_mode(0o600 | (round % 2));
-        fs::set_permissions(here.path("pages"), mode).expect("chmod");
-        assert_eq!(fs::read(here.path("pages")).expect("read"), content.as_bytes());
-    }
-
-    // The size of an open file in a listing that comes first.
-    fs::create_dir(here.path("d")).expect("mkdir");
-    fs::write(here.path("d/size"), "1").expect("write");
-    let longer = open(here.path("d/size"));
-    assert_eq!(fs::read(here.path("d/size")).expect("read"), b"1");
-    fs::write(there.path("d/size"), "123456").expect("write");
-    for entry in fs::read_dir(here.path("d")).expect("list") {
-        entry.expect("an entry").metadata().expect("stat");
-    }
-    assert_eq!(longer.metadata().expect("stat").len(), 6);
-    drop((kept, longer));
-    here.unmount();
-    there.unmount();
-}
-
-#[test]
-fn p5_what_is_written_past_the_caches_is_seen_at_once() {
-    let sandbox = Sandbox::light("direct");
-    let cluster = Cluster::start(&sandbox);
-    let (here, there) = (cluster.mount(), cluster.mount());
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).custom_flags(libc::O_DIRECT);
-    let writer = options
-        .clone()
-        .create(true)
-        .truncate(false)
-        .open(here.path("f"))
-        .expect("create");
-    writer.write_all_at(&[1; 4096], 0).expect("write");
-    let reader = options.open(there.path("f")).expect("open");
-    for round in 2..20u8 {
-        writer
-            .write_all_at(&[round; 4096], 4096 * u64::from(round))
-            .expect("write");
-        writer.write_all_at(&[round], 0).expect("write");
-        assert_eq!(
-            fs::metadata(there.path("f")).expect("stat").len(),
-            4096 * (u64::from(round) + 1)
-        );
-        assert_eq!(fs::read(there.path("f")).expect("read")[0], round);
-        let mut bytes = [0; 2];
-        reader
-            .read_exact_at(&mut bytes, 4096 * u64::from(round))
-            .expect("read");
-        assert_eq!(bytes, [round; 2]);
-    }
-    drop((writer, reader));
-    here.unmount();
-    there.unmount();
-}
-
-#[test]
-fn what_a_kernel_knows_of_its_own_calls_other_mounts_do_not_hear() {
-    let sandbox = Sandbox::light("kernels");
-    let cluster = Cluster::start(&sandbox);
-    let (here, there) = (cluster.mount(), cluster.mount());
-    fs::copy("/bin/sleep", here.path("program")).expect("copy");
-    let mut program = process::spawn({
-        let mut program = Command::new(here.path("program"));
-        program.arg("60");
-        program
-    })
-    .expect("run a program of the mount");
-    let write = |path: PathBuf| OpenOptions::new().write(true).open(path);
-    assert_eq!(posix::errno(write(here.path("program"))), libc::ETXTBSY);
-    write(there.path("program")).expect("this kernel runs no program of that mount");
-    program
-        .kill()
-        .and_then(|()| program.wait())
-        .expect("end the program");
-
-    let watched = CString::new(here.directory().as_os_str().as_bytes()).expect("no NUL");
-    // SAFETY: the path ends in NUL; the descriptor is new and belongs to nobody else.
-    let mut events = unsafe {
-        let events = libc::inotify_init1(libc::IN_NONBLOCK | libc::IN_CLOEXEC);
-        assert!(libc::inotify_add_watch(events, watched.as_ptr(), libc::IN_CREATE) >= 0);
-        File::from_raw_fd(events)
-    };
-    let mut event = [0; 512];
-    fs::write(there.path("from there"), "").expect("write");
-    fs::metadata(here.path("from there")).expect("it is seen");
-    assert_eq!(posix::errno(events.read(&mut event)), libc::EAGAIN);
-    fs::write(here.path("from here"), "").expect("write");
-    assert!(events.read(&mut event).expect("an event") > 0);
-
-    let file = write(here.path("program")).expect("open");
-    let collapse = fallocate(&file, FallocateFlags::FALLOC_FL_COLLAPSE_RANGE, 0, 4096);
-    assert_eq!(collapse, Err(nix::errno::Errno::EOPNOTSUPP));
 }

@@ -2,13 +2,13 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::fd::AsRawFd;
+use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorumfs_tests::environment::wait_for;
-use quorumfs_tests::{Cluster, Random, Sandbox, Stopwatch};
+use quorumfs_tests::{Cluster, Random, Sandbox};
 
 #[test]
 fn p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed() {
@@ -65,43 +65,6 @@ fn p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed()
         assert_eq!(fs::read_dir(mount.path("locks")).expect("list").count(), FILES);
     }
     mounts.into_iter().for_each(|mount| mount.unmount());
-}
-
-#[test]
-fn p5_a_new_file_is_seen_before_it_is_closed() {
-    let sandbox = Sandbox::light("p5-open");
-    let cluster = Cluster::start(&sandbox);
-    let (one, other) = (cluster.mount(), cluster.mount());
-    fs::create_dir(one.path("d")).expect("mkdir");
-    let mut least = Duration::MAX;
-    for round in 0..50 {
-        let name = format!("d/{round}");
-        // The absence of the name is known on both.
-        assert!(!one.path(&name).exists() && !other.path(&name).exists());
-        for warm in 0..3 {
-            fs::write(one.path(format!("{name}.{warm}")), "x").expect("write");
-        }
-        let file = File::create_new(one.path(&name)).expect("create");
-        let began = Stopwatch::start();
-        assert!(other.path(&name).exists(), "{name}");
-        assert_eq!(
-            fs::read_dir(other.path("d")).expect("list").count(),
-            4 * (round + 1)
-        );
-        least = least.min(began.elapsed());
-        drop(file);
-    }
-    eprintln!("measured: seen and listed after {least:?} at best");
-    assert!(least < Duration::from_secs(2), "each waits for a lease to lapse");
-    let open = File::create_new(one.path("d/last")).expect("create");
-    let removed = fs::remove_dir(other.path("d"));
-    assert_eq!(
-        removed.expect_err("it is not empty").kind(),
-        ErrorKind::DirectoryNotEmpty
-    );
-    drop(open);
-    one.unmount();
-    other.unmount();
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::posix::{errno, flock, lock_range};
 use quorumfs_tests::process::spawn;
+use quorumfs_tests::shell::run;
 use quorumfs_tests::{Cluster, Mount, Sandbox, shell};
 
 fn open(path: &Path) -> File {
@@ -62,13 +63,16 @@ fn p5_a_lock_on_one_mount_excludes_the_other() {
     command.stdin(Stdio::null());
     let mut holder = spawn(command).expect("flock of util-linux");
     wait_for("a program has the lock", Duration::from_secs(10), || {
-        !quorumfs_tests::shell::run(&held(&mounts[1])).status.success()
+        !run(&held(&mounts[1])).status.success()
     });
     // `sleep` has the descriptor, too.
+    wait_for("it has started sleep", HANG, || {
+        run(&format!("pgrep -P {}", holder.id())).status.success()
+    });
     shell(&format!("pkill -9 -P {0}; kill -9 {0}", holder.id()));
     holder.wait().expect("wait for it");
     wait_for("its lock is free", Duration::from_secs(10), || {
-        quorumfs_tests::shell::run(&held(&mounts[1])).status.success()
+        run(&held(&mounts[1])).status.success()
     });
     mounts.into_iter().for_each(Mount::unmount);
 }
@@ -143,7 +147,7 @@ fn p5_a_program_waits_for_the_lock_of_another_mount_unless_that_waits_for_it() {
     ));
     assert_eq!(ended.trim(), "interrupted");
     assert!(began.elapsed() < HANG, "{:?}", began.elapsed());
-    let killed = quorumfs_tests::shell::run(&format!(
+    let killed = run(&format!(
         "flock -o '{name}.flock' sh -c \"timeout -s KILL 1 flock '{name}.flock' true; [ \\$? = 137 ]\" && flock '{name}.flock' true"
     ));
     assert!(killed.status.success());
@@ -176,37 +180,14 @@ fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
     other.unmount();
 }
 
-/// Inserts `ROWS` rows into a database, each in a transaction of its own, and prints how many were acknowledged.
-const INSERT: &str = "import sqlite3, sys\n\
+/// Inserts `ROWS` rows into a database, each in a transaction of its own. The last quarter waits for a file `go` beside the script.
+const INSERT: &str = "import os, sqlite3, sys, time\n\
     name, who, rows = sys.argv[1], sys.argv[2], int(sys.argv[3])\n\
     for row in range(rows):\n\
+    \x20   while row == rows * 3 // 4 and not os.path.exists(os.path.join(sys.path[0], 'go')): time.sleep(0.01)\n\
     \x20   db = sqlite3.connect(name, timeout=600)\n\
     \x20   with db: db.execute('insert into t values (?, ?)', (who, row))\n\
     \x20   db.close()\n";
-
-/// In WAL mode SQLite needs a shared mapping, which one mount has alone; its last program takes all rows over.
-const INSERT_WITH_WAL: &str = "import sqlite3, sys\n\
-    db = sqlite3.connect(sys.argv[1])\n\
-    assert db.execute('pragma journal_mode=wal').fetchone() == ('wal',)\n\
-    with db: db.execute('create table if not exists t (row)')\n\
-    for row in range(5):\n\
-    \x20   with db: db.execute('insert into t values (?)', (row,))\n\
-    print(*db.execute('select count(*) from t').fetchone(), *db.execute('pragma integrity_check').fetchone())\n";
-
-#[test]
-fn p5_sqlite_in_wal_mode_goes_from_mount_to_mount() {
-    let sandbox = Sandbox::light("p5-wal");
-    let cluster = Cluster::start(&sandbox);
-    let mounts = [cluster.mount(), cluster.mount()];
-    let script = sandbox.path("insert.py");
-    fs::write(&script, INSERT_WITH_WAL).expect("write the script");
-    for turn in 1..=10 {
-        let name = mounts[turn % 2].path("rows.db");
-        let said = shell(&format!("python3 '{}' '{}'", script.display(), name.display()));
-        assert_eq!(said, format!("{} ok\n", 5 * turn));
-    }
-    mounts.into_iter().for_each(Mount::unmount);
-}
 
 #[test]
 fn p5_sqlite_on_two_mounts_loses_no_row_while_leaders_are_killed() {
@@ -220,7 +201,7 @@ fn p5_sqlite_on_two_mounts_loses_no_row_while_leaders_are_killed() {
     let ask = |mount: &Mount, statement: &str| {
         let name = database(mount);
         shell(&format!(
-            "python3 -c \"import sqlite3; print(*sqlite3.connect('{name}').execute('{statement}').fetchone())\""
+            "python3 -c \"import sqlite3; print(*sqlite3.connect('{name}', timeout=600).execute('{statement}').fetchone())\""
         ))
     };
     shell(&format!(
@@ -242,7 +223,9 @@ fn p5_sqlite_on_two_mounts_loses_no_row_while_leaders_are_killed() {
         wait_for("half of the rows are there", Duration::from_secs(120), || {
             count() >= ROWS
         });
-        cluster.restart(cluster.leader());
+        let leader = cluster.leader();
+        fs::write(sandbox.path("go"), "").expect("let them go on");
+        cluster.restart(leader);
         for program in inserting {
             program.join().expect("every row is acknowledged");
         }

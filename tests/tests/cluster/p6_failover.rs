@@ -5,7 +5,6 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
 use quorumfs_tests::environment::{Finally, HANG, pause_max, wait_for, wait_until};
 use quorumfs_tests::healing::assert_same_metadata;
 use quorumfs_tests::mount::MountOptions;
@@ -88,7 +87,10 @@ fn work_while(sandbox: &Sandbox, mount: &Mount, random: &mut Random, fail: impl 
 
 #[test]
 fn p6_three_kills_of_the_leader_under_load_go_unnoticed() {
-    let sandbox = Sandbox::alone("p6-kill-leader");
+    let sandbox = match pause_max() < HANG {
+        true => Sandbox::alone("p6-kill-leader"),
+        false => Sandbox::heavy("p6-kill-leader"),
+    };
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();
@@ -106,56 +108,6 @@ fn p6_three_kills_of_the_leader_under_load_go_unnoticed() {
     mount.unmount();
     cluster.wait_at_rest();
     assert_same_metadata(&cluster);
-}
-
-#[test]
-fn p6_a_leader_stopped_for_ten_seconds_goes_unnoticed() {
-    let sandbox = Sandbox::alone("p6-stop-leader");
-    let mut random = Random::announced();
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
-    work_while(&sandbox, &mount, &mut random, || {
-        std::thread::sleep(Duration::from_secs(3));
-        let leader = cluster.leader();
-        eprintln!("SIGSTOP of node {leader}, the leader");
-        cluster.signal(leader, Signal::SIGSTOP);
-        std::thread::sleep(APART);
-        cluster.signal(leader, Signal::SIGCONT);
-        std::thread::sleep(Duration::from_secs(5));
-    });
-    mount.unmount();
-    cluster.wait_at_rest();
-    assert_same_metadata(&cluster);
-}
-
-/// As an upgrade does it: `quorumfs status` is waited for between two nodes.
-#[test]
-fn p6_a_restart_of_one_node_after_the_other_goes_unnoticed() {
-    let sandbox = Sandbox::light("p6-rolling-restart");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
-    let mut pauses = Vec::new();
-    for _ in 0..scaled(8) {
-        // The leader last, so that each round has one change of leader.
-        for slot in cluster.followers().into_iter().chain([cluster.leader()]) {
-            let prober = Prober::start(&mount.path("probe"));
-            std::thread::sleep(Duration::from_millis(500));
-            let leads = slot == cluster.leader();
-            assert!(cluster.terminate(slot).success());
-            cluster.start_node(slot);
-            wait_for("the node serves again", Duration::from_secs(30), || {
-                let ready = cluster.http(slot).try_get("/readyz");
-                ready.is_ok_and(|reply| reply.status == 200)
-            });
-            let measured = prober.stop();
-            measured.assert_within(pause_max());
-            if leads {
-                pauses.push(measured.longest());
-            }
-        }
-    }
-    pauses.sort();
-    eprintln!("longest pause while the leader was replaced: {pauses:.2?}");
 }
 
 #[test]
@@ -205,13 +157,10 @@ fn p6_with_a_timeout_calls_fail_in_time_and_work_again_later() {
     cluster.start_all();
     cluster.wait_ready();
     wait_for("the mount recovers by itself", Duration::from_secs(20), || {
-        is_made(&mount.path("after"))
+        // An attempt that timed out may have made it.
+        fs::create_dir_all(mount.path("after")).is_ok()
     });
     mount.unmount();
-}
-
-fn is_made(directory: &Path) -> bool {
-    fs::create_dir(directory).is_ok()
 }
 
 /// What timed out must not come back: a program that was told of the failure and wrote the file anew keeps what it

@@ -236,6 +236,7 @@ fn p6_a_handled_interrupt_ends_a_call_that_only_asks() {
         let script = "trap 'exit 3' USR1; i=0; while : >$i; do i=$((i+1)); done";
         Program::start("changing", &mount.path("folder"), script)
     };
+    wait_for("it has set its trap", HANG, || mount.path("folder/1").exists());
     let stopped = stop_quorum(&cluster);
     asking.wait_blocked();
     changing.wait_blocked();

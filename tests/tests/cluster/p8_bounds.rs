@@ -60,14 +60,13 @@ fn p8_a_large_file_through_the_mount_and_by_rest_does_not_fill_memory() {
         .http(follower)
         .post_stream("/upload/chunked", Content::new(by_rest, bytes / 8), None);
     reply.expect(&[201]);
-    posix::drop_caches();
     for (name, seed, bytes) in [
         ("by-mount", by_mount, bytes),
         ("by-rest", by_rest, bytes),
         ("chunked", by_rest, bytes / 8),
     ] {
         assert_eq!(mount.path(name).metadata().expect("stat").len(), bytes);
-        Content::new(seed, bytes).assert_equals(File::open(mount.path(name)).expect("open"), name);
+        Content::new(seed, bytes).assert_equals(posix::open_uncached(&mount.path(name)), name);
         let other = cluster.followers()[1];
         Content::new(seed, bytes)
             .assert_equals(cluster.http(other).get_stream(&format!("/upload/{name}")), name);
@@ -204,11 +203,6 @@ fn p8_small_extents_are_put_together_unnoticed_and_give_way_to_a_write() {
     let cluster = Cluster::start(&sandbox);
     let mount = cluster.mount();
     let client = WireClient::connect(&cluster.members());
-    wait_for("everything is allowed", Duration::from_secs(60), || {
-        cluster
-            .slots()
-            .any(|slot| cluster.log(slot).contains("feature level was raised"))
-    });
     let mut sequence = 0;
     let bytes = random.bytes(3 * COMMAND_EXTENTS_MAX);
 

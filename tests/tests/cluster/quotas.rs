@@ -10,6 +10,7 @@ use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::posix::{self, errno};
 use quorumfs_tests::shell::{run, shell_fails};
+use quorumfs_tests::stopwatch::Stopwatch;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
 const QUOTA: &str = "user.quorumfs.quota";
@@ -224,7 +225,9 @@ fn what_a_file_had_set_aside_is_free_when_its_removal_returns() {
         while !sets_aside(mebibytes) {
             mebibytes -= 1;
         }
-        let full = (0..100).find_map(|number| {
+        // A new leader takes its followers to have room until it has asked them.
+        let start = Stopwatch::start();
+        let full = (0..).take_while(|_| start.elapsed() < HANG).find_map(|number| {
             let refused = fs::create_dir(mount.path(format!("{how}-{number}"))).err();
             mebibytes += u64::from(refused.is_none() && sets_aside(mebibytes + 1));
             refused

@@ -139,7 +139,8 @@ fn webdav_works_with_cadaver() {
         echo text > f
         printf 'mkcol d\nput f d/f\nlock d/f\nput f d/f\nunlock d/f\ncopy d/f d/two\nmove d/two d/three\npropset d/f color red
         propget d/f color\nquit\n' | HOME=$PWD cadaver $dav/ > said
-        grep -q 'color is: red' said || { cat said; exit 1; }
+        cat said; ls $mnt/d
+        grep -q 'color is: red' said
         test "$(ls $mnt/d)" = "f
 three"
         cmp f $mnt/d/three"#,

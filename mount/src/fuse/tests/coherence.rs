@@ -151,7 +151,7 @@ fn a_file_that_another_mount_makes_meanwhile_is_opened() {
             scope.spawn(move || {
                 for round in 0..rounds {
                     together.wait();
-                    let name = mount.path(&format!("{round}"));
+                    let name = mount.path(format!("{round}"));
                     let mut file = File::options().append(true).create(true).open(name).unwrap();
                     file.write_all(b"x").unwrap();
                 }
@@ -164,7 +164,7 @@ fn a_file_that_another_mount_makes_meanwhile_is_opened() {
         .sum();
     eprintln!("{raced} of {rounds} creations found a file");
     for round in 0..rounds {
-        assert_eq!(fs::read(one.path(&format!("{round}"))).unwrap(), b"xx");
+        assert_eq!(fs::read(one.path(format!("{round}"))).unwrap(), b"xx");
     }
     one.unmount();
     other.unmount();

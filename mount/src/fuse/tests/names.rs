@@ -156,12 +156,12 @@ fn a_name_that_a_creation_found_is_not_seen_after_its_removal() {
 
 /// Makes directories `p/sub` and `q`; the kernel of `one` knows the first, and then the other mount moves `sub` to `q`.
 fn moved_elsewhere(one: &TestMount, other: &TestMount, round: &str, seen: impl Fn(&Path)) {
-    fs::create_dir_all(other.path(&format!("{round}/p/sub/below"))).unwrap();
-    fs::create_dir(other.path(&format!("{round}/q"))).unwrap();
-    seen(&one.path(&format!("{round}/p/sub")));
+    fs::create_dir_all(other.path(format!("{round}/p/sub/below"))).unwrap();
+    fs::create_dir(other.path(format!("{round}/q"))).unwrap();
+    seen(&one.path(format!("{round}/p/sub")));
     fs::rename(
-        other.path(&format!("{round}/p/sub")),
-        other.path(&format!("{round}/q/sub")),
+        other.path(format!("{round}/p/sub")),
+        other.path(format!("{round}/q/sub")),
     )
     .unwrap();
 }
@@ -191,8 +191,8 @@ fn a_directory_that_another_mount_moved_can_be_used_and_moved_on() {
                 for _ in 0..5 {
                     fs::rename(at(&format!("{r}/q/sub")), at(&format!("{r}/p/sub"))).unwrap();
                     assert!(at(&format!("{r}/p/sub/below")).is_dir());
-                    let back = other.path(&format!("{r}/q/sub"));
-                    fs::rename(other.path(&format!("{r}/p/sub")), back).unwrap();
+                    let back = other.path(format!("{r}/q/sub"));
+                    fs::rename(other.path(format!("{r}/p/sub")), back).unwrap();
                 }
             }
         }
@@ -211,7 +211,7 @@ fn a_directory_that_another_mount_moved_can_be_used_and_moved_on() {
             fs::metadata(at(&format!("{r}/p/sub"))).unwrap(),
         );
         assert_eq!((held.ino(), held.dev()), (named.ino(), named.dev()));
-        let there = fs::metadata(other.path(&format!("{r}/p/sub"))).unwrap();
+        let there = fs::metadata(other.path(format!("{r}/p/sub"))).unwrap();
         assert_eq!(there.ino(), named.ino(), "one directory has one number");
     }
     one.unmount();
@@ -224,8 +224,8 @@ fn a_directory_and_its_parent_can_change_places() {
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     for round in 0..5 {
         let (one, other) = (
-            |name: &str| one.path(&format!("{round}/{name}")),
-            |name: &str| other.path(&format!("{round}/{name}")),
+            |name: &str| one.path(format!("{round}/{name}")),
+            |name: &str| other.path(format!("{round}/{name}")),
         );
         fs::create_dir_all(other("a/b")).unwrap();
         fs::metadata(one("a/b")).unwrap();
@@ -283,24 +283,24 @@ fn a_removed_working_directory_answers_stat_although_another_mount_moved_it_befo
     // Moved once, and moved there, back and on: the kernel then knows it by several numbers.
     for (round, places) in [&["q"][..], &["q", "p", "q"]].into_iter().enumerate() {
         let at = |place: &str| format!("{round}/{place}/sub");
-        fs::create_dir_all(other.path(&at("p"))).unwrap();
-        fs::create_dir(other.path(&format!("{round}/q"))).unwrap();
+        fs::create_dir_all(other.path(at("p"))).unwrap();
+        fs::create_dir(other.path(format!("{round}/q"))).unwrap();
         let used = |place: &str| {
             let mut options = File::options();
             let options = options.read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY);
-            options.open(one.path(&at(place))).unwrap()
+            options.open(one.path(at(place))).unwrap()
         };
         let mut place = "p";
         let mut working = vec![used(place)];
         let number = working[0].metadata().unwrap().ino();
         for next in places {
-            fs::rename(other.path(&at(place)), other.path(&at(next))).unwrap();
+            fs::rename(other.path(at(place)), other.path(at(next))).unwrap();
             place = next;
             working.push(used(place));
         }
         // The newest number is not used; each earlier one is at some time the last in use.
         drop(working.pop());
-        fs::remove_dir(one.path(&at(place))).unwrap();
+        fs::remove_dir(one.path(at(place))).unwrap();
         while let Some(newest) = working.pop() {
             // It would be released within that time if it were seen to be unused.
             std::thread::sleep(Duration::from_millis(700));

@@ -142,6 +142,8 @@ async fn paths_are_refused_as_they_come_from_the_wire() {
     let long_name = format!("/upload/{}", "x".repeat(256));
     let long_path = format!("/upload/{}", "x/".repeat(2050));
     for target in [
+        "/upload/..",
+        "/upload/.",
         "/upload/../x",
         "/upload/a/../../x",
         "/upload/a/%2e%2e/x",
@@ -154,8 +156,8 @@ async fn paths_are_refused_as_they_come_from_the_wire() {
         &long_name,
         &long_path,
     ] {
-        for method in ["GET", "PUT"] {
-            if method == "PUT" && target.starts_with("/download") {
+        for method in ["GET", "PUT", "POST", "DELETE"] {
+            if method != "GET" && target.starts_with("/download") {
                 continue;
             }
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -193,6 +195,24 @@ async fn a_client_that_disconnects_during_an_upload_leaves_no_file() {
             .await;
     }
     assert_eq!(rest.get("/files?kind=all").await.json(), json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_disconnects_during_an_upload_leaves_the_old_file() {
+    let rest = Rest::start().await;
+    rest.put("kept", "as it was").await;
+    let mut stream = TcpStream::connect(served(&rest).await).await.unwrap();
+    let head = "POST /upload/kept HTTP/1.1\r\nHost: n\r\nContent-Length: 9000000\r\n\r\n";
+    stream.write_all(head.as_bytes()).await.unwrap();
+    stream.write_all(&bytes(4_000_000)).await.unwrap();
+    rest.state()
+        .until("the upload is under way", |state| state.inodes() == 3)
+        .await;
+    drop(stream);
+    rest.state()
+        .until("nothing is left of it", |state| state.inodes() == 2)
+        .await;
+    assert_eq!(rest.get("/upload/kept").await.body, "as it was");
 }
 
 #[tokio::test(flavor = "multi_thread")]

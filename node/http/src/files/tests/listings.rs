@@ -89,3 +89,21 @@ async fn pages_follow_their_links() {
     assert_eq!(listed, expected);
     assert_eq!(pages, 7, "no empty page at the end");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_begins_after_the_path_that_the_last_one_gave() {
+    let rest = Rest::start().await;
+    for path in ["a/%C3%A9", "a/with%20space", "a-b/1", "z"] {
+        rest.put(path, "").await;
+    }
+    rest.make(InodeNumber::ROOT, "empty", NewKind::Directory).await;
+    let mut uri = "/files?limit=1".to_string();
+    for expected in ["a-b/1", "a/with space", "a/é", "z"] {
+        let reply = rest.get(&uri).await;
+        assert_eq!(paths(&reply.json()), [expected]);
+        let after = reply.header("x-next-after");
+        assert_eq!(after.is_empty(), expected == "z");
+        uri = format!("/files?limit=1&after={after}");
+    }
+    assert_eq!(rest.get("/files?prefix=nothing").await.json(), json!([]));
+}

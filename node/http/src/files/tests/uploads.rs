@@ -70,6 +70,16 @@ async fn names_are_bytes() {
     let reply = rest.put("%ff/caf%C3%A9%20%2B+", "x").await;
     assert_eq!(reply.json()["path_encoded"], "%FF/caf%C3%A9%20%2B%2B");
     assert_eq!(rest.get("/download/%FF/caf%c3%a9%20++").await.body, "x");
+    // What has a meaning in a URL is decoded once, and the longest name is taken.
+    let long = "n".repeat(255);
+    for path in ["%25%20%3F%23", long.as_str()] {
+        rest.put(path, "y").await;
+        assert_eq!(rest.get(&format!("/download/{path}")).await.body, "y");
+    }
+    let listed = rest.get("/files").await.json();
+    assert_eq!(listed.as_array().unwrap().len(), 3);
+    assert_eq!(listed[0]["path"], "% ?#");
+    assert_eq!(listed[1]["path"], long.as_str());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use quorumfs_tests::environment::{HANG, wait_for, wait_until};
 use quorumfs_tests::healing::{ask, assert_served, content_folder, damage, number, upload};
-use quorumfs_tests::{Cluster, Random, Sandbox, scaled};
+use quorumfs_tests::{Cluster, Random, scaled};
 use serde_json::{Value, json};
+
+use super::stage::stage;
 
 /// Reads all that is held within a second or two, again and again.
 const BUSY_SCRUB: [&str; 4] = ["--scrub-mib-per-s", "2000", "--scrub-interval-s", "1"];
@@ -16,12 +18,9 @@ const IDLE_SCRUB: [&str; 4] = ["--scrub-mib-per-s", "1", "--scrub-interval-s", "
 
 #[test]
 fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
-    let sandbox = Sandbox::heavy("repair-scrub");
+    let sandbox = stage("repair-scrub");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox)
-        .for_faults()
-        .arguments(&BUSY_SCRUB)
-        .start();
+    let cluster = Cluster::builder(&sandbox).arguments(&BUSY_SCRUB).start();
     let count = scaled(1600).max(100);
     let lengths: Vec<u64> = (0..count).map(|_| (34 << 10) + random.below(200 << 10)).collect();
     let files = upload(&cluster, 1, "some/folder", lengths.into_iter(), &mut random);
@@ -42,8 +41,8 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
     eprintln!("damaged {} of {count} in {:?}", chosen.len(), began.elapsed());
     let completed = number(&ask(&cluster, hurt, "/repair/status"), "coverages_completed");
     let began = Instant::now();
-    // While it heals, no wrong byte.
-    for n in &chosen {
+    // While it heals, no wrong byte. Those that are not read only the scrub can find.
+    for n in chosen.iter().step_by(2) {
         assert_served(&cluster, hurt, &files[*n..=*n]);
     }
     // The one under way may have passed some of them; the next sees all.
@@ -82,7 +81,7 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
 
 #[test]
 fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
-    let sandbox = Sandbox::light("repair-read");
+    let sandbox = stage("repair-read");
     let mut random = Random::announced();
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
     let files = upload(&cluster, 1, "f", (0..12).map(|_| 300 << 10), &mut random);
@@ -99,6 +98,10 @@ fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
             assert_served(&cluster, slot, &files);
         }
     }
+    wait_for("a copy that a read met is repaired", HANG, || {
+        let repaired = |slot: &usize| number(&ask(&cluster, *slot, "/repair/status"), "repaired");
+        hurt.iter().map(repaired).sum::<u64>() > 0
+    });
     // Of the copies that nobody has read, one file's verification finds the one in it.
     for (name, _, _) in &files {
         let verdict: Value = cluster
@@ -126,12 +129,9 @@ fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
 
 #[test]
 fn p7_verifying_a_file_tells_and_repairs() {
-    let sandbox = Sandbox::light("repair-verify");
+    let sandbox = stage("repair-verify");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox)
-        .for_faults()
-        .arguments(&IDLE_SCRUB)
-        .start();
+    let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
     // Three chunks; and a small file whose content rode in the log.
     let files = upload(&cluster, 2, "dir", [(5 << 20) / 2, 5000].into_iter(), &mut random);
     cluster.wait_at_rest();
@@ -208,7 +208,7 @@ fn p7_verifying_a_file_tells_and_repairs() {
 
 #[test]
 fn p7_what_no_node_has_a_good_copy_of_is_named() {
-    let sandbox = Sandbox::light("repair-unrepairable");
+    let sandbox = stage("repair-unrepairable");
     let mut random = Random::announced();
     // A busy scrub would repair the first copy while the second is being damaged.
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
@@ -262,17 +262,14 @@ fn p7_what_no_node_has_a_good_copy_of_is_named() {
 
 #[test]
 fn p7_internal_endpoints_ask_for_the_secret_and_never_touch_what_files_name() {
-    let sandbox = Sandbox::light("repair-internal");
+    let sandbox = stage("repair-internal");
     let mut random = Random::announced();
     let secret = sandbox.path("secret");
     fs::write(&secret, "the cluster's own secret\n").expect("write the secret");
     let secret = secret.to_string_lossy().into_owned();
     // Slow enough that something is still missing when it is brought.
     let arguments = ["--secret-file", &secret, "--recovery-mib-per-s", "1"];
-    let cluster = Cluster::builder(&sandbox)
-        .for_faults()
-        .arguments(&arguments)
-        .start();
+    let cluster = Cluster::builder(&sandbox).arguments(&arguments).start();
     let content = random.bytes(20 << 20);
     cluster
         .http(1)

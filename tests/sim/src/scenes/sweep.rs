@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::call::ClientResponse;
 use quorumfs_proto::command::{Command, IfExists, NewInode, NewKind, Operation, Privileges, Target};
 use quorumfs_proto::{Extent, InodeNumber, Name, NewChunk, OperationResult};
+use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::{ask, content_folder, disk_bytes, number};
 use quorumfs_tests::wire_client::WireClient;
-use quorumfs_tests::{Cluster, Sandbox};
+
+use super::stage::stage;
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Node 1 looks over what it holds once an hour, the others every second.
@@ -57,7 +59,7 @@ fn name_it(client: &WireClient, chunk: &NewChunk, name: &str, sequence: u64, low
 
 #[test]
 fn what_a_slow_writer_has_put_stays_until_its_session_has_ended() {
-    let sandbox = Sandbox::light("sweep");
+    let sandbox = stage("sweep");
     let secret = sandbox.path("secret");
     std::fs::write(&secret, "the cluster's own secret").expect("write the secret");
     let secret = secret.to_str().expect("UTF-8");

@@ -1,18 +1,20 @@
 //! P7: a node whose metadata is damaged on its disk, a row or the file, makes it anew, by itself, as a new incarnation and
 //! with the content that it has; and nobody takes one incarnation for another.
 
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
 use quorumfs_proto::ClusterId;
+use quorumfs_tests::Cluster;
 use quorumfs_tests::damage::open_metadata;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::assert_same_metadata;
-use quorumfs_tests::{Cluster, Sandbox};
 use quorumfs_wire as wire;
 use quorumfs_wire::peer_client::PeerClient;
 use redb::ReadableTable as _;
+
+use super::mount::Mount;
+use super::stage::stage;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -36,17 +38,11 @@ fn damage_row(database: &Path, table: &str, is_it: impl Fn(&[u8]) -> bool) -> bo
     damaged.is_some()
 }
 
-fn incarnation(cluster: &Cluster, slot: usize) -> Option<String> {
-    let members = cluster.membership(cluster.leader()).expect("membership");
-    let member = members.into_iter().find(|member| member.slot == slot);
-    member.map(|member| member.incarnation)
-}
-
 /// The node in `slot` finds out while `meanwhile` goes on, and is a voter again under a new incarnation.
 fn assert_made_anew(cluster: &Cluster, slot: usize, before: Option<String>) {
     cluster.wait_log(slot, "set aside, and the node takes part as a new one", LIMIT);
     wait_for("it takes part as a new incarnation", LIMIT, || {
-        incarnation(cluster, slot) != before
+        cluster.incarnation(slot) != before
     });
     cluster.wait_voters(&[1, 2, 3], LIMIT);
     cluster.wait_at_rest();
@@ -57,12 +53,12 @@ fn assert_made_anew(cluster: &Cluster, slot: usize, before: Option<String>) {
 
 #[test]
 fn p7_a_node_with_damaged_metadata_makes_it_anew() {
-    let sandbox = Sandbox::light("damaged-metadata");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
+    let sandbox = stage("damaged-metadata");
+    let cluster = Cluster::start(&sandbox);
+    let mount = Mount::new(&cluster);
     let content = vec![7; 100_000];
-    std::fs::write(mount.path("file"), &content).expect("write");
-    let inode = mount.path("file").metadata().expect("stat").ino();
+    mount.write("file", &content).expect("write");
+    let inode = mount.stat("file").expect("stat").inode.0;
     cluster.wait_at_rest();
     assert_same_metadata(&cluster);
     let followers = cluster.followers();
@@ -70,7 +66,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
 
     // A row that is needed to open it.
     let slot = followers[0];
-    let before = incarnation(&cluster, slot);
+    let before = cluster.incarnation(slot);
     cluster.terminate(slot);
     assert!(damage_row(&database(slot), "meta", |key| key == b"state"));
     cluster.start_node(slot);
@@ -78,7 +74,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
 
     // One that is needed when a command that names it is applied.
     let slot = followers[1];
-    let before = incarnation(&cluster, slot);
+    let before = cluster.incarnation(slot);
     wait_for("the inode is on disk", LIMIT, || {
         std::thread::sleep(Duration::from_secs(1));
         cluster.terminate(slot);
@@ -87,27 +83,28 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
         damaged
     });
     cluster.wait_ready();
-    let permissions = std::fs::Permissions::from_mode(0o600);
-    std::fs::set_permissions(mount.path("file"), permissions).expect("chmod");
+    mount
+        .at("file", async |files, path| files.chown(path, 7).await)
+        .expect("chown");
     assert_made_anew(&cluster, slot, before);
 
     // The file itself.
     let slot = followers[0];
-    let before = incarnation(&cluster, slot);
+    let before = cluster.incarnation(slot);
     cluster.terminate(slot);
     let bytes = std::fs::metadata(database(slot)).expect("look").len();
     std::fs::write(database(slot), vec![0; bytes as usize]).expect("overwrite");
     cluster.start_node(slot);
     assert_made_anew(&cluster, slot, before);
 
-    assert_eq!(std::fs::read(mount.path("file")).expect("read"), content);
-    assert_eq!(mount.path("file").metadata().expect("stat").mode() & 0o777, 0o600);
+    assert_eq!(mount.read("file").expect("read"), content);
+    assert_eq!(mount.stat("file").expect("stat").uid, 7);
     mount.unmount();
 }
 
 #[test]
 fn p7_a_question_for_another_incarnation_is_refused() {
-    let sandbox = Sandbox::light("addressed");
+    let sandbox = stage("addressed");
     let cluster = Cluster::start(&sandbox);
     let address = format!("http://{}", cluster.grpc_address(1));
     let runtime = tokio::runtime::Runtime::new().expect("start a runtime");

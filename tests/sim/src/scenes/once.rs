@@ -1,7 +1,5 @@
 //! P4: a call that is retried takes effect once and is answered as it was the first time.
 
-use std::fs;
-
 use bytes::Bytes;
 use quorumfs_proto::call::{ClientResponse, Mutation};
 use quorumfs_proto::command::{
@@ -10,8 +8,11 @@ use quorumfs_proto::command::{
 use quorumfs_proto::{
     Answer, ChunkBody, ChunkId, Extent, FsError, InodeNumber, Name, NewChunk, OperationResult, Query, Sha256,
 };
+use quorumfs_tests::Cluster;
 use quorumfs_tests::wire_client::WireClient;
-use quorumfs_tests::{Cluster, Sandbox};
+
+use super::mount::Mount;
+use super::stage::stage;
 
 const ROOT: Target = Target::Inode(InodeNumber::ROOT);
 
@@ -82,8 +83,8 @@ fn append(client: &WireClient, lane: u16, inode: InodeNumber, text: &'static str
 
 #[test]
 fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart() {
-    let sandbox = Sandbox::light("p4-wire");
-    let cluster = Cluster::start_for_faults(&sandbox);
+    let sandbox = stage("p4-wire");
+    let cluster = Cluster::start(&sandbox);
     let client = WireClient::connect(&cluster.members());
     // Each in a lane of its own: a lane remembers its last answer.
     let mut done: Vec<(&str, Mutation, ClientResponse)> = Vec::new();
@@ -170,8 +171,8 @@ fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart
         panic!("a lookup answers attributes")
     };
     assert_eq!(later.links, 1);
-    let mount = cluster.mount();
-    assert_eq!(fs::read(mount.path("renamed")).expect("read"), b"once");
-    assert!(!mount.path("directory").exists());
+    let mount = Mount::new(&cluster);
+    assert_eq!(mount.read("renamed").expect("read"), b"once");
+    assert!(mount.stat("directory") == Err(FsError::NotFound));
     mount.unmount();
 }

@@ -3,11 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quorumfs_tests::Cluster;
 use quorumfs_tests::damage::open_metadata;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::assert_same_metadata;
-use quorumfs_tests::{Cluster, Sandbox};
 use redb::{ReadableDatabase as _, ReadableTable as _};
+
+use super::mount::Mount;
+use super::stage::stage;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const DIRENTS: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new("dirents");
@@ -48,27 +51,23 @@ fn make_wrong(cluster: &Cluster, slot: usize, name: &str) {
     cluster.wait_ready();
 }
 
-fn incarnation_of(cluster: &Cluster, slot: usize) -> Option<String> {
-    let members = cluster.membership(cluster.leader()).expect("membership");
-    let member = members.into_iter().find(|member| member.slot == slot);
-    member.map(|member| member.incarnation)
-}
-
 #[test]
 fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
-    let sandbox = Sandbox::light("audit");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
+    let sandbox = stage("audit");
+    let cluster = Cluster::start(&sandbox);
+    let mount = Mount::new(&cluster);
     for n in 0..50 {
-        std::fs::write(mount.path(format!("file-{n}")), format!("content {n}")).expect("write");
+        mount
+            .write(format!("file-{n}"), format!("content {n}"))
+            .expect("write");
     }
-    std::fs::write(mount.path("file-to-forget"), vec![7; 100_000]).expect("write");
+    mount.write("file-to-forget", vec![7; 100_000]).expect("write");
     cluster.wait_at_rest();
     assert_same_metadata(&cluster);
 
     let wrong = cluster.followers()[0];
     make_wrong(&cluster, wrong, "file-to-forget");
-    let incarnation = || incarnation_of(&cluster, wrong);
+    let incarnation = || cluster.incarnation(wrong);
     let before = incarnation();
     let other = wrong % 3 + 1;
     cluster.http(other).post("/repair/audit", "").expect(&[202]);
@@ -83,10 +82,7 @@ fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
     assert_eq!(recovery.fetched_chunks, 0, "it kept its content: {recovery:?}");
     // It counts again: with it and one other everything is there.
     cluster.kill(other);
-    assert_eq!(
-        std::fs::read(mount.path("file-to-forget")).expect("read"),
-        vec![7; 100_000]
-    );
+    assert_eq!(mount.read("file-to-forget").expect("read"), vec![7; 100_000]);
     mount.unmount();
 }
 
@@ -94,13 +90,13 @@ fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
 fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_anew() {
     // An audit follows a change of leader by half a minute, for all that a busy machine adds.
     const FOUND_LIMIT: Duration = Duration::from_secs(120);
-    let sandbox = Sandbox::light("audit-leader");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
-    std::fs::write(mount.path("file-to-forget"), vec![7; 100_000]).expect("write");
+    let sandbox = stage("audit-leader");
+    let cluster = Cluster::start(&sandbox);
+    let mount = Mount::new(&cluster);
+    mount.write("file-to-forget", vec![7; 100_000]).expect("write");
     let wrong = cluster.followers()[0];
     make_wrong(&cluster, wrong, "file-to-forget");
-    let before = incarnation_of(&cluster, wrong);
+    let before = cluster.incarnation(wrong);
     // Nobody asks for an audit. The node that is wrong has to lead when the first one comes.
     wait_for("it is found", FOUND_LIMIT, || {
         let is_found = || cluster.log(wrong).contains("differs from that of a majority");
@@ -115,7 +111,7 @@ fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_a
         is_found()
     });
     wait_for("it takes part as a new incarnation", LIMIT, || {
-        incarnation_of(&cluster, wrong) != before
+        cluster.incarnation(wrong) != before
     });
     let log = cluster.log(wrong);
     let hands_on = log.find("is about to be set aside: handing leadership on");
@@ -127,10 +123,7 @@ fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_a
     cluster.wait_voters(&[1, 2, 3], LIMIT);
     cluster.wait_at_rest();
     assert_same_metadata(&cluster);
-    assert_eq!(
-        std::fs::read(mount.path("file-to-forget")).expect("read"),
-        vec![7; 100_000]
-    );
+    assert_eq!(mount.read("file-to-forget").expect("read"), vec![7; 100_000]);
     mount.unmount();
 }
 
@@ -146,14 +139,14 @@ fn note_contradicted(cluster: &Cluster, slot: usize) {
 
 #[test]
 fn p3_what_a_majority_contradicted_is_not_served_after_a_restart() {
-    let sandbox = Sandbox::light("audit-restart");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
-    std::fs::write(mount.path("file-to-forget"), vec![7; 100_000]).expect("write");
+    let sandbox = stage("audit-restart");
+    let cluster = Cluster::start(&sandbox);
+    let mount = Mount::new(&cluster);
+    mount.write("file-to-forget", vec![7; 100_000]).expect("write");
     let wrong = cluster.followers()[0];
     make_wrong(&cluster, wrong, "file-to-forget");
     cluster.wait_at_rest();
-    let before = incarnation_of(&cluster, wrong);
+    let before = cluster.incarnation(wrong);
 
     // With one other it is a majority, and nobody can let it go.
     let absent = cluster.slots().find(|slot| *slot != wrong).expect("another");
@@ -163,11 +156,8 @@ fn p3_what_a_majority_contradicted_is_not_served_after_a_restart() {
     cluster.start_node(wrong);
     cluster.start_node(other);
     for round in 0..2 {
-        assert_eq!(
-            std::fs::read(mount.path("file-to-forget")).expect("read"),
-            vec![7; 100_000]
-        );
-        std::fs::write(mount.path(format!("round-{round}")), "it votes").expect("write");
+        assert_eq!(mount.read("file-to-forget").expect("read"), vec![7; 100_000]);
+        mount.write(format!("round-{round}"), "it votes").expect("write");
         assert_eq!(cluster.leader(), other);
         let status: serde_json::Value = cluster.http(wrong).get("/status").expect(&[200]).json();
         let reason = status["reason"].as_str().unwrap_or_default();
@@ -178,7 +168,7 @@ fn p3_what_a_majority_contradicted_is_not_served_after_a_restart() {
 
     cluster.start_node(absent);
     wait_for("it takes part as a new incarnation", LIMIT, || {
-        incarnation_of(&cluster, wrong) != before
+        cluster.incarnation(wrong) != before
     });
     cluster.wait_voters(&[1, 2, 3], LIMIT);
     cluster.wait_at_rest();

@@ -4,9 +4,13 @@
 use std::time::{Duration, Instant};
 
 use quorumfs_tests::healing::{SeededFile, ask, assert_served, content_folder, disk_bytes, number, upload};
-use quorumfs_tests::{Cluster, Random, Sandbox};
+use quorumfs_tests::{Cluster, Random};
+
+use super::mount::Mount;
+use super::stage::stage;
 
 const LIMIT: Duration = Duration::from_secs(60);
+
 /// Half of them ride inside commands.
 fn lengths() -> impl Iterator<Item = u64> {
     (0..60).map(|n| if n % 2 == 0 { 300_000 } else { 9_000 })
@@ -45,9 +49,9 @@ fn set_replicas(cluster: &Cluster, slot: usize, replicas: u64) {
 
 #[test]
 fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
-    let sandbox = Sandbox::heavy("p7-placement");
+    let sandbox = stage("p7-placement");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox).for_faults().nodes(5).start();
+    let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let mut files = upload(&cluster, 1, "first", lengths(), &mut random);
     let held = wait_copies(&cluster, 3);
     let named = cluster.recovery_status(1).expect("recovery status").named_chunks;
@@ -123,10 +127,10 @@ fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
 
 /// What a mount reads, and that every copy that should be there is good.
 fn mount_and_verify(cluster: &Cluster, files: &[SeededFile]) {
-    let mount = cluster.mount();
+    let mount = Mount::new(cluster);
     for (name, seed, length) in files {
-        let file = std::fs::File::open(mount.path(name)).expect("open");
-        quorumfs_tests::random::Content::new(*seed, *length).assert_equals(file, name);
+        let file = mount.read(name).expect("read");
+        quorumfs_tests::random::Content::new(*seed, *length).assert_equals(&file[..], name);
     }
     let body = format!(r#"{{"file_path": "/{}"}}"#, files[0].0);
     let verdict: serde_json::Value = cluster.http(5).post("/repair/verify", body).expect(&[200]).json();
@@ -141,7 +145,7 @@ fn mount_and_verify(cluster: &Cluster, files: &[SeededFile]) {
 
 #[test]
 fn replicas_that_cannot_be_are_refused_in_words() {
-    let sandbox = Sandbox::light("p7-replicas-refused");
+    let sandbox = stage("p7-replicas-refused");
     let cluster = Cluster::start(&sandbox);
     for (body, says) in [
         (r#"{"replicas": 0}"#, "must be 1 to 9"),

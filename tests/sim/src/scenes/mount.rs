@@ -1,0 +1,80 @@
+//! A mount on the test's machine, with calls that block. Paths begin below its root.
+
+use std::fmt::Display;
+
+use quorumfs_fs::Durability;
+use quorumfs_proto::Attributes;
+use quorumfs_tests::Cluster;
+use quorumfs_tests::environment::HANG;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::files::{self, Outcome};
+
+pub struct Mount {
+    files: files::Mount,
+    runtime: Runtime,
+}
+
+impl Mount {
+    pub fn new(cluster: &Cluster) -> Mount {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .expect("start a runtime");
+        let addresses = cluster.members().split(',').map(String::from).collect();
+        Mount {
+            files: runtime.block_on(files::Mount::new(addresses, Durability::Close)),
+            runtime,
+        }
+    }
+
+    /// Makes any calls on a path.
+    pub fn at<T>(&self, path: impl Display, calls: impl AsyncFnOnce(&files::Mount, &str) -> T) -> T {
+        let path = format!("/{path}");
+        let calls = Box::pin(calls(&self.files, path.trim_end_matches('/')));
+        self.runtime
+            .block_on(async { tokio::time::timeout(3 * HANG, calls).await })
+            .expect("P6: calls return")
+    }
+
+    /// Makes a new file.
+    pub fn write(&self, path: impl Display, bytes: impl AsRef<[u8]>) -> Outcome {
+        self.create(path.to_string(), bytes.as_ref().to_vec())
+    }
+
+    fn create(&self, path: String, bytes: Vec<u8>) -> Outcome {
+        self.at(path, async |files, path| {
+            files
+                .with_file(path, libc::O_WRONLY | libc::O_EXCL, async |file| {
+                    file.write_bytes(&"bytes", bytes.into()).await
+                })
+                .await
+        })
+    }
+
+    pub fn read(&self, path: impl Display) -> Outcome<Vec<u8>> {
+        self.at(path, async |files, path| {
+            files
+                .with_file(path, libc::O_RDONLY, async |file| file.bytes().await)
+                .await
+        })
+    }
+
+    pub fn mkdir(&self, path: impl Display) -> Outcome {
+        self.at(path, files::Mount::mkdir)
+    }
+
+    pub fn stat(&self, path: impl Display) -> Outcome<Attributes> {
+        self.at(path, async |files, path| files.stat(path, |all| all).await)
+    }
+
+    pub fn list(&self, path: impl Display) -> Vec<String> {
+        self.at(path, files::Mount::list).expect("list")
+    }
+
+    pub fn unmount(self) {
+        self.at("", async |files, _| files.unmount().await)
+            .expect("unmount");
+    }
+}

@@ -1,0 +1,174 @@
+//! The simulated machines below the harness of the whole-cluster tests.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::{Command, ExitStatus};
+use std::sync::{Arc, Once, OnceLock};
+
+use clap::Parser as _;
+use nix::sys::signal::Signal;
+use quorumfs_machines::{Hardware, Link, Machine, Simulation, seed_of_test};
+use quorumfs_node::server::StartAgain;
+use quorumfs_node_parts::config::{Config, Settings};
+use quorumfs_tests::process::Process;
+use quorumfs_tests::simulated::{Host, World};
+use quorumfs_tests::{Cluster, Sandbox};
+use tokio::sync::Notify;
+
+use crate::nodes::run_node;
+
+/// Moves the test into a new world; this must be its first step.
+pub fn stage(name: &str) -> Sandbox {
+    static LOGGING: Once = Once::new();
+    let hardware = Hardware {
+        disk_bytes: 4 << 30,
+        ..Hardware::default()
+    };
+    let stage = Stage {
+        _simulation: Simulation::enter(seed_of_test(), hardware),
+    };
+    let sandbox = Sandbox::simulated(name, Box::new(stage));
+    LOGGING.call_once(|| log_by_machine(&sandbox));
+    sandbox
+}
+
+/// Each machine logs to a file of its name, panics included.
+fn log_by_machine(sandbox: &Sandbox) {
+    let any = sandbox.log_path("any");
+    let log = move || {
+        let name = Machine::current().expect("only simulated threads log").name();
+        let path = any.with_file_name(name).with_extension("log");
+        File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .expect("open a log")
+    };
+    let filter = std::env::var("QUORUMFS_TEST_LOG").unwrap_or_else(|_| "info,openraft=off".into());
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(false)
+        .with_writer(log)
+        .init();
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if Machine::current().is_some() {
+            tracing::error!("{panic}");
+        }
+        print(panic);
+    }));
+}
+
+pub fn machine_of(cluster: &Cluster, slot: usize) -> Machine {
+    let address: std::net::SocketAddrV4 = cluster.grpc_address(slot).parse().expect("an address");
+    Machine::at(*address.ip())
+}
+
+/// Cuts the way between two machines in both directions, or mends it.
+pub fn set_cut(one: Machine, other: Machine, is_cut: bool) {
+    let link = Link {
+        loss: is_cut.into(),
+        ..Link::default()
+    };
+    one.set_link(other, link);
+    other.set_link(one, link);
+}
+
+#[derive(Debug)]
+struct Stage {
+    _simulation: Simulation,
+}
+
+impl World for Stage {
+    fn add_host(&self, log: &Path) -> Box<dyn Host> {
+        let name = log.file_stem().expect("a log has a name").to_string_lossy();
+        Box::new(NodeHost(Machine::on_this_disk(&name)))
+    }
+}
+
+#[derive(Debug)]
+struct NodeHost(Machine);
+
+impl Host for NodeHost {
+    fn address(&self) -> Ipv4Addr {
+        self.0.address()
+    }
+
+    fn start_node(&self, command: &Command) -> Box<dyn Process> {
+        let process = NodeProcess {
+            machine: self.0,
+            terminate: Arc::default(),
+            ended: Arc::default(),
+        };
+        process.clone().start(config_of(command));
+        Box::new(process)
+    }
+}
+
+/// The machines share one environment, so variables become the flags of the same name.
+fn config_of(command: &Command) -> Config {
+    let mut flags = Vec::from(["quorumfs-node", "--insecure-plaintext"].map(OsString::from));
+    flags.extend(command.get_args().map(OsString::from));
+    flags.extend(command.get_envs().filter_map(|(name, value)| {
+        let flag = name
+            .to_str()?
+            .strip_prefix("QUORUMFS_")?
+            .to_lowercase()
+            .replace('_', "-");
+        Some(format!("--{flag}={}", value?.display()).into())
+    }));
+    let settings = Settings::try_parse_from(flags).expect("known flags");
+    settings.resolve().expect("valid settings")
+}
+
+#[derive(Clone, Debug)]
+struct NodeProcess {
+    machine: Machine,
+    terminate: Arc<Notify>,
+    ended: Arc<OnceLock<ExitStatus>>,
+}
+
+impl NodeProcess {
+    fn start(self, config: Config) {
+        self.machine.start(move || {
+            let ended = run_node(config.clone(), self.terminate.clone());
+            match ended.inspect_err(|error| tracing::error!("{error:#}")) {
+                Err(error) if error.is::<StartAgain>() => self.start(config),
+                ended => {
+                    _ = self
+                        .ended
+                        .set(ExitStatus::from_raw(libc::W_EXITCODE(ended.is_err().into(), 0)))
+                }
+            }
+        });
+    }
+}
+
+impl Process for NodeProcess {
+    fn id(&self) -> i32 {
+        self.machine.address().octets()[3].into()
+    }
+
+    fn signal(&self, signal: Signal) {
+        match signal {
+            Signal::SIGTERM => self.terminate.notify_one(),
+            Signal::SIGSTOP | Signal::SIGCONT => self.machine.set_paused(signal == Signal::SIGSTOP),
+            _ => {
+                if self.ended.set(ExitStatus::from_raw(signal as i32)).is_ok() {
+                    self.machine.kill();
+                }
+            }
+        }
+    }
+
+    fn kill(&mut self) {
+        self.signal(Signal::SIGKILL);
+    }
+
+    fn ended(&mut self) -> Option<ExitStatus> {
+        self.ended.get().copied()
+    }
+}
