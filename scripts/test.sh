@@ -2,7 +2,7 @@
 # Runs the tests. Needs root, because they mount; installs the packages that are missing.
 #
 #   scripts/test.sh                    builds everything once, runs the unit tests, a few whole clusters and simulated storms
-#   scripts/test.sh all                everything: lints, documentation, all whole clusters and conformance suites, too
+#   scripts/test.sh all                everything: lints, documentation, all whole clusters, conformance suites and 1,000 storms, too
 #   scripts/test.sh rest               what `all` does after the first command
 #   scripts/test.sh soak [MINUTES]     all tests with new random choices, again and again for so long (60)
 #   scripts/test.sh storms [COUNT]     simulated storms with new seeds: so many, or until one finds something
@@ -10,11 +10,12 @@
 #   scripts/test.sh cluster [FILTER]   whole clusters, or only the tests whose names contain FILTER
 #
 # QUORUMFS_TEST_SCALE=1 runs the heavy tests at the promised sizes (4 GiB, 100,000 entries); the default is a quarter.
+# QUORUMFS_TEST_STORMS=N runs so many storms in `all`.
 # The logs of a failed test are kept in target/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 part=${1:-first}
-case $part in first | all | rest | soak | storms | quick | cluster) ;; *) sed -n '2,13s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
+case $part in first | all | rest | soak | storms | quick | cluster) ;; *) sed -n '2,14s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
 new_seed() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
 [ "$part" != storms ] ||
   exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --findings 1
@@ -29,6 +30,8 @@ first_clusters='test(=rest::rest_any_node_takes_what_any_node_serves)
   or test(=p5_creations::p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed)
   or test(=p1_durability::p1_kill_of_every_process_at_once_loses_nothing_acknowledged)
   or test(=p7_membership::p7_a_wiped_node_comes_back_by_itself_and_is_whole_again)'
+scenes='test(/^scenes::/)'
+units="not (binary(cluster) or $scenes)"
 
 step() { printf '\n=== %s (%s)\n' "$*" "$(date +%T)"; }
 
@@ -111,12 +114,17 @@ lints() {
 }
 
 # Builds the programs and the tests, which share everything: both without options that choose packages, because cargo would
-# compile what they depend on again for another choice. $1 is how far our own crates are optimized in the programs: 1 takes three
-# minutes more, and dozens of whole clusters save more than that.
+# compile what they depend on again for another choice.
 build() {
-  step "building the programs"; CARGO_PROFILE_DEV_OPT_LEVEL=$1 cargo build --quiet --bins
+  step "building the programs"; cargo build --quiet --bins
   step "building the tests"; cargo nextest run --cargo-quiet --no-run
   export QUORUMFS_BIN_DIR=$target/debug
+}
+
+# Builds the programs once more, optimized: whole clusters and storms save many times what that takes.
+optimize() {
+  step "building the optimized programs"; cargo build --quiet --profile sim --bins
+  export QUORUMFS_BIN_DIR=$target/sim
 }
 
 # Builds the programs of the releases that the tests of upgrades begin with.
@@ -135,23 +143,36 @@ build_earlier() {
 run() { step "$2"; cargo nextest run --cargo-quiet --test-threads 6 -E "($1) and not $left_out"; }
 
 # Runs storms of the simulation (tests/sim).
-storms() { step "simulated storms: $*"; "$target/debug/quorumfs-sim" "$@"; }
+storms() { step "simulated storms: $*"; "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
+
+# Runs whole clusters with a fixed course in the simulation, optimized.
+scenes() { step "simulated scenes"; cargo nextest run --cargo-quiet --cargo-profile sim --bin quorumfs-sim -E "$scenes"; }
 
 first() {
-  build 0
-  run "not binary(cluster) or ($first_clusters)" "unit tests and a few whole clusters"
+  build
+  run "$units or ($first_clusters)" "unit tests and a few whole clusters"
   storms --count 30
 }
 rest() {
+  optimize
+  # The storms take the processor time that the other steps leave: nothing in them depends on it.
+  nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --count "${QUORUMFS_TEST_STORMS:-1000}" >"$target/storms.log" 2>&1 &
+  storming=$!
+  trap 'kill "$storming" 2>/dev/null || true' EXIT
   lints
   install_tools
-  build 1
-  storms --seed 31 --count 5 --twice
-  storms --seed 36 --count 45
   build_earlier
   run "binary(cluster) and not ($first_clusters)" "all other whole clusters"
+  scenes
   step "the model of the leases, and the imports"
   cargo nextest run --cargo-quiet -p quorumfs-leases-model -p quorumfs-structure
+  storms --count 5 --twice
+  step "simulated storms: those that are left of ${QUORUMFS_TEST_STORMS:-1000}"
+  local status=0
+  wait "$storming" || status=$?
+  trap - EXIT
+  cat "$target/storms.log"
+  return "$status"
 }
 
 install_runner
@@ -159,18 +180,20 @@ case $part in
   first) first ;;
   all) first; rest ;;
   rest) rest ;;
-  quick) lints; build 0; run 'not binary(cluster)' "unit tests" ;;
-  cluster) install_tools; build "$([ $# -gt 1 ] && echo 0 || echo 1)"; build_earlier; run "binary(cluster)${2:+ and test($2)}" "whole clusters" ;;
+  quick) lints; build; run "$units" "unit tests" ;;
+  cluster) install_tools; build; [ $# -gt 1 ] || optimize; build_earlier; run "binary(cluster)${2:+ and test($2)}" "whole clusters" ;;
   soak)
     install_tools
-    build 1
+    build
+    optimize
     build_earlier
     end=$((SECONDS + 60 * ${2:-60}))
     while [ $SECONDS -lt $end ]; do
       seed=$(new_seed)
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed
-      run 'all()' "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed"
-      storms --seed "$seed" --count 200
+      run "not $scenes" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed"
+      scenes
+      storms --seed "$seed" --count 1000
     done
     ;;
 esac
