@@ -94,11 +94,22 @@ fn p5_flock_converts_and_ends_with_close_as_on_a_local_filesystem() {
             }
         });
     }
-    // Who is told that a file was closed can lock it.
+    // A release is known to all when it returns. That of a close follows at the pace of the machine.
+    let mut was_released = false;
     for round in 0..200 {
         let file = open(&mounts[round % 2].path("passed on"));
-        let taken = flock(&file, libc::LOCK_EX | libc::LOCK_NB);
-        taken.unwrap_or_else(|error| panic!("round {round}: {error}"));
+        if was_released {
+            let taken = flock(&file, libc::LOCK_EX | libc::LOCK_NB);
+            taken.unwrap_or_else(|error| panic!("round {round}: {error}"));
+        } else {
+            wait_for("the close frees the lock", HANG, || {
+                flock(&file, libc::LOCK_EX | libc::LOCK_NB).is_ok()
+            });
+        }
+        was_released = round % 3 == 0;
+        if was_released {
+            flock(&file, libc::LOCK_UN).expect("release");
+        }
     }
     mounts.into_iter().for_each(Mount::unmount);
 }

@@ -106,6 +106,23 @@ async fn locks_of_an_open_file_end_with_its_handle() {
     waiting.await.unwrap().unwrap();
 }
 
+/// close(2) returns before the kernel tells the mount that it was the last one.
+#[tokio::test(crate = "quorumfs_machines")]
+async fn who_does_not_wait_gets_a_lock_whose_release_is_on_its_way() {
+    for (late_ms, expected) in [(5, Ok(())), (50, Err(FsError::WouldBlock))] {
+        let cluster = MemoryCluster::new();
+        let [(one, first), (other, second)] = open_on_two(&cluster).await;
+        let [mine, theirs] = [first, second].map(|handle| exclusive(LockOwner::Flock(handle)));
+        one.lock(first, mine, false).await.unwrap();
+        let release = async {
+            tokio::time::sleep(Duration::from_millis(late_ms)).await;
+            one.release(first).await.unwrap();
+        };
+        let (taken, ()) = tokio::join!(other.lock(second, theirs, false), release);
+        assert_eq!(taken, expected, "{late_ms} ms late");
+    }
+}
+
 #[tokio::test]
 async fn a_handle_that_lost_its_lock_is_of_no_use_and_cannot_overwrite() {
     let cluster = MemoryCluster::new();
