@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::environment::{HANG, wait_for};
+
 struct SpawnRequest {
     command: Command,
     answer: Sender<std::io::Result<Child>>,
@@ -65,7 +67,7 @@ pub trait Process: std::fmt::Debug + Send + Sync {
     /// Its number.
     fn id(&self) -> i32;
 
-    /// Sends a signal.
+    /// Sends a signal. SIGSTOP has taken effect when this returns.
     fn signal(&self, signal: Signal);
 
     /// kill -9, and waits until it is gone.
@@ -81,7 +83,12 @@ impl Process for Child {
     }
 
     fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(Process::id(self)), signal).expect("send a signal");
+        let id = Process::id(self);
+        kill(Pid::from_raw(id), signal).expect("send a signal");
+        if signal == Signal::SIGSTOP {
+            // One thread takes the signal and stops the others. Until it gets a processor, they work on.
+            wait_for("all its threads have stopped", HANG, || is_stopped(id));
+        }
     }
 
     fn kill(&mut self) {
@@ -93,6 +100,18 @@ impl Process for Child {
     fn ended(&mut self) -> Option<ExitStatus> {
         self.try_wait().expect("wait for a process")
     }
+}
+
+/// Whether no thread of the process runs, or sleeps until it has work.
+fn is_stopped(id: i32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{id}/task")).expect("a child is in /proc");
+    threads
+        .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok())
+        .all(|stat| {
+            !stat
+                .rsplit_once(") ")
+                .is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
+        })
 }
 
 /// A running program whose output goes to a log file. Killed when dropped.
