@@ -30,6 +30,7 @@ first_clusters='test(=rest::rest_any_node_takes_what_any_node_serves)
   or test(=p5_creations::p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed)
   or test(=p1_durability::p1_kill_of_every_process_at_once_loses_nothing_acknowledged)
   or test(=p7_membership::p7_a_wiped_node_comes_back_by_itself_and_is_whole_again)'
+first_storms=30
 scenes='test(/^scenes::/)'
 units="not (binary(cluster) or $scenes)"
 
@@ -151,12 +152,13 @@ scenes() { step "simulated scenes"; cargo nextest run --cargo-quiet --cargo-prof
 first() {
   build
   run "$units or ($first_clusters)" "unit tests and a few whole clusters"
-  storms --count 30
 }
+# $1 is the number of storms that have been run.
 rest() {
+  local count=${QUORUMFS_TEST_STORMS:-$((1000 - $1))}
   optimize
   # The storms take the processor time that the other steps leave: nothing in them depends on it.
-  nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --count "${QUORUMFS_TEST_STORMS:-1000}" >"$target/storms.log" 2>&1 &
+  nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --seed $(($1 + 1)) --count "$count" >"$target/storms.log" 2>&1 &
   storming=$!
   trap 'kill "$storming" 2>/dev/null || true' EXIT
   lints
@@ -167,7 +169,7 @@ rest() {
   step "the model of the leases, and the imports"
   cargo nextest run --cargo-quiet -p quorumfs-leases-model -p quorumfs-structure
   storms --count 5 --twice
-  step "simulated storms: those that are left of ${QUORUMFS_TEST_STORMS:-1000}"
+  step "simulated storms: those that are left of $count"
   local status=0
   wait "$storming" || status=$?
   trap - EXIT
@@ -177,9 +179,9 @@ rest() {
 
 install_runner
 case $part in
-  first) first ;;
-  all) first; rest ;;
-  rest) rest ;;
+  first) first; storms --count "$first_storms" ;;
+  all) first; rest 0 ;;
+  rest) rest "$first_storms" ;;
   quick) lints; build; run "$units" "unit tests" ;;
   cluster) install_tools; build; [ $# -gt 1 ] || optimize; build_earlier; run "binary(cluster)${2:+ and test($2)}" "whole clusters" ;;
   soak)
