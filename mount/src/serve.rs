@@ -481,6 +481,24 @@ mod tests {
     }
 
     #[test]
+    fn ro_and_noatime_reach_the_filesystem() {
+        for (word, read_only, access_times) in [
+            ("rw", false, true),
+            ("noatime", false, false),
+            ("ro", true, false),
+        ] {
+            let arguments = ["quorumfs-mount", "a:1", "/mnt", "-o", word].map(std::ffi::OsString::from);
+            let request = MountRequest::from_arguments(arguments).unwrap();
+            let options = filesystem_options(&request, InodeNumber::ROOT);
+            assert_eq!(
+                (options.read_only, options.access_times),
+                (read_only, access_times),
+                "{word}"
+            );
+        }
+    }
+
+    #[test]
     fn a_stop_request_unmounts() {
         let mut mount = mount(&MemoryCluster::new(), 1);
         fs::write(mount.path("file"), "x").unwrap();

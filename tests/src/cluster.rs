@@ -18,6 +18,7 @@ use crate::environment::{HANG, binary, wait_for, wait_until};
 use crate::http::Http;
 use crate::mount::{Mount, MountOptions};
 use crate::process::{ManagedProcess, read_log};
+use crate::shell::FAILS;
 use crate::simulated::Host;
 use crate::stopwatch::Stopwatch;
 
@@ -436,7 +437,7 @@ impl<'a> Cluster<'a> {
         let nodes: Vec<&str> = self.slots().map(|slot| self.http(slot).address()).collect();
         format!(
             r#"export QUORUMFS_NODE={} PATH="$(dirname '{}'):$PATH"; cd '{}'
-            fails() {{ text=$1; shift; ! said=$("$@" 2>&1) && echo "$said" | grep -q -e "$text" || {{ echo "$*: $said" >&2; exit 1; }}; }}
+            {FAILS}
             {script}"#,
             nodes.join(","),
             binary("quorumfs").display(),

@@ -51,6 +51,7 @@ pub mod shell;
 pub mod simulated;
 pub mod sources;
 pub mod stopwatch;
+pub mod together;
 pub mod trace;
 pub mod tree;
 pub mod wire_client;

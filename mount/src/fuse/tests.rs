@@ -4,11 +4,14 @@
 mod append;
 mod coherence;
 mod interrupt;
+mod linux;
+mod locks;
 mod names;
 mod posix;
 mod privileges;
 mod programs;
 mod sizes;
+mod snapshots;
 mod two_mounts;
 
 use std::collections::BTreeSet;
@@ -31,7 +34,7 @@ use quorumfs_tasks::Tasks;
 use super::{FuseEdge, serve_kernel};
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::{Access, Stacking};
-use quorumfs_fs::{Filesystem, FsOptions, HoldsNames, Leased};
+use quorumfs_fs::{Durability, Filesystem, FsOptions, HoldsNames, Leased};
 use quorumfs_memory::{Connection, MemoryCluster};
 
 /// A test that hangs in its own mount could never be ended: after this time the mount is torn down. Enough for thousands
@@ -55,13 +58,26 @@ pub(crate) fn mount(cluster: &Arc<MemoryCluster>, session: u64) -> TestMount {
 
 /// For tests that need not know the session of a mount.
 trait Mounting {
-    fn mount(&self) -> TestMount;
+    fn mount_as(&self, flags: MsFlags, options: FsOptions) -> TestMount;
+
+    fn mount(&self) -> TestMount {
+        self.mount_as(MsFlags::empty(), FsOptions::default())
+    }
+
+    /// Mounts as with `durability=fsync`.
+    fn mount_holding_back(&self) -> TestMount {
+        let options = FsOptions {
+            durability: Durability::Fsync,
+            ..FsOptions::default()
+        };
+        self.mount_as(MsFlags::empty(), options)
+    }
 }
 
 impl Mounting for Arc<MemoryCluster> {
-    fn mount(&self) -> TestMount {
+    fn mount_as(&self, flags: MsFlags, options: FsOptions) -> TestMount {
         static SESSIONS: AtomicU64 = AtomicU64::new(1);
-        mount(self, SESSIONS.fetch_add(1, Ordering::Relaxed))
+        mount_as(self, SESSIONS.fetch_add(1, Ordering::Relaxed), flags, options)
     }
 }
 
@@ -481,6 +497,9 @@ fn a_read_only_mount_refuses_changes() {
     assert_eq!(fs::read(mount.path("file")).unwrap(), b"x");
     assert_eq!(errno_of(fs::create_dir(mount.path("d"))), libc::EROFS);
     assert_eq!(errno_of(fs::write(mount.path("file"), "y")), libc::EROFS);
+    assert_eq!(errno_of(fs::remove_file(mount.path("file"))), libc::EROFS);
+    let set = quorumfs_tests::posix::set_xattr(&mount.path("file"), "user.a", b"", 0);
+    assert_eq!(errno_of(set), libc::EROFS);
     mount.unmount();
     writable.unmount();
 }

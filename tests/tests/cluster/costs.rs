@@ -3,10 +3,8 @@
 //! Counts, not durations: they are nearly the same in development and release builds, and on a busy machine. Processor time is
 //! not, so it is printed and has no bound.
 
-use std::fs::{self, File, FileTimes, Permissions};
-use std::io::Write as _;
-use std::os::unix::fs::{PermissionsExt as _, fchown};
-use std::time::{Duration, Instant, SystemTime};
+use std::fs;
+use std::time::Instant;
 
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::process::{Spent, spent};
@@ -68,34 +66,6 @@ fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
         least_waits <= WAITS_MAX,
         "one mkdir makes the threads wait {least_waits} times"
     );
-}
-
-#[test]
-fn an_extracted_file_costs_one_entry() {
-    const FILES: u64 = 500;
-    let sandbox = Sandbox::light("costs-extracted");
-    let cluster = Cluster::start(&sandbox);
-    let mount = cluster.mount();
-    let leader = cluster.leader();
-    let entries = || cluster.status(leader).expect("status").wal.entries_flushed;
-    fs::create_dir(mount.path("tree")).expect("mkdir");
-    let long_ago = FileTimes::new().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000));
-    let extract = |number: u64| {
-        let mut file = File::create_new(mount.path(format!("tree/{number}"))).expect("create");
-        file.write_all(&[number as u8; 3000]).expect("write");
-        file.set_times(long_ago).expect("utimens");
-        fchown(&file, Some(1000), Some(1000)).expect("chown");
-        file.set_permissions(Permissions::from_mode(0o640))
-            .expect("chmod");
-    };
-    // The first ones make the mount take a write lease on the directory, and inodes for later files.
-    (0..20).for_each(extract);
-    let entries_before = entries();
-    (20..20 + FILES).for_each(extract);
-    let logged = (entries() - entries_before) as f64 / FILES as f64;
-    eprintln!("measured: one extracted file: {logged:.2} entries");
-    assert!(logged <= 1.2, "{logged} entries for each file");
-    mount.unmount();
 }
 
 #[test]

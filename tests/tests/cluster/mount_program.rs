@@ -11,7 +11,7 @@ use quorumfs_tests::mount::{MountOptions, is_mounted};
 use quorumfs_tests::posix::errno;
 use quorumfs_tests::process::processes_under;
 use quorumfs_tests::shell::shell_fails;
-use quorumfs_tests::{Cluster, Sandbox, posix, shell};
+use quorumfs_tests::{Cluster, Sandbox, shell};
 
 #[test]
 fn a_sub_directory_can_be_mounted() {
@@ -47,28 +47,6 @@ fn a_sub_directory_can_be_mounted() {
 }
 
 #[test]
-fn a_read_only_mount_reads_only() {
-    let sandbox = Sandbox::light("posix-read-only");
-    let cluster = Cluster::start(&sandbox);
-    let mount = cluster.mount();
-    fs::write(mount.path("file"), "content").expect("write");
-    let read_only = cluster.mount_with(MountOptions::options("ro"));
-    assert_eq!(
-        fs::read_to_string(read_only.path("file")).expect("read"),
-        "content"
-    );
-    assert_eq!(errno(fs::write(read_only.path("file"), "other")), libc::EROFS);
-    assert_eq!(errno(fs::create_dir(read_only.path("directory"))), libc::EROFS);
-    assert_eq!(errno(fs::remove_file(read_only.path("file"))), libc::EROFS);
-    assert_eq!(
-        errno(posix::set_xattr(&read_only.path("file"), "user.a", b"", 0)),
-        libc::EROFS
-    );
-    read_only.unmount();
-    mount.unmount();
-}
-
-#[test]
 fn the_mount_program_returns_when_the_mount_is_ready_and_ends_with_umount() {
     let sandbox = Sandbox::light("mount-background");
     let cluster = Cluster::start(&sandbox);
@@ -97,6 +75,9 @@ fn the_mount_program_returns_when_the_mount_is_ready_and_ends_with_umount() {
         "{line} -v -o rw,noatime,_netdev,nofail,user,relatime 2>/dev/null; touch '{}/file'",
         place.display()
     ));
+    umount_ends_the_process(&place);
+    shell(&format!("{line} -o ro"));
+    assert_eq!(errno(fs::remove_file(place.join("file"))), libc::EROFS);
     umount_ends_the_process(&place);
     shell(&format!("{line} -f -o ro"));
     assert!(!is_mounted(&place), "mount -f only pretends");

@@ -7,112 +7,25 @@ use std::time::Duration;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::healing::{ask, assert_same_metadata, assert_served, damage, number, upload};
 use quorumfs_tests::mount::MountOptions;
-use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Random, Sandbox, scaled, shell};
 
 /// Long enough for a minute to begin, and for sessions to be asked about unlinked files.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 #[test]
-fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
-    let sandbox = Sandbox::light("snapshots-shell");
+fn a_snapshot_has_what_another_mount_held_back() {
+    let sandbox = Sandbox::light("snapshots-held-back");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, other) = (
-        cluster.mount(),
-        cluster.mount_with(MountOptions::options("durability=fsync")),
-    );
-    let original = sandbox.path("original");
-    tree::make(
-        &original,
-        TreeSize {
-            files: 40,
-            bytes: 1 << 20,
-        },
-        &mut Random::announced(),
-    );
-    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
-    run(
-        "cp -a ../original tree; mkdir -p a/b; echo then >a/b/letter; setfacl -m u:10:r a/b/letter
-        truncate -s 1G a/sparse; echo end >>a/sparse; head -c 300000 /dev/urandom >a/large",
-    );
-    assert_eq!(fs::read_dir(other.path(".snapshots")).expect("list").count(), 0);
+    let mount = cluster.mount();
+    let other = cluster.mount_with(MountOptions::options("durability=fsync"));
+    fs::create_dir(mount.path("a")).expect("mkdir");
     let mut unclosed = File::create(other.path("a/unclosed")).expect("create");
     unclosed.write_all(b"held back").expect("write");
     fs::create_dir(mount.path(".snapshots/then")).expect("make a snapshot");
     unclosed.write_all(b" and more").expect("write");
     drop(unclosed);
-    run("rm -rf tree; echo now >a/b/letter; setfacl -b a/b/letter; mkdir later");
-
-    tree::assert_equal(&original, &other.path(".snapshots/then/tree"));
-    for (script, said) in [
-        ("cat a/.snapshots/then/unclosed", "held back"),
-        (
-            "cat a/b/.snapshots/then/letter .snapshots/then/a/b/letter a/b/letter",
-            "then\nthen\nnow\n",
-        ),
-        (
-            "ls -A a/b; ls a/b/.snapshots; ls later/.snapshots",
-            "letter\nthen\n",
-        ),
-        (
-            "getfacl -cn a/b/.snapshots/then/letter | grep :10:",
-            "user:10:r--\n",
-        ),
-        (
-            "stat -c %b a/.snapshots/then/sparse; tail -c 4 a/.snapshots/then/sparse",
-            "1\nend\n",
-        ),
-        (
-            "cp a/.snapshots/then/large copy; cmp copy a/large; flock -s a/.snapshots/then/large true",
-            "",
-        ),
-        (
-            "stat -c %i a/b .snapshots/then/a/b a/b/.snapshots/then | uniq | wc -l",
-            "2\n",
-        ),
-        // The same directory by another entrance does not move the shell.
-        (
-            "cd a/b/.snapshots/then; ls $OLDPWD/.snapshots/then/a/b; /bin/pwd -P | grep -o a/b/.*; ls ..",
-            "letter\na/b/.snapshots/then\nthen\n",
-        ),
-    ] {
-        assert_eq!(run(script), said, "{script}");
-    }
-    let refused = "for change in 'touch new' 'touch large' 'rm large' 'rmdir b' 'mkdir new' 'chmod 0 b' 'mv large b' 'truncate -s 0 large' \
-        'ln large ../../linked' 'setfattr -n user.a -v b large' 'mkdir ../new' 'rmdir ../then'; do fails Read-only $change; done
-        fails 'No such' ls .snapshots; cd ../../..; fails exists mkdir a/.snapshots; fails '' mv -T later a/.snapshots
-        fails Invalid mkdir .snapshots/12:00; fails denied setpriv --reuid 7 rmdir .snapshots/then";
-    for mount in [&mount, &other] {
-        shell(&cluster.script_in(&mount.path("a/.snapshots/then"), refused));
-    }
-    let below = cluster.mount_with(MountOptions {
-        subdirectory: Some("/a/b".into()),
-        ..MountOptions::default()
-    });
-    assert_eq!(
-        fs::read(below.path(".snapshots/then/letter")).expect("read"),
-        b"then\n"
-    );
-
-    let read = || fs::read(other.path("a/b/.snapshots/then/letter"));
-    let asked = || {
-        let all = cluster.operations();
-        all.iter()
-            .filter(|row| {
-                ["lookup", "getattr", "extents"]
-                    .iter()
-                    .any(|kind| row["kind"] == *kind)
-            })
-            .map(|row| number(row, "count"))
-            .sum::<u64>()
-    };
-    wait_for("it is read from memory", HANG, || {
-        (asked(), read().is_ok()) == (asked(), true)
-    });
-    run("rmdir .snapshots/then");
-    assert!(read().is_err(), "the other mount has forgotten it at once");
-    run("mkdir .snapshots/then");
-    assert_eq!(read().expect("read"), b"now\n");
+    let kept = fs::read_to_string(mount.path("a/.snapshots/then/unclosed"));
+    assert_eq!(kept.expect("read"), "held back");
 }
 
 /// Returns a shell command that does the same in each of two equal trees, or fails in both.

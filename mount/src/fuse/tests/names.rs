@@ -1,4 +1,5 @@
-//! A call by name never fails because another mount gave the name to another inode meanwhile.
+//! A call by name never fails because another mount gave the name to another inode meanwhile, and a directory that
+//! another mount has moved stays usable.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use quorumfs_fs::OpenFlags;
 use quorumfs_proto::command::RenameMode;
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::{shell, together};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -166,8 +169,48 @@ fn moved_elsewhere(one: &TestMount, other: &TestMount, round: &str, seen: impl F
     .unwrap();
 }
 
+/// Uses directories through `here` that `there` has moved, while other programs keep the kernel of `here` busy.
+fn use_moved_directories_in_a_busy_kernel(here: &TestMount, there: &TestMount) {
+    for name in ["incoming", "running", "elsewhere"] {
+        fs::create_dir(there.path(name)).expect("mkdir");
+    }
+    // The kernel is busy with the old parent, and with renames.
+    let busy = |thread, round| {
+        let from = here.path(format!("incoming/{thread}-{round}"));
+        let to = here.path(format!("elsewhere/{thread}-{round}"));
+        fs::write(&from, "").expect("create");
+        fs::rename(&from, &to).expect("rename");
+        fs::remove_file(&to).expect("unlink");
+    };
+    together::meanwhile(2, busy, || {
+        for round in 0..20 {
+            let at = |place: &str, below: &str| format!("{place}/job-{round}{below}");
+            fs::create_dir_all(there.path(at("incoming", "/below"))).expect("mkdir");
+            let open = File::open(here.path(at("incoming", "/below"))).expect("open");
+            fs::rename(there.path(at("incoming", "")), there.path(at("running", ""))).expect("move");
+            match round % 3 {
+                0 => {
+                    fs::write(here.path(at("running", "/below/data")), "x").expect("create at the new place")
+                }
+                1 => fs::rename(here.path(at("running", "/below")), here.path(at("elsewhere", "")))
+                    .expect("move what is below"),
+                _ => fs::rename(here.path(at("running", "")), here.path(at("incoming", "")))
+                    .expect("move back"),
+            }
+            let held = open.metadata().expect("fstat").ino();
+            let new = [
+                at("running", "/below"),
+                at("elsewhere", ""),
+                at("incoming", "/below"),
+            ];
+            let seen = here.path(&new[round % 3]).metadata().expect("stat").ino();
+            assert_eq!(held, seen, "it is the same directory");
+        }
+    });
+}
+
 #[test]
-fn a_directory_that_another_mount_moved_can_be_used_and_moved_on() {
+fn p5_a_directory_that_another_mount_moved_can_be_used() {
     let cluster = MemoryCluster::new();
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     let at = |name: &str| one.path(name);
@@ -214,8 +257,40 @@ fn a_directory_that_another_mount_moved_can_be_used_and_moved_on() {
         let there = fs::metadata(other.path(format!("{r}/p/sub"))).unwrap();
         assert_eq!(there.ino(), named.ino(), "one directory has one number");
     }
+    use_moved_directories_in_a_busy_kernel(&one, &other);
     one.unmount();
     other.unmount();
+}
+
+#[test]
+fn p5_who_is_in_a_directory_that_another_mount_moves_has_a_path() {
+    let cluster = MemoryCluster::new();
+    let (here, there) = (cluster.mount(), cluster.mount());
+    fs::create_dir(there.path("elsewhere")).expect("mkdir");
+    for (old, new) in [("renamed", "new"), ("moved", "elsewhere/moved")] {
+        fs::create_dir(here.path(old)).expect("mkdir");
+        let path = shell(&format!(
+            "cd '{}'; mv '{}' '{}'; readlink /proc/self/cwd",
+            here.path(old).display(),
+            there.path(old).display(),
+            there.path(new).display()
+        ));
+        assert_eq!(path.trim_end(), here.path(old).display().to_string());
+        assert!(!here.path(old).exists() && here.path(new).exists());
+    }
+    // A directory that is removed is not kept for that.
+    let used = || {
+        let files = nix::sys::statvfs::statvfs(there.directory()).expect("statvfs");
+        files.files() - files.files_free()
+    };
+    let before = used();
+    fs::remove_dir(there.path("new")).expect("rmdir");
+    wait_for("the removed directory is gone", HANG, || {
+        cluster.reclaim();
+        used() < before
+    });
+    here.unmount();
+    there.unmount();
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Programs that ask more of a filesystem than files with bytes: each does its usual work in a mount.
 
-use std::fs;
-use std::time::Duration;
+use std::fs::{self, File, FileTimes, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{PermissionsExt as _, fchown};
+use std::time::{Duration, SystemTime};
 
 use quorumfs_memory::MemoryCluster;
 use quorumfs_tests::environment::wait_for;
@@ -145,4 +147,31 @@ fn p5_sqlite_in_wal_mode_goes_from_mount_to_mount() {
         assert_eq!(said, format!("{} ok\n", 5 * turn));
     }
     mounts.into_iter().for_each(TestMount::unmount);
+}
+
+#[test]
+fn an_extracted_file_costs_one_entry() {
+    const FILES: u64 = 500;
+    let cluster = MemoryCluster::new();
+    let mount = cluster.mount();
+    // Each command is one entry of the log.
+    let entries = || cluster.commands.lock().len();
+    fs::create_dir(mount.path("tree")).expect("mkdir");
+    let long_ago = FileTimes::new().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000));
+    let extract = |number: u64| {
+        let mut file = File::create_new(mount.path(format!("tree/{number}"))).expect("create");
+        file.write_all(&[number as u8; 3000]).expect("write");
+        file.set_times(long_ago).expect("utimens");
+        fchown(&file, Some(1000), Some(1000)).expect("chown");
+        file.set_permissions(Permissions::from_mode(0o640))
+            .expect("chmod");
+    };
+    // The first ones make the mount take a write lease on the directory, and inodes for later files.
+    (0..20).for_each(extract);
+    let entries_before = entries();
+    (20..20 + FILES).for_each(extract);
+    let logged = (entries() - entries_before) as f64 / FILES as f64;
+    eprintln!("measured: one extracted file: {logged:.2} entries");
+    assert!(logged <= 1.2, "{logged} entries for each file");
+    mount.unmount();
 }

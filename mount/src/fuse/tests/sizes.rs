@@ -5,8 +5,10 @@ use std::time::Instant;
 
 use super::*;
 
-/// Time for which each way of following a file is tested.
+/// Least time for which each way of following a file is tested.
 const FOLLOWED: Duration = Duration::from_secs(2);
+/// Fewest reads that return bytes in each way: on a busy machine the time alone may pass without any.
+const READS_MIN: u32 = 60;
 
 /// How a file is followed.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +42,7 @@ fn follow(reader: &TestMount, mut writer: File, name: &str, how: Follow) -> (u32
         let mut file = File::open(&path).unwrap();
         let mut buffer = vec![0; 1 << 20];
         let end = Instant::now() + FOLLOWED;
-        while Instant::now() < end {
+        while reads < READS_MIN || Instant::now() < end {
             match how {
                 Follow::OpenedAnew => file = File::open(&path).unwrap(),
                 Follow::KeptOpen if file.metadata().unwrap().len() <= at => continue,
@@ -67,7 +69,6 @@ fn follow_each_way(reader: &TestMount, writer: &TestMount) -> (u32, u32) {
             let file = file.open(writer.path(&name)).unwrap();
             let (reads, with_zeros) = follow(reader, file, &name, how);
             eprintln!("{name}: {reads} reads, {with_zeros} with bytes that no program wrote");
-            assert!(reads > 0);
             reads_total += reads;
             with_zeros_total += with_zeros;
         }
@@ -76,7 +77,7 @@ fn follow_each_way(reader: &TestMount, writer: &TestMount) -> (u32, u32) {
 }
 
 #[test]
-fn a_file_that_another_mount_makes_longer_shows_no_zeros() {
+fn p3_a_file_that_another_mount_makes_longer_shows_no_zeros() {
     let cluster = MemoryCluster::new();
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     let (reads, with_zeros) = follow_each_way(&one, &other);
@@ -86,7 +87,7 @@ fn a_file_that_another_mount_makes_longer_shows_no_zeros() {
 }
 
 #[test]
-fn a_file_that_its_own_mount_makes_longer_shows_no_zeros() {
+fn p3_a_file_that_its_own_mount_makes_longer_shows_no_zeros() {
     let mount = mount(&MemoryCluster::new(), 1);
     let (reads, with_zeros) = follow_each_way(&mount, &mount);
     assert_eq!(with_zeros, 0, "of {reads} reads");

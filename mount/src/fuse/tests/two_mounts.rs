@@ -13,9 +13,19 @@ use std::time::Duration;
 use nix::fcntl::{FallocateFlags, fallocate};
 use quorumfs_memory::MemoryCluster;
 use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::together::{Visible, change_and_look};
 use quorumfs_tests::{Stopwatch, posix, process};
 
 use super::Mounting as _;
+
+#[test]
+fn p5_what_one_mount_holds_back_the_other_sees_at_once() {
+    let cluster = MemoryCluster::new();
+    let (here, there) = (cluster.mount_holding_back(), cluster.mount_holding_back());
+    change_and_look([here.directory(), there.directory()], Visible::AfterFsync);
+    here.unmount();
+    there.unmount();
+}
 
 #[test]
 fn p5_what_is_flushed_is_seen_by_who_has_the_file_open_elsewhere() {

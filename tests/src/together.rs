@@ -1,0 +1,102 @@
+//! Work of several programs or mounts on the same files. It knows directories only, not what cluster is behind them.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::random::Random;
+
+/// When other mounts see the new bytes of an existing file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visible {
+    /// With `durability=close`.
+    AfterClose,
+    /// With `durability=fsync`.
+    AfterFsync,
+}
+
+/// Makes random changes in the directories of two mounts by turns. The other one must show each at once.
+pub fn change_and_look(mounts: [&Path; 2], visible: Visible) {
+    let mut random = Random::announced();
+    for round in 0..200 {
+        let (here, there) = (mounts[round % 2], mounts[(round + 1) % 2]);
+        let name = format!("entry-{}", random.below(20));
+        let (own, other) = (here.join(&name), there.join(&name));
+        // Looked at before, so that a stale cache would show.
+        let before = other.symlink_metadata().ok();
+        assert_eq!(
+            before.is_some(),
+            own.symlink_metadata().is_ok(),
+            "round {round}: {name}"
+        );
+        match (before, random.below(3)) {
+            (None, _) => {
+                fs::write(&own, round.to_string()).expect("write");
+                assert_eq!(
+                    fs::read_to_string(&other).expect("read"),
+                    round.to_string(),
+                    "round {round}: {name}"
+                );
+            }
+            (Some(_), 0) => {
+                fs::remove_file(&own).expect("unlink");
+                assert!(
+                    other.symlink_metadata().is_err(),
+                    "round {round}: {name} is removed"
+                );
+            }
+            (Some(_), 1) => {
+                let mode = 0o600 + (random.below(8) as u32) * 8;
+                fs::set_permissions(&own, fs::Permissions::from_mode(mode)).expect("chmod");
+                let seen = other.metadata().expect("stat").mode() & 0o777;
+                assert_eq!(seen, mode, "round {round}: {name}");
+            }
+            (Some(_), _) => {
+                let text = "x".repeat(random.below(100_000) as usize);
+                fs::write(&own, &text).expect("write");
+                if visible == Visible::AfterFsync {
+                    // The bytes of an existing file are seen once they are committed.
+                    File::open(&own).and_then(|file| file.sync_all()).expect("fsync");
+                }
+                assert!(
+                    fs::read_to_string(&other).expect("read") == text,
+                    "round {round}: {name} is rewritten"
+                );
+                let new = format!("renamed-{round}");
+                fs::rename(&own, here.join(&new)).expect("rename");
+                assert!(
+                    other.symlink_metadata().is_err(),
+                    "round {round}: {name} is renamed"
+                );
+                assert_eq!(
+                    there.join(&new).metadata().expect("stat").len(),
+                    text.len() as u64
+                );
+            }
+        }
+    }
+}
+
+/// Does `other`, again and again, in `threads` threads for as long as `calls` takes. Each is told how often it was done.
+pub fn meanwhile(threads: usize, other: impl Fn(usize, usize) + Sync, calls: impl FnOnce()) {
+    let stopped = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for thread in 0..threads {
+            let (stopped, other) = (&stopped, &other);
+            scope.spawn(move || {
+                let mut round = 0;
+                while !stopped.load(Ordering::Relaxed) {
+                    other(thread, round);
+                    round += 1;
+                }
+            });
+        }
+        // The threads end even if it panics.
+        let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(calls));
+        stopped.store(true, Ordering::Relaxed);
+        if let Err(panic) = done {
+            std::panic::resume_unwind(panic);
+        }
+    });
+}
