@@ -147,6 +147,7 @@ mod tests {
             ("a:0", "port `0` is not"),
             ("a:65536", "port `65536` is not"),
             ("a:http", "port `http` is not"),
+            ("a:1:relative", "`a:1:relative` is not HOST:PORT"),
             ("a:1:/../x", "`/../x` is not a path below the root"),
         ] {
             let error = text.parse::<Spec>().unwrap_err().to_string();

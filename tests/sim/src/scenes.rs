@@ -18,3 +18,4 @@ mod rest;
 mod sessions;
 mod stage;
 mod sweep;
+mod webdav;

@@ -1,13 +1,11 @@
-//! What an administrator is told, and is kept from, when nodes are lost, removed or mistyped.
+//! What an administrator is told, and is kept from, when nodes are lost or removed, or a disk is small.
 
-use std::io::{Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use quorumfs_tests::damage::fingerprint;
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::healing::{ask, number};
-use quorumfs_tests::process::ManagedProcess;
 use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 
 /// Waits until the command says `sentence` of a node, and looks whether all its endpoints say that nothing can be written.
@@ -75,49 +73,6 @@ fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
 }
 
 #[test]
-fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
-    let sandbox = Sandbox::light("mistyped-slot");
-    let cluster = Cluster::start_for_faults(&sandbox);
-    let members = cluster.membership(cluster.leader());
-    let (grpc, http) = (sandbox.address(), sandbox.address());
-    let start_new = |more: &[&str]| {
-        let mut command = Command::new(binary("quorumfs-node"));
-        command.args([
-            "--slot",
-            "3",
-            "--join",
-            &cluster.members(),
-            "--grpc",
-            &grpc,
-            "--http",
-            &http,
-            "--ntp",
-            "none",
-            "--data",
-        ]);
-        command.arg(sandbox.path("new")).args(more);
-        ManagedProcess::start("the new node", command, &sandbox.log_path("new"))
-    };
-    cluster.kill(3);
-    let mut new = start_new(&[]);
-    wait_for("both ways on are named", HANG, || {
-        new.log()
-            .lines()
-            .any(|line| line.contains("another slot") && line.contains("--replace"))
-    });
-    cluster.start_node(3);
-    cluster.wait_status(3, "3 of 3 nodes answer; one more may fail.");
-    assert_eq!(cluster.membership(cluster.leader()), members);
-
-    new.kill();
-    cluster.kill(3);
-    let _new = start_new(&["--replace"]);
-    cluster.wait_status(1, &http);
-    let (_, shown) = cluster.wait_status(1, "3 of 3 nodes answer; one more may fail.");
-    assert!(shown.contains(&http), "{shown}");
-}
-
-#[test]
 fn recover_writes_nothing_without_consent_and_keeps_the_owner() {
     const SERVICE_USER: u32 = 4711;
     let sandbox = Sandbox::light("recover-owner");
@@ -156,25 +111,6 @@ fn recover_writes_nothing_without_consent_and_keeps_the_owner() {
     assert_eq!(
         cluster.http(1).get("/upload/letter").expect(&[200]).text(),
         "Dear all"
-    );
-}
-
-#[test]
-fn a_node_that_is_being_stopped_asks_to_come_again() {
-    let sandbox = Sandbox::light("stopping");
-    let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().start();
-    let mut upload = std::net::TcpStream::connect(cluster.http(1).address()).expect("connect");
-    let head =
-        "PUT /upload/slow HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1000000\r\n\r\n";
-    upload.write_all(head.as_bytes()).expect("send");
-    // The node has begun with it when it asks for the body.
-    upload.peek(&mut [0]).expect("receive");
-    assert!(cluster.terminate(1).success());
-    let mut answer = String::new();
-    upload.read_to_string(&mut answer).expect("receive");
-    assert!(
-        answer.contains("HTTP/1.1 503") && answer.contains("retry-after: "),
-        "{answer}"
     );
 }
 

@@ -56,59 +56,17 @@ fn node_flags_that_cannot_be_are_named() {
     let cluster = Cluster::builder(&sandbox).build();
     let said = fails(&sandbox, "unknown flag", with(cluster.command(1), &["--bogus"]));
     assert_says(&said, &["--bogus"]);
-    let node = |arguments: &[&str]| {
-        let mut command = Command::new(binary("quorumfs-node"));
-        command.args(arguments).arg("--data").arg(sandbox.path("data"));
-        command
-    };
     let members = cluster.members();
     let http = cluster.http(1).address();
-    for (what, arguments, words) in [
-        (
-            "slot 0",
-            vec!["--slot", "0", "--members", &members, "--http", http],
-            vec!["--slot", "0 is not a place"],
-        ),
-        (
-            "slot 4 of 3",
-            vec!["--slot", "4", "--members", &members, "--http", http],
-            vec!["--slot", "4 is not a place"],
-        ),
-        (
-            "slot in words",
-            vec!["--slot", "one", "--members", &members, "--http", http],
-            vec!["--slot", "one"],
-        ),
-        (
-            "no members",
-            vec!["--slot", "1", "--http", http],
-            vec!["--members is not set"],
-        ),
-        (
-            "member without port",
-            vec!["--slot", "1", "--members", "127.0.0.1", "--http", http],
-            vec!["--members", "\"127.0.0.1\" is not HOST:PORT"],
-        ),
-        (
-            "port 99999",
-            vec!["--slot", "1", "--members", "127.0.0.1:99999", "--http", http],
-            vec!["99999"],
-        ),
-        (
-            "one member twice",
-            vec![
-                "--slot",
-                "1",
-                "--members",
-                "127.0.0.1:3,127.0.0.1:3,127.0.0.1:4",
-                "--http",
-                http,
-            ],
-            vec!["127.0.0.1:3", "twice"],
-        ),
-    ] {
-        assert_says(&fails(&sandbox, what, node(&arguments)), &words);
-    }
+    // One invalid setting shows that the program tells of them; the words for each are tested in `node/parts/src/config`.
+    let mut command = Command::new(binary("quorumfs-node"));
+    command
+        .args(["--slot", "4", "--members", &members, "--http", http, "--data"])
+        .arg(sandbox.path("data"));
+    assert_says(
+        &fails(&sandbox, "slot 4 of 3", command),
+        &["--slot", "4 is not a place"],
+    );
     let file = sandbox.path("file");
     fs::write(&file, "not a folder").expect("write");
     let mut command = Command::new(binary("quorumfs-node"));
@@ -203,15 +161,9 @@ fn mount_points_that_cannot_be_are_named() {
         );
         assert_says(&said, &["bogus"]);
     }
-    for spec in ["", "127.0.0.1", "127.0.0.1:notaport", "127.0.0.1:3030:relative"] {
-        let mut command = Command::new(binary("quorumfs-mount"));
-        command.arg(spec).arg(sandbox.make_folder("mnt"));
-        fails(
-            &sandbox,
-            &format!("mount of {spec:?}").replace(['"', ':', '.'], "_"),
-            command,
-        );
-    }
+    // The other ways to get the nodes wrong are tested in `mount/src/options/spec.rs`.
+    let without_port = mount_of("127.0.0.1", &sandbox.make_folder("mnt"));
+    fails(&sandbox, "node without port", without_port);
     busy.unmount();
 }
 

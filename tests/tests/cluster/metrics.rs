@@ -1,4 +1,4 @@
-//! What the nodes and the mounts count, and what they tell about it.
+//! The metrics as Prometheus reads them, and what a real mount tells of itself.
 
 use std::fs;
 use std::io::Write as _;
@@ -16,30 +16,6 @@ fn metrics(cluster: &Cluster<'_>, slot: usize) -> Value {
     cluster.http(slot).get("/metrics").expect(&[200]).json()
 }
 
-/// `[count, failures, bytes]` of one kind of operation, on all nodes together.
-fn operation(rows: &[Value], origin: &str, kind: &str) -> [u64; 3] {
-    let meant = || {
-        rows.iter()
-            .filter(|row| row["origin"] == origin && row["kind"] == kind)
-    };
-    ["count", "failures", "bytes"]
-        .map(|field| meant().map(|row| row[field].as_u64().expect("a number")).sum())
-}
-
-fn http_row<'a>(report: &'a Value, endpoint: &str) -> &'a Value {
-    let rows = report["http"].as_array().expect("a list");
-    let row = rows.iter().find(|row| row["endpoint"] == endpoint);
-    row.unwrap_or_else(|| panic!("no {endpoint} in {rows:?}"))
-}
-
-fn status_count(row: &Value, class: &str) -> u64 {
-    let classes = row["statuses"].as_array().expect("a list");
-    let found = classes.iter().find(|status| status["class"] == class);
-    found.expect("every class is there")["count"]
-        .as_u64()
-        .expect("a number")
-}
-
 #[track_caller]
 fn assert_in_order(latency: &Value, what: &str) {
     let figures = ["p50_us", "p90_us", "p99_us", "max_us"].map(|q| latency[q].as_u64().expect("a number"));
@@ -48,13 +24,6 @@ fn assert_in_order(latency: &Value, what: &str) {
         figures[3] < 60_000_000,
         "{what}: nothing takes a minute: {latency}"
     );
-}
-
-/// Times of what has happened: where nothing was measured, all are 0, and in order.
-#[track_caller]
-fn assert_measured(latency: &Value, what: &str) {
-    assert!(latency["max_us"].as_u64() > Some(0), "{what}: {latency}");
-    assert_in_order(latency, what);
 }
 
 fn statistics(root: &Path) -> Value {
@@ -68,141 +37,6 @@ fn verb(statistics: &Value, verb: &str) -> [u64; 3] {
     row.map_or([0; 3], |row| {
         ["count", "failures", "bytes"].map(|field| row[field].as_u64().expect("a number"))
     })
-}
-
-#[test]
-fn metrics_count_what_mounts_and_http_clients_did() {
-    const FILES: u64 = 20;
-    const BYTES: usize = 3 << 20;
-    let sandbox = Sandbox::light("metrics-counts");
-    let cluster = Cluster::builder(&sandbox)
-        .arguments(&["--metrics-summary-s", "1"])
-        .start();
-    let mount = cluster.mount();
-    let leader = cluster.leader();
-    let term = cluster.status(leader).expect("status").term;
-    let before = cluster.operations();
-
-    for number in 0..FILES {
-        fs::create_dir(mount.path(format!("d{number}"))).expect("mkdir");
-        fs::write(mount.path(format!("f{number}")), b"small").expect("write");
-    }
-    fs::write(mount.path("large"), vec![7; BYTES]).expect("write");
-    fs::rename(mount.path("f0"), mount.path("renamed")).expect("rename");
-    fs::remove_file(mount.path("f1")).expect("unlink");
-    fs::remove_dir(mount.path("d1")).expect("rmdir");
-    std::os::unix::fs::symlink("f2", mount.path("pointer")).expect("symlink");
-    fs::hard_link(mount.path("f2"), mount.path("again")).expect("link");
-    assert!(fs::remove_dir(mount.path("f3")).is_err());
-    assert!(fs::create_dir(mount.path("d2")).is_err());
-
-    // Over HTTP.
-    let http = cluster.http(leader);
-    for number in 0..FILES {
-        http.post(&format!("/upload/rest/{number}"), vec![number as u8; 1000])
-            .expect(&[201]);
-        let read = http.get(&format!("/upload/rest/{number}")).expect(&[200]);
-        assert_eq!(read.body.len(), 1000);
-    }
-    for number in 0..5 {
-        http.get(&format!("/download/missing/{number}")).expect(&[404]);
-    }
-    http.delete("/upload/rest/0").expect(&[204]);
-    http.delete("/upload/rest/0").expect(&[404]);
-    http.get("/nothing/here").expect(&[404]);
-
-    let report = metrics(&cluster, leader);
-    let after = cluster.operations();
-    let counted = |origin: &str, kind: &str| {
-        let (now, then) = (operation(&after, origin, kind), operation(&before, origin, kind));
-        [now[0] - then[0], now[1] - then[1], now[2] - then[2]]
-    };
-    // A new file appears by a link if it was created in advance; there is one hard link more.
-    let [created, linked] = ["create", "link"].map(|kind| counted("mount", kind));
-    assert_eq!([created[0] + linked[0], created[1] + linked[1]], [FILES + 2, 0]);
-    let [count, failures, _] = counted("mount", "mkdir");
-    assert!(count >= FILES, "{count}");
-    assert!(failures <= 1, "only d2 was there: {failures}");
-    assert_eq!(counted("mount", "rename")[..2], [1, 0]);
-    assert_eq!(counted("mount", "delete")[..2], [1, 0]);
-    assert_eq!(counted("mount", "symlink")[..2], [1, 0]);
-    let [_, _, written] = counted("mount", "write");
-    assert_eq!(written, FILES * 5 + BYTES as u64);
-    let [chunks, _, brought] = counted("mount", "put_chunk");
-    assert!(
-        chunks >= 3 && brought == BYTES as u64,
-        "{chunks} chunks, {brought} bytes"
-    );
-    assert_eq!(counted("rest", "delete")[..2], [1, 0]);
-    assert_eq!(
-        counted("rest", "link")[..2],
-        [FILES, 0],
-        "uploads appear by a link"
-    );
-    assert_eq!(counted("rest", "write")[2], FILES * 1000);
-    let [_, missed, _] = counted("rest", "lookup");
-    assert!(missed >= 6, "what is missing is not found: {missed}");
-
-    let uploads = http_row(&report, "upload");
-    assert_eq!(
-        (uploads["count"].as_u64(), status_count(uploads, "2xx")),
-        (Some(FILES), FILES)
-    );
-    assert_eq!(uploads["bytes"].as_u64(), Some(FILES * 1000));
-    let downloads = http_row(&report, "download");
-    assert_eq!(status_count(downloads, "2xx"), FILES);
-    assert_eq!(status_count(downloads, "4xx"), 5);
-    assert_eq!(downloads["failures"].as_u64(), Some(5));
-    let deletes = http_row(&report, "delete");
-    assert_eq!(
-        (status_count(deletes, "2xx"), status_count(deletes, "4xx")),
-        (1, 1)
-    );
-    assert_eq!(status_count(http_row(&report, "other"), "4xx"), 1);
-
-    for row in &after {
-        assert_in_order(&row["latency"], &row["kind"].to_string());
-        let rate = row["success_rate"].as_f64().expect("a number");
-        assert!((0.0..=1.0).contains(&rate), "{row}");
-    }
-    let status = cluster.status(leader).expect("status");
-    assert_eq!(
-        status.term, term,
-        "who was elected in the middle has measured only since then"
-    );
-    the_leader_has_measured(&cluster, leader, &report, 3 * FILES);
-}
-
-fn the_leader_has_measured(cluster: &Cluster<'_>, leader: usize, report: &Value, commands: u64) {
-    assert_eq!(report["is_leader"], true);
-    let replication = &report["replication"];
-    assert_eq!(replication["copies"], 3);
-    assert_eq!(replication["quorum"], 2);
-    assert_measured(&replication["time_to_quorum"], "quorum");
-    wait_for("every chunk is on all nodes, and counted", SOON, || {
-        let report = metrics(cluster, leader);
-        let factor = report["replication"]["overhead_factor"].as_f64();
-        report["replication"]["time_to_all"]["max_us"].as_u64() > Some(0)
-            && factor.is_some_and(|factor| (2.9..=3.01).contains(&factor))
-    });
-    let raft = &report["raft"];
-    assert_eq!(raft["role"], "leader");
-    assert!(raft["commits"].as_u64() >= Some(commands), "{raft}");
-    assert!(raft["entries_per_flush"].as_f64() >= Some(1.0), "{raft}");
-    assert_measured(&raft["flush_latency"], "flush");
-    assert_measured(&raft["commit_latency"], "commit");
-    assert!(report["throughput"]["operations_per_s"].as_f64() > Some(1.0));
-    assert!(report["space"]["available_bytes"].as_u64() > Some(0));
-    cluster.wait_log(leader, "summary of operations", SOON);
-
-    let follower = cluster.followers()[0];
-    let report = metrics(cluster, follower);
-    assert_eq!(report["is_leader"], false);
-    assert_eq!(report["leader_slot"].as_u64(), Some(leader as u64));
-    let rows = report["operations"].as_array().expect("a list");
-    let mkdir = operation(rows, "mount", "mkdir");
-    assert_eq!(mkdir[0], 0, "the leader counts what clients ask");
-    assert!(report["raft"]["entries_applied"].as_u64() >= Some(commands));
 }
 
 #[test]

@@ -20,38 +20,6 @@ fn p5_what_one_mount_did_the_other_sees_at_once() {
 }
 
 #[test]
-fn p5_every_node_answers_with_what_was_acknowledged_before() {
-    let sandbox = Sandbox::light("p5-any-node");
-    let cluster = Cluster::start(&sandbox);
-    let mount = cluster.mount();
-    for round in 0..60usize {
-        let text = format!("round {round}");
-        let (writer, reader) = (round % 3 + 1, (round + 1 + round / 3 % 2) % 3 + 1);
-        cluster
-            .http(writer)
-            .post("/upload/shared", text.clone())
-            .expect(&[201]);
-        assert_eq!(
-            cluster.http(reader).get("/upload/shared").expect(&[200]).text(),
-            text,
-            "node {writer} to {reader}"
-        );
-        assert_eq!(
-            fs::read_to_string(mount.path("shared")).expect("read"),
-            text,
-            "node {writer} to the mount"
-        );
-        fs::write(mount.path("back"), &text).expect("write");
-        assert_eq!(
-            cluster.http(reader).get("/upload/back").expect(&[200]).text(),
-            text,
-            "mount to node {reader}"
-        );
-    }
-    mount.unmount();
-}
-
-#[test]
 fn p5_a_name_can_be_opened_whatever_others_do_with_it() {
     let sandbox = Sandbox::light("p5-names");
     let cluster = Cluster::start(&sandbox);

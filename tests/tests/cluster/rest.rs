@@ -72,16 +72,3 @@ fn rest_any_node_takes_what_any_node_serves() {
     }
     mount.unmount();
 }
-
-#[test]
-fn rest_a_cluster_of_one_node_works_too() {
-    let sandbox = Sandbox::light("rest-single");
-    let cluster = Cluster::builder(&sandbox).for_faults().nodes(1).start();
-    let mount = cluster.mount();
-    fs::write(mount.path("file"), "alone").expect("write");
-    assert_eq!(cluster.http(1).get("/upload/file").expect(&[200]).text(), "alone");
-    cluster.restart(1);
-    cluster.wait_ready();
-    assert_eq!(fs::read(mount.path("file")).expect("read"), b"alone");
-    mount.unmount();
-}

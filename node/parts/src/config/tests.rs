@@ -34,9 +34,21 @@ fn errors_name_the_field_and_what_would_be_right() {
         resolve(&args).unwrap_err()
     };
     assert!(with(1, "4").contains("--slot: 4 is not a place"));
-    assert!(with(1, "0").contains("from 1 to 3"));
+    for (at, value, words) in [
+        (1, "0", ["--slot: 0 is not a place", "from 1 to 3"]),
+        (1, "one", ["--slot", "one"]),
+        (3, "127.0.0.1", ["--members", "\"127.0.0.1\" is not HOST:PORT"]),
+        (3, "127.0.0.1:99999", ["--members", "99999"]),
+        (
+            3,
+            "127.0.0.1:3,127.0.0.1:3,127.0.0.1:4",
+            ["127.0.0.1:3", "named twice"],
+        ),
+    ] {
+        let error = with(at, value);
+        assert!(words.iter().all(|word| error.contains(word)), "{error}");
+    }
     assert!(with(3, "127.0.0.1:3030,127.0.0.1:3031").contains("1, 3, 5 or 7"));
-    assert!(with(3, "127.0.0.1:3030,127.0.0.1:3030,127.0.0.1:3032").contains("named twice"));
     assert!(with(3, "nonsense").contains("HOST:PORT"));
     let idle = [&GOOD[..], &["--scrub-mib-per-s", "0"]].concat();
     assert!(
@@ -64,6 +76,8 @@ fn errors_name_the_field_and_what_would_be_right() {
     }
     assert!(with(5, "0.0.0.0:8082").contains("insecure-plaintext"));
     assert!(resolve(&GOOD[..6]).unwrap_err().contains("--data is not set"));
+    let no_members = [&GOOD[..2], &GOOD[4..]].concat();
+    assert!(resolve(&no_members).unwrap_err().contains("--members is not set"));
     assert!(resolve(&["--nonsense"]).unwrap_err().contains("--nonsense"));
 }
 

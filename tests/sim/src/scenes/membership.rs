@@ -1,6 +1,7 @@
 //! P7: nodes are wiped, added and taken away, and the cluster goes on by itself.
 
 use std::fs;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -129,6 +130,49 @@ fn p7_a_node_takes_the_place_of_another() {
     cluster.start_node(2);
     let reply = cluster.http(4).get("/download/letter").expect(&[200]);
     assert_eq!(reply.body, vec![7; 3 << 20]);
+}
+
+#[test]
+fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
+    let sandbox = stage("mistyped-slot");
+    let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).start();
+    let members = cluster.membership(cluster.leader());
+    // The fourth machine, with its own addresses and folder, but as slot 3.
+    let start_new = |more: &[&str]| {
+        let meant = cluster.command(4);
+        let mut command = Command::new(meant.get_program());
+        command
+            .args(["--slot", "3"])
+            .args(meant.get_args().skip(2))
+            .args(more);
+        command.envs(meant.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        cluster.start_node_by(4, command);
+    };
+    let is_whole =
+        |status: &Value| status["judgement"]["sentence"] == "3 of 3 nodes answer; one more may fail.";
+    cluster.kill(3);
+    start_new(&[]);
+    wait_for("both ways on are named", HANG, || {
+        cluster
+            .log(4)
+            .lines()
+            .any(|line| line.contains("another slot") && line.contains("--replace"))
+    });
+    cluster.start_node(3);
+    wait_for("node 3 is back", HANG, || {
+        cluster.status(3).is_ok() && is_whole(&ask(&cluster, 3, "/status"))
+    });
+    assert_eq!(cluster.membership(cluster.leader()), members);
+
+    cluster.kill(4);
+    cluster.kill(3);
+    start_new(&["--replace"]);
+    let new = cluster.http(4).address();
+    wait_for("the new node has the slot", CHANGE_LIMIT, || {
+        let status = ask(&cluster, 1, "/status");
+        let members = status["members"].as_array().expect("a list");
+        is_whole(&status) && members.iter().any(|member| member["http_address"] == new)
+    });
 }
 
 #[test]

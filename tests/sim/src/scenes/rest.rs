@@ -1,6 +1,6 @@
-//! REST through every node, and beside clients that stall.
+//! REST through every node, beside a mount, beside clients that stall, and on a node that cannot serve.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -9,10 +9,70 @@ use quorumfs_tests::http::Http;
 use quorumfs_tests::{Cluster, Random};
 use serde_json::Value;
 
+use super::mount::Mount;
 use super::stage::stage;
 
 fn list(http: &Http, query: &str) -> Vec<Value> {
     http.get(&format!("/files{query}")).expect(&[200]).json()
+}
+
+#[test]
+fn p5_every_node_answers_with_what_was_acknowledged_before() {
+    let sandbox = stage("p5-any-node");
+    let cluster = Cluster::start(&sandbox);
+    let mount = Mount::new(&cluster);
+    mount.write("back", "").expect("create");
+    for round in 0..60usize {
+        let text = format!("round {round}");
+        let (writer, reader) = (round % 3 + 1, (round + 1 + round / 3 % 2) % 3 + 1);
+        cluster
+            .http(writer)
+            .post("/upload/shared", text.clone())
+            .expect(&[201]);
+        assert_eq!(
+            cluster.http(reader).get("/upload/shared").expect(&[200]).text(),
+            text,
+            "node {writer} to {reader}"
+        );
+        assert_eq!(
+            mount.read("shared").expect("read"),
+            text.as_bytes(),
+            "node {writer} to the mount"
+        );
+        // No text is shorter than the one before, so nothing of that is left.
+        overwrite(&mount, "back", text.clone().into_bytes());
+        assert_eq!(
+            cluster.http(reader).get("/upload/back").expect(&[200]).text(),
+            text,
+            "mount to node {reader}"
+        );
+    }
+    mount.unmount();
+}
+
+/// Writes at the start of a file that is there.
+fn overwrite(mount: &Mount, path: &str, bytes: Vec<u8>) {
+    let written = mount.at(path, async |files, path| {
+        files
+            .with_file(path, libc::O_WRONLY, async |file| {
+                file.write_bytes(&"bytes", bytes.into()).await
+            })
+            .await
+    });
+    written.expect("write");
+}
+
+#[test]
+fn rest_a_cluster_of_one_node_works_too() {
+    let sandbox = stage("rest-single");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = Mount::new(&cluster);
+    mount.write("file", "alone").expect("write");
+    assert_eq!(cluster.http(1).get("/upload/file").expect(&[200]).text(), "alone");
+    cluster.restart(1);
+    cluster.wait_ready();
+    assert_eq!(mount.read("file").expect("read"), b"alone");
+    mount.unmount();
 }
 
 #[test]
@@ -215,4 +275,24 @@ fn without_a_quorum_rest_says_503_and_why_within_its_timeout() {
     }
     cluster.wait_ready();
     assert_eq!(http.get("/upload/file").expect(&[200]).text(), "content");
+}
+
+#[test]
+fn a_node_that_is_being_stopped_asks_to_come_again() {
+    let sandbox = stage("stopping");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let head =
+        "PUT /upload/slow HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1000000\r\n\r\n";
+    let mut upload = says(cluster.http(1), head);
+    // The node has begun with it when it asks for the body.
+    let mut first = [0_u8; 12];
+    upload.read_exact(&mut first).expect("receive");
+    assert_eq!(String::from_utf8_lossy(&first), "HTTP/1.1 100");
+    assert!(cluster.terminate(1).success());
+    let mut answer = String::new();
+    upload.read_to_string(&mut answer).expect("receive");
+    assert!(
+        answer.contains("HTTP/1.1 503") && answer.contains("retry-after: "),
+        "{answer}"
+    );
 }
