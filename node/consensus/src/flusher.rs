@@ -69,6 +69,8 @@ struct Work {
     stop: bool,
     full: bool,
     unstored: Unstored,
+    /// Whether recorded chunks were stored since somebody asked.
+    has_stored_late: bool,
 }
 
 /// The flusher; see the module documentation.
@@ -254,6 +256,11 @@ impl Flusher {
         self.work.lock().unstored.settle(ids);
     }
 
+    /// Returns whether chunks were stored from the log since the last call.
+    pub fn take_stored_late(&self) -> bool {
+        std::mem::take(&mut self.work.lock().has_stored_late)
+    }
+
     /// Returns up to `max` chunks after `after` that only the log has on this node, with the entries that brought them.
     pub fn unstored_after(&self, after: Option<(u64, ChunkId)>, max: usize) -> Vec<(u64, ChunkId)> {
         self.work.lock().unstored.after(after, max)
@@ -282,7 +289,10 @@ impl Flusher {
             }
             // Only chunks that are on disk may be removed from the record.
             match self.content.sync() {
-                Ok(()) => self.settle_unstored(&stored),
+                Ok(()) => {
+                    self.settle_unstored(&stored);
+                    self.work.lock().has_stored_late = true;
+                }
                 Err(ContentError::NoSpace) => return Ok(()),
                 Err(error) => return Err(self.fatal.raise("flush content", error)),
             }

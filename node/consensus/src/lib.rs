@@ -488,6 +488,11 @@ impl Consensus {
         self.0.flusher.settle_unstored(ids);
     }
 
+    /// Returns whether chunks that only the log had were stored since the last call: later than [`AppliedEffects`] told of them.
+    pub fn take_stored_late(&self) -> bool {
+        self.0.flusher.take_stored_late()
+    }
+
     /// Whether the log has space for commands that take space.
     pub fn has_room(&self) -> bool {
         self.0.has_room.load(Ordering::Relaxed)

@@ -14,6 +14,7 @@ use quorumfs_proto::{ChunkId, NodeId};
 use tracing::{debug, info};
 
 use super::Recovery;
+use super::ledger::WalkReason;
 use crate::replication::peers::HELD_IDS_MAX;
 
 /// Interval at which other nodes are asked while content is held by the log.
@@ -27,6 +28,10 @@ impl Recovery {
     pub(super) async fn run_log_release(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_millis(ASK_INTERVAL_MS)).await;
+            if self.consensus.take_stored_late() {
+                // They came after their entries, so nobody has seen which of them belong on other nodes.
+                self.request_comparison(WalkReason::MoreMissing);
+            }
             let mut after = None;
             let mut released = 0;
             loop {
