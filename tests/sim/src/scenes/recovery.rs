@@ -1,9 +1,9 @@
 //! Recovery as an administrator sees it: lost content comes back without a command.
 
 use std::fs;
-use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
 use quorumfs_proto::call::ClientResponse;
 use quorumfs_proto::command::{Command, IfExists, NewInode, NewKind, Operation, Privileges, Target};
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, COMMAND_CHUNKS_MAX};
@@ -194,7 +194,7 @@ fn name_many_chunks(cluster: &Cluster, chunks: u64) {
 
 #[test]
 fn p7_of_many_who_ask_for_a_pass_at_once_one_begins_it() {
-    /// So many that a pass takes longer than a request.
+    /// More than one page of a pass.
     const CHUNKS: u64 = 100 * COMMAND_CHUNKS_MAX as u64;
     const ASKING: usize = 8;
     const REQUESTS_EACH: usize = 10;
@@ -205,10 +205,10 @@ fn p7_of_many_who_ask_for_a_pass_at_once_one_begins_it() {
     let slot = cluster.followers()[0];
     let status = || ask(&cluster, slot, "/recovery/status");
     let before = number(&status(), "complete_passes");
-    let together = Barrier::new(ASKING);
+    // A pass takes no simulated time, so requests meet only if they wait for the node.
+    cluster.signal(slot, Signal::SIGSTOP);
     let answers: Vec<Value> = std::thread::scope(|scope| {
         let ask_often = || {
-            together.wait();
             let request = |_| {
                 cluster
                     .http(slot)
@@ -219,6 +219,8 @@ fn p7_of_many_who_ask_for_a_pass_at_once_one_begins_it() {
             (0..REQUESTS_EACH).map(request).collect::<Vec<Value>>()
         };
         let asking: Vec<_> = (0..ASKING).map(|_| scope.spawn(ask_often)).collect();
+        std::thread::sleep(Duration::from_millis(50));
+        cluster.signal(slot, Signal::SIGCONT);
         let answers = asking.into_iter().map(|asking| asking.join().expect("ask"));
         answers.flatten().collect()
     });

@@ -232,9 +232,12 @@ fn p7_what_no_node_has_a_good_copy_of_is_named() {
         assert_eq!(number(&status, "unrepairable_chunks"), 1, "{status}");
         assert_eq!(number(&status, "found_corrupt"), 1, "{status}");
         assert_eq!(number(&status, "repaired"), 0, "{status}");
-        let recovery = ask(&cluster, slot, "/recovery/status");
+        // The names of files that were on their way a moment ago are told for some seconds more.
+        let recovery = wait_until("it alone is missing", HANG, || {
+            let recovery = ask(&cluster, slot, "/recovery/status");
+            (recovery["missing_files"] == json!(["deep/down/file-3"])).then_some(recovery)
+        });
         assert_eq!(number(&recovery, "missing_chunks"), 1, "{recovery}");
-        assert_eq!(recovery["missing_files"], json!(["deep/down/file-3"]));
         assert_eq!(
             number(&recovery, "local_files") + 1,
             number(&recovery, "total_files"),
