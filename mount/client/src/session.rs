@@ -127,13 +127,17 @@ async fn open_new(
     calls: &LeaderLink<Calls>,
     description: &str,
 ) -> Result<(SessionId, SessionSecret), Option<String>> {
-    let session = SessionId(rand::random_range(1..=u64::MAX));
-    let secret = SessionSecret(rand::random());
-    let mut call = ClientRequest::OpenSessionWithKey {
-        session,
-        description: description.to_string(),
-        secret,
+    let draw = || {
+        let session = SessionId(rand::random_range(1..=u64::MAX));
+        let secret = SessionSecret(rand::random());
+        let call = ClientRequest::OpenSessionWithKey {
+            session,
+            description: description.to_string(),
+            secret,
+        };
+        (session, secret, call)
     };
+    let (mut session, mut secret, mut call) = draw();
     loop {
         return match calls.execute(&call).await {
             Some(ClientResponse::Session(_)) => {
@@ -148,6 +152,11 @@ async fn open_new(
                     session,
                     description: description.to_string(),
                 };
+                continue;
+            }
+            // An earlier attempt has opened it, and this machine was away for longer than it lived.
+            Some(ClientResponse::Refused(Refusal::UnknownSession)) => {
+                (session, secret, call) = draw();
                 continue;
             }
             Some(ClientResponse::Refused(Refusal::Invalid { reason })) => Err(Some(reason)),

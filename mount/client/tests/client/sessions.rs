@@ -121,6 +121,20 @@ async fn a_stream_is_told_once_for_whom_it_speaks() {
     assert!(hellos.iter().all(|told| *told == hello));
 }
 
+#[tokio::test(crate = "quorumfs_machines")]
+async fn a_session_that_ends_before_its_opening_is_answered_gives_way_to_another() {
+    let fake = Fake::start(1).await;
+    let mut ended = None;
+    fake.on_call(move |_, call| match call {
+        ClientRequest::OpenSessionWithKey { session, .. } if *ended.get_or_insert(*session) == *session => {
+            Act::Reply(ClientResponse::Refused(Refusal::UnknownSession))
+        }
+        _ => Act::Normal,
+    });
+    let client = connect(&fake, None).await;
+    assert!(fake.world.lock().sessions.contains(&client.session()));
+}
+
 /// The leader behaves like one that has lost its quorum.
 #[tokio::test(crate = "quorumfs_machines")]
 async fn a_leader_that_answers_keep_alives_and_refuses_the_rest_is_not_called_without_pause() {
