@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 
 use crate::disk::Disk;
@@ -176,7 +176,13 @@ impl Machine {
         let mut call = call();
         call.hosts[self.0].activity = Activity::Running;
         let caller = call.add_caller(self.0);
+        // A thread begins with locks of std that simulated threads take too. A real wait would miss a simulated wake-up, so the
+        // world stands still until it is through.
+        let begun = Arc::new(Barrier::new(2));
+        let has_begun = begun.clone();
         spawn(move || {
+            has_begun.wait();
+            drop(has_begun);
             scheduler::enter(caller);
             // The hook has told of a panic.
             let _ = catch_unwind(AssertUnwindSafe(main));
@@ -185,6 +191,7 @@ impl Machine {
                 self.kill();
             }
         });
+        begun.wait();
     }
 
     /// Whether it has a process, which may be paused.
