@@ -69,7 +69,7 @@ fn judge(seed: u64, arguments: &Arguments) -> Result<bool, String> {
         say(&Vec::from_iter(
             story
                 .lines()
-                .filter(|line| line.contains(text) || line.contains(FAULT)),
+                .filter(|line| mentions(line, text) || line.contains(FAULT)),
         )
         .join("\n"));
     }
@@ -85,6 +85,13 @@ fn judge(seed: u64, arguments: &Arguments) -> Result<bool, String> {
         }
     }
     verdict.and(Ok(true))
+}
+
+/// Whether `line` has `text`, and not only as the start of a longer number: chunk 1 is not chunk 10.
+fn mentions(line: &str, text: &str) -> bool {
+    let is_digit = |sign: char| sign.is_ascii_digit();
+    line.match_indices(text)
+        .any(|(at, _)| !(text.ends_with(is_digit) && line[at + text.len()..].starts_with(is_digit)))
 }
 
 /// Returns the story of a seed, and its finding.
