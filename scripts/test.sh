@@ -3,24 +3,25 @@
 #
 #   scripts/test.sh                    builds everything once, runs the unit tests, a few whole clusters and simulated storms
 #   scripts/test.sh all                everything: lints, documentation, all whole clusters, conformance suites and 1,000 storms, too
-#   scripts/test.sh rest               what `all` does after the first command
+#   scripts/test.sh rest               what `all` does beyond `scripts/test.sh` without arguments
 #   scripts/test.sh soak [MINUTES]     all tests with new random choices, again and again for so long (60)
 #   scripts/test.sh storms [COUNT]     simulated storms with new seeds: so many, or until one finds something
 #   scripts/test.sh quick              lints, documentation, unit tests
 #   scripts/test.sh cluster [FILTER]   whole clusters, or only the tests whose names contain FILTER
 #
 # QUORUMFS_TEST_SCALE=1 runs the heavy tests at the promised sizes (4 GiB, 100,000 entries); the default is a quarter.
-# QUORUMFS_TEST_STORMS=N runs so many storms in `all`.
+# QUORUMFS_TEST_STORMS=N runs so many storms in `all` and `rest`.
 # The logs of a failed test are kept in target/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 part=${1:-first}
 case $part in first | all | rest | soak | storms | quick | cluster) ;; *) sed -n '2,14s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
+[[ $part != soak || ${2:-60} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is no number of minutes; try: scripts/test.sh soak 60" >&2; exit 2; }
 new_seed() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
 [ "$part" != storms ] ||
   exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --findings 1
 [ "$(id -u)" = 0 ] || { echo "test.sh: the tests mount, which needs root: sudo scripts/test.sh $*" >&2; exit 1; }
-target=${CARGO_TARGET_DIR:-$PWD/target}
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Settings for the programs are not meant for the tests.
 for name in $(compgen -e QUORUMFS_); do case $name in QUORUMFS_TEST_*) ;; *) unset "$name" ;; esac; done
 export PATH=$PATH:$target/tools/bin
@@ -160,7 +161,7 @@ rest() {
   # The storms take the processor time that the other steps leave: nothing in them depends on it.
   nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --seed $(($1 + 1)) --count "$count" >"$target/storms.log" 2>&1 &
   storming=$!
-  trap 'kill "$storming" 2>/dev/null || true' EXIT
+  trap 'kill "$storming" 2>/dev/null || true; cat "$target/storms.log"' EXIT
   lints
   install_tools
   build_earlier
