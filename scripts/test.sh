@@ -74,8 +74,8 @@ install_tools() {
     [ -e /etc/postgresql-common/createcluster.conf ] ||
       echo "create_main_cluster = false" >/etc/postgresql-common/createcluster.conf
     step "installing postgresql"
-    { apt-get update -qq &&
-      DEBIAN_FRONTEND=noninteractive apt-get install -y -qq -o Dpkg::Options::=--force-confold postgresql; } >/dev/null
+    apt-get update -qq >/dev/null
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq -o Dpkg::Options::=--force-confold postgresql >/dev/null
   fi
   if ! command -v promtool >/dev/null; then
     step "installing promtool"
@@ -124,16 +124,24 @@ build() {
 }
 
 # Builds the programs once more, optimized: whole clusters and storms save many times what that takes.
+optimized_build=(cargo build --quiet --profile sim --bins)
 optimize() {
-  step "building the optimized programs"; cargo build --quiet --profile sim --bins
+  step "building the optimized programs"; "${optimized_build[@]}"
   export QUORUMFS_BIN_DIR=$target/sim
+}
+
+# Begins that build with the processor time that other steps leave. `optimize` waits for it, and tells its errors.
+optimize_meanwhile() {
+  nice -n 19 "${optimized_build[@]}" >/dev/null 2>&1 &
+  optimizing=$!
+  trap 'kill "$optimizing" 2>/dev/null || true' EXIT
 }
 
 # Builds the programs of the releases that the tests of upgrades begin with.
 releases=(1281b58 383fea2) left_out='none()'
 build_earlier() {
   step "building earlier releases"
-  if git cat-file -e "${releases[0]}" 2>/dev/null; then
+  if git cat-file -e "${releases[0]}"; then
     scripts/earlier.sh "${releases[@]}"
   else
     echo "NOT TESTED: upgrades. They need the history of the repository (git fetch --unshallow)"
@@ -181,7 +189,7 @@ rest() {
 install_runner
 case $part in
   first) first; storms --count "$first_storms" ;;
-  all) first; rest 0 ;;
+  all) optimize_meanwhile; first; rest 0 ;;
   rest) rest "$first_storms" ;;
   quick) lints; build; run "$units" "unit tests" ;;
   cluster) install_tools; build; [ $# -gt 1 ] || optimize; build_earlier; run "binary(cluster)${2:+ and test($2)}" "whole clusters" ;;
