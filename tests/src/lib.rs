@@ -40,6 +40,7 @@ pub mod environment;
 pub mod healing;
 pub mod health;
 pub mod http;
+pub mod latency;
 pub mod machines;
 pub mod mount;
 pub mod posix;

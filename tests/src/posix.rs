@@ -135,3 +135,14 @@ pub fn open_uncached(path: &Path) -> File {
     drop_pages(&file);
     file
 }
+
+/// Opens a file, new or not, so that it takes locks of both kinds.
+pub fn open_to_lock(path: &Path) -> File {
+    File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
+        .unwrap_or_else(|error| panic!("open {}: {error}", path.display()))
+}

@@ -106,12 +106,19 @@ impl Process for Child {
 fn is_stopped(id: i32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{id}/task")).expect("a child is in /proc");
     threads
-        .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok())
-        .all(|stat| {
-            !stat
-                .rsplit_once(") ")
-                .is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
-        })
+        .filter_map(|thread| stat_field(&thread.ok()?.path(), 3))
+        .all(|state| state != "R" && state != "S")
+}
+
+/// A field of `stat` in the folder that /proc has for a process or thread, by its number in proc(5); from 3 on.
+fn stat_field(folder: &Path, number: usize) -> Option<String> {
+    let stat = std::fs::read_to_string(folder.join("stat")).ok()?;
+    // The second field is the name in parentheses, which may hold anything.
+    stat.rsplit_once(") ")?
+        .1
+        .split(' ')
+        .nth(number - 3)
+        .map(str::to_owned)
 }
 
 /// A running program whose output goes to a log file. Killed when dropped.
@@ -290,9 +297,7 @@ pub fn spent(id: i32) -> Spent {
 
 /// When a process started, in clock ticks since boot.
 fn started_ticks(id: u32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    // The name, in parentheses, may hold anything; field 22 is the twentieth after it.
-    stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
+    stat_field(Path::new(&format!("/proc/{id}")), 22)?.parse().ok()
 }
 
 /// The processes that name `folder` (or what lies below it) in their arguments, and are not older than this one:

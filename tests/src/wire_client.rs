@@ -7,9 +7,10 @@ use bytes::Bytes;
 use quorumfs_proto::call::{ClientRequest, ClientResponse, Mutation, Refusal};
 use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::codec::{decode, encode};
-use quorumfs_proto::command::{Command, Operation};
+use quorumfs_proto::command::{Command, IfExists, NewInode, NewKind, Operation, Target};
 use quorumfs_proto::{
-    Answer, ChunkBody, ChunkId, Lane, NewChunk, Query, RequestId, SessionId, SessionSecret, Sha256,
+    Answer, ChunkBody, ChunkId, InodeNumber, Lane, Name, NewChunk, Query, RequestId, SessionId,
+    SessionSecret, Sha256,
 };
 use quorumfs_wire as wire;
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -234,5 +235,20 @@ impl WireClient {
             std::thread::sleep(Duration::from_millis(50));
         }
         panic!("nobody decided within {DECIDE_LIMIT:?}; last: {last}");
+    }
+}
+
+/// The operation that makes `name` in the root directory, unless it is there.
+pub fn create_in_root(name: &str, kind: NewKind) -> Operation {
+    Operation::Create {
+        parent: Target::Inode(InodeNumber::ROOT),
+        name: Name::new(name.as_bytes().to_vec()).expect("a valid name"),
+        inode: NewInode {
+            kind,
+            mode: 0o755,
+            uid: 0,
+            gid: 0,
+        },
+        existing: IfExists::Refuse,
     }
 }

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorumfs_tests::environment::{tool, wait_for};
+use quorumfs_tests::latency::assert_in_order;
 use quorumfs_tests::{Cluster, Sandbox, posix};
 use serde_json::Value;
 
@@ -14,16 +15,6 @@ const SOON: Duration = Duration::from_secs(20);
 
 fn metrics(cluster: &Cluster<'_>, slot: usize) -> Value {
     cluster.http(slot).get("/metrics").expect(&[200]).json()
-}
-
-#[track_caller]
-fn assert_in_order(latency: &Value, what: &str) {
-    let figures = ["p50_us", "p90_us", "p99_us", "max_us"].map(|q| latency[q].as_u64().expect("a number"));
-    assert!(figures.is_sorted(), "{what}: {latency}");
-    assert!(
-        figures[3] < 60_000_000,
-        "{what}: nothing takes a minute: {latency}"
-    );
 }
 
 fn statistics(root: &Path) -> Value {

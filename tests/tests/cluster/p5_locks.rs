@@ -1,22 +1,11 @@
 //! P5 for locks while leaders and mounts die: they still exclude, and what was written under one is seen under the next.
 
 use std::fs::{self, File};
-use std::path::Path;
 use std::time::Duration;
 
 use quorumfs_tests::environment::wait_for;
-use quorumfs_tests::posix::{errno, lock_range};
+use quorumfs_tests::posix::{errno, lock_range, open_to_lock};
 use quorumfs_tests::{Cluster, Mount, Sandbox, shell};
-
-fn open(path: &Path) -> File {
-    File::options()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path)
-        .unwrap_or_else(|error| panic!("open {}: {error}", path.display()))
-}
 
 #[test]
 fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
@@ -24,7 +13,8 @@ fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
     let cluster = Cluster::start_for_faults(&sandbox);
     let [one, other] = [cluster.mount(), cluster.mount()];
     let mut one = one;
-    let files = ["alone", "shared"].map(|name| (open(&one.path(name)), open(&other.path(name))));
+    let files =
+        ["alone", "shared"].map(|name| (open_to_lock(&one.path(name)), open_to_lock(&other.path(name))));
     let try_lock = |file: &File| lock_range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 0, 10);
     for (held, _) in &files {
         try_lock(held).expect("nobody has it");

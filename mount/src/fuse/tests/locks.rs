@@ -1,32 +1,21 @@
 //! P5 for locks: what one mount has locked the other cannot lock, until it is released, closed, or its program ends.
 
 use std::fs::File;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use quorumfs_memory::MemoryCluster;
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_tests::posix::{errno, flock, lock_range};
+use quorumfs_tests::posix::{errno, flock, lock_range, open_to_lock};
 use quorumfs_tests::process::spawn;
 use quorumfs_tests::shell;
 use quorumfs_tests::shell::run;
 
 use super::{Mounting as _, TestMount};
 
-fn open(path: &Path) -> File {
-    File::options()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path)
-        .unwrap_or_else(|error| panic!("open {}: {error}", path.display()))
-}
-
 /// Opens one file on both mounts.
 fn open_on_both(mounts: &[TestMount; 2], name: &str) -> [File; 2] {
-    [0, 1].map(|at| open(&mounts[at].path(name)))
+    [0, 1].map(|at| open_to_lock(&mounts[at].path(name)))
 }
 
 #[test]
@@ -85,7 +74,7 @@ fn p5_flock_converts_and_ends_with_close_as_on_a_local_filesystem() {
     let mounts = [cluster.mount(), cluster.mount()];
     // The shared lock is given up first, so two programs that want more do not wait for each other.
     for (one, other) in [(0, 0), (0, 1)] {
-        let files = [one, other].map(|at: usize| open(&mounts[at].path("converted")));
+        let files = [one, other].map(|at: usize| open_to_lock(&mounts[at].path("converted")));
         for file in &files {
             flock(file, libc::LOCK_SH).expect("a shared lock");
         }
@@ -98,7 +87,7 @@ fn p5_flock_converts_and_ends_with_close_as_on_a_local_filesystem() {
     // A release is known to all when it returns. That of a close follows at the pace of the machine.
     let mut was_released = false;
     for round in 0..200 {
-        let file = open(&mounts[round % 2].path("passed on"));
+        let file = open_to_lock(&mounts[round % 2].path("passed on"));
         if was_released {
             let taken = flock(&file, libc::LOCK_EX | libc::LOCK_NB);
             taken.unwrap_or_else(|error| panic!("round {round}: {error}"));

@@ -4,6 +4,7 @@ use quorumfs_proto::SymlinkTarget;
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::latency::assert_in_order;
 use serde_json::Value;
 
 use super::mount::Mount;
@@ -36,16 +37,6 @@ fn status_count(row: &Value, class: &str) -> u64 {
     found.expect("every class is there")["count"]
         .as_u64()
         .expect("a number")
-}
-
-#[track_caller]
-fn assert_in_order(latency: &Value, what: &str) {
-    let figures = ["p50_us", "p90_us", "p99_us", "max_us"].map(|q| latency[q].as_u64().expect("a number"));
-    assert!(figures.is_sorted(), "{what}: {latency}");
-    assert!(
-        figures[3] < 60_000_000,
-        "{what}: nothing takes a minute: {latency}"
-    );
 }
 
 /// Times of what has happened: where nothing was measured, all are 0, and in order.

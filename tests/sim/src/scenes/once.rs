@@ -2,14 +2,12 @@
 
 use bytes::Bytes;
 use quorumfs_proto::call::{ClientResponse, Mutation};
-use quorumfs_proto::command::{
-    Command, Held, IfExists, NewInode, NewKind, Operation, Privileges, RenameMode, Target,
-};
+use quorumfs_proto::command::{Command, Held, IfExists, NewKind, Operation, Privileges, RenameMode, Target};
 use quorumfs_proto::{
     Answer, ChunkBody, ChunkId, Extent, FsError, InodeNumber, Name, NewChunk, OperationResult, Query, Sha256,
 };
 use quorumfs_tests::Cluster;
-use quorumfs_tests::wire_client::WireClient;
+use quorumfs_tests::wire_client::{WireClient, create_in_root};
 
 use super::mount::Mount;
 use super::stage::stage;
@@ -18,20 +16,6 @@ const ROOT: Target = Target::Inode(InodeNumber::ROOT);
 
 fn name(text: &str) -> Name {
     Name::new(Bytes::copy_from_slice(text.as_bytes())).expect("a valid name")
-}
-
-fn create(text: &str, kind: NewKind) -> Operation {
-    Operation::Create {
-        parent: ROOT,
-        name: name(text),
-        inode: NewInode {
-            kind,
-            mode: 0o755,
-            uid: 0,
-            gid: 0,
-        },
-        existing: IfExists::Refuse,
-    }
 }
 
 fn unlink(text: &str) -> Operation {
@@ -95,10 +79,10 @@ fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart
         reply
     };
     send("mkdir", &|lane| {
-        client.operation(lane, 1, create("directory", NewKind::Directory))
+        client.operation(lane, 1, create_in_root("directory", NewKind::Directory))
     });
     let file = inode_of(&send("exclusive create", &|lane| {
-        client.operation(lane, 1, create("file", NewKind::File))
+        client.operation(lane, 1, create_in_root("file", NewKind::File))
     }));
     send("append", &|lane| append(&client, lane, file, "once"));
     let link = Operation::Link {
@@ -119,7 +103,7 @@ fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart
     send("rename", &|lane| client.operation(lane, 1, rename.clone()));
     send("unlink", &|lane| client.operation(lane, 1, unlink("file")));
     let refused = send("mkdir that is refused", &|lane| {
-        client.operation(lane, 1, create("directory", NewKind::Directory))
+        client.operation(lane, 1, create_in_root("directory", NewKind::Directory))
     });
     assert_eq!(refused, ClientResponse::Outcome(Err(FsError::Exists)));
     let refused = send("unlink that is refused", &|lane| {
@@ -133,7 +117,7 @@ fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart
     };
     send("rmdir", &|lane| client.operation(lane, 1, removal.clone()));
     send("mknod", &|lane| {
-        client.operation(lane, 1, create("later", NewKind::Fifo))
+        client.operation(lane, 1, create_in_root("later", NewKind::Fifo))
     });
     for (what, _, reply) in &done {
         assert!(matches!(reply, ClientResponse::Outcome(_)), "{what}: {reply:?}");

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use quorumfs_proto::call::ClientResponse;
-use quorumfs_proto::command::{Command, IfExists, NewInode, NewKind, Operation, Privileges, Target};
+use quorumfs_proto::command::{Command, NewKind, Operation, Privileges, Target};
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, COMMAND_CHUNKS_MAX};
-use quorumfs_proto::{ChunkBody, ChunkId, Extent, InodeNumber, Name, NewChunk, Sha256};
+use quorumfs_proto::{ChunkBody, ChunkId, Extent, NewChunk, Sha256};
 use quorumfs_tests::environment::{wait_for, wait_until};
 use quorumfs_tests::healing::{ask, assert_served, content_folder, number, upload};
-use quorumfs_tests::wire_client::WireClient;
+use quorumfs_tests::wire_client::{WireClient, create_in_root};
 use quorumfs_tests::{Cluster, Random, scaled};
 use serde_json::Value;
 
@@ -162,17 +162,7 @@ fn name_many_chunks(cluster: &Cluster, chunks: u64) {
             chunk: chunk.id,
             chunk_offset: 0,
         };
-        let create = Operation::Create {
-            parent: Target::Inode(InodeNumber::ROOT),
-            name: Name::new(format!("many-{n}").into_bytes()).expect("a valid name"),
-            inode: NewInode {
-                kind: NewKind::File,
-                mode: 0o644,
-                uid: 0,
-                gid: 0,
-            },
-            existing: IfExists::Refuse,
-        };
+        let create = create_in_root(&format!("many-{n}"), NewKind::File);
         let append = Operation::Append {
             inode: Target::Created(0),
             extents: (0..)

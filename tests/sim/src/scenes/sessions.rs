@@ -3,12 +3,11 @@
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::call::{ClientRequest, ClientResponse, Refusal};
-use quorumfs_proto::command::{IfExists, NewInode, NewKind, Operation, Target};
-use quorumfs_proto::{InodeNumber, Name};
+use quorumfs_proto::command::NewKind;
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::wait_until;
 use quorumfs_tests::healing::wait_for_sessions;
-use quorumfs_tests::wire_client::WireClient;
+use quorumfs_tests::wire_client::{WireClient, create_in_root};
 
 use super::mount::Mount;
 use super::stage::stage;
@@ -56,17 +55,7 @@ fn a_session_is_spoken_for_by_its_own_client_only() {
     let impostor = client.impostor();
     let session = client.session();
     let make = |sequence| {
-        let operation = Operation::Create {
-            parent: Target::Inode(InodeNumber::ROOT),
-            name: Name::new(format!("file-{sequence}").into_bytes()).expect("a name"),
-            inode: NewInode {
-                kind: NewKind::File,
-                mode: 0o644,
-                uid: 0,
-                gid: 0,
-            },
-            existing: IfExists::Refuse,
-        };
+        let operation = create_in_root(&format!("file-{sequence}"), NewKind::File);
         client.operation(0, sequence, operation)
     };
     let attempts = [

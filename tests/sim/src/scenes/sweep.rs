@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::call::ClientResponse;
-use quorumfs_proto::command::{Command, IfExists, NewInode, NewKind, Operation, Privileges, Target};
-use quorumfs_proto::{Extent, InodeNumber, Name, NewChunk, OperationResult};
+use quorumfs_proto::command::{Command, NewKind, Operation, Privileges, Target};
+use quorumfs_proto::{Extent, NewChunk, OperationResult};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::{ask, content_folder, disk_bytes, number};
-use quorumfs_tests::wire_client::WireClient;
+use quorumfs_tests::wire_client::{WireClient, create_in_root};
 
 use super::stage::stage;
 
@@ -19,17 +19,7 @@ const LAZY: usize = 1;
 /// Makes a file and names `chunk` as its content, in the session's commands `sequence` and the one after it; from then on
 /// the session names no chunk below `low_water` any more.
 fn name_it(client: &WireClient, chunk: &NewChunk, name: &str, sequence: u64, low_water: u64) {
-    let create = Operation::Create {
-        parent: Target::Inode(InodeNumber::ROOT),
-        name: Name::new(bytes::Bytes::copy_from_slice(name.as_bytes())).expect("a valid name"),
-        inode: NewInode {
-            kind: NewKind::File,
-            mode: 0o644,
-            uid: 0,
-            gid: 0,
-        },
-        existing: IfExists::Refuse,
-    };
+    let create = create_in_root(name, NewKind::File);
     let reply = client.mutate(&client.operation(0, sequence, create));
     let ClientResponse::Outcome(Ok(outcome)) = reply else {
         panic!("create: {reply:?}")
