@@ -48,8 +48,12 @@ fn git_collects_garbage_on_one_mount_while_the_other_commits() {
     let git = "git -c user.name=a -c user.email=a@b -c gc.auto=0 \
                -c core.filesRefLockTimeout=60000 -c core.packedRefsTimeout=60000 -C";
     shell(&format!("git init -q '{}'", mount.path("r").display()));
+    // On any filesystem, gc may remove the empty folder that git has just made for an object. No other error is excused.
+    let again = r#"again() { until said=$("$@" 2>&1); do case $said in
+        *"unable to create temporary file: No such file"*) ;; *) echo "$said" >&2; exit 1 ;; esac; done; printf %s "$said" >&2; }"#;
     let commits = format!(
-        "for n in $(seq 25); do echo $n >'{0}'/f$((n % 7)); {git} '{0}' add . ; {git} '{0}' commit -qm $n; done",
+        "{again}
+         for n in $(seq 25); do echo $n >'{0}'/f$((n % 7)); again {git} '{0}' add . ; again {git} '{0}' commit -qm $n; done",
         mount.path("r").display()
     );
     std::thread::scope(|scope| {
