@@ -1,5 +1,6 @@
 //! Tests of the whole crate:
 //! - `against_model` compares random histories with a simple model.
+//! - `scripts` runs the golden scripts: the rules of names and attributes, for people to read.
 //! - `stories` checks single rules.
 //! - `freeing` checks the freeing of unreachable data.
 //! - `listing` checks directories and trees in pages.
@@ -34,6 +35,7 @@ mod model_sessions;
 mod quotas;
 mod ranges;
 mod rewriting;
+mod scripts;
 mod snapshots;
 mod stories;
 pub(crate) mod support;
