@@ -31,21 +31,23 @@ fn the_scripts_get_the_answers_that_they_show() {
         .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();
     assert!(!scripts.is_empty());
+    let rewrites = std::env::var_os(REWRITE).is_some();
     let mut wrong = String::new();
     for path in scripts {
         let shown = fs::read_to_string(&path).unwrap();
         let answered = answer(&shown).unwrap_or_else(|error| panic!("{}:{error}", path.display()));
         if let Some(difference) = first_difference(&shown, &answered) {
             writeln!(wrong, "{}:{difference}", path.display()).unwrap();
-            if std::env::var_os(REWRITE).is_some() {
+            if rewrites {
                 fs::write(&path, answered).unwrap();
             }
         }
     }
-    assert!(
-        wrong.is_empty(),
-        "{wrong}{REWRITE}=1 writes the new answers into the scripts; read them with `git diff`"
-    );
+    let advice = match rewrites {
+        true => "The scripts have the new answers now".into(),
+        false => format!("{REWRITE}=1 writes the new answers into the scripts"),
+    };
+    assert!(wrong.is_empty(), "{wrong}{advice}; read them with `git diff`");
 }
 
 #[test]
@@ -57,6 +59,7 @@ fn a_script_that_cannot_be_meant_is_refused() {
         ("$ rename /a", "1: an argument is missing"),
         ("$ given rmdir /a", "1: what is given was refused: NotFound"),
         ("create /a", "1: a line begins with"),
+        ("  $ create /a", "1: a line begins with"),
     ] {
         let error = answer(script).unwrap_err();
         assert!(error.starts_with(says), "{script}: {error}");
@@ -71,21 +74,23 @@ fn answer(script: &str) -> Result<String, String> {
         last: None,
     };
     let mut answered = String::new();
-    for (number, line) in (1..)
-        .zip(script.lines())
-        .filter(|(_, line)| !line.starts_with("  "))
-    {
+    for (number, line) in (1..).zip(script.lines()).filter(|(_, line)| !is_answer(line)) {
         writeln!(answered, "{line}").unwrap();
         let answers = match line.strip_prefix("$ ") {
             Some(line) => run.line(line),
             None if line.is_empty() || line.starts_with('#') => continue,
-            None => Err("a line begins with `$ `, `#` or two spaces".into()),
+            None => Err("a line begins with `$ ` or `#`, unless it is an answer".into()),
         };
         for answer in answers.map_err(|error| format!("{number}: {error}"))? {
             writeln!(answered, "  {answer}").unwrap();
         }
     }
     Ok(answered)
+}
+
+/// An indented command is a mistake, which a rewrite must not drop.
+fn is_answer(line: &str) -> bool {
+    line.starts_with("  ") && !line.trim_start().starts_with('$')
 }
 
 fn first_difference(shown: &str, answered: &str) -> Option<String> {

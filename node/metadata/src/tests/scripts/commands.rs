@@ -202,7 +202,9 @@ impl<'a> Reader<'a> {
     /// Takes a path whose last name need not exist.
     fn place(&mut self) -> Result<(Target, Name), String> {
         let path = self.word()?;
-        let (directory, name) = path.rsplit_once('/').ok_or(format!("`{path}` has no name"))?;
+        let (directory, name) = path
+            .rsplit_once('/')
+            .ok_or(format!("`{path}` is not like `/a`, `#7/a` or `@0/a`"))?;
         Ok((self.find(directory)?, name_of(name)?))
     }
 
@@ -225,7 +227,13 @@ impl<'a> Reader<'a> {
             let directory = found.number().ok_or("a new directory has no names yet")?;
             let key = DirentKey::new(directory, &name_of(name)?);
             let entry = self.view.layers.get::<Dirents>(&key).unwrap();
-            found = Target::Inode(entry.ok_or(format!("`{name}` does not exist"))?.inode);
+            found = Target::Inode(
+                entry
+                    .ok_or(format!(
+                        "`{name}` does not exist before the command; what the command makes is `@0`, `@1`, …"
+                    ))?
+                    .inode,
+            );
         }
         Ok(found)
     }
@@ -249,7 +257,7 @@ impl<'a> Reader<'a> {
     fn mode(&mut self) -> Result<Option<u16>, String> {
         let digits = self.value("mode");
         digits
-            .map(|digits| u16::from_str_radix(digits, 8).map_err(text))
+            .map(|digits| u16::from_str_radix(digits, 8).map_err(|_| format!("`mode={digits}` is not octal")))
             .transpose()
     }
 
@@ -285,7 +293,8 @@ impl<'a> Reader<'a> {
 }
 
 fn name_of(word: &str) -> Result<Name, String> {
-    Name::new(Bytes::copy_from_slice(word.as_bytes())).map_err(text)
+    Name::new(Bytes::copy_from_slice(word.as_bytes()))
+        .map_err(|error| format!("`{word}` is no name: {error}"))
 }
 
 fn text(error: impl ToString) -> String {
