@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::Cluster;
 use crate::damage::{files_below, find_bytes, flip};
-use crate::environment::{wait_for, wait_until, wait_within};
+use crate::environment::{HANG, wait_for, wait_until, wait_within};
 use crate::random::{Content, Random};
 
 /// A file: its path, and the seed and length of its content.
@@ -64,16 +64,15 @@ pub fn upload(
 /// Has all nodes compare their metadata, and waits until each says that all have the same.
 #[track_caller]
 pub fn assert_same_metadata(cluster: &Cluster) {
-    const LIMIT: Duration = Duration::from_secs(30);
     let slots = cluster.running();
     let report = |slot: usize| ask(cluster, slot, "/repair/audit");
     let earlier = report(slots[0])["index"].as_u64().unwrap_or_default();
     // As long as not all are known to be able to, it is refused; a leader notices that within a second or two.
-    wait_for("all can compare", LIMIT, || {
+    wait_for("all can compare", HANG, || {
         cluster.http(slots[0]).post("/repair/audit", "").status == 202
     });
     // One that the leader makes by itself may fall in between: then they speak of different entries for a moment.
-    let digests = wait_until("all nodes know that they have the same metadata", LIMIT, || {
+    let digests = wait_until("all nodes know that they have the same metadata", HANG, || {
         let reports: Vec<Value> = slots.iter().map(|slot| report(*slot)).collect();
         let index = &reports[0]["index"];
         let is_new = index.as_u64().is_some_and(|index| index > earlier);

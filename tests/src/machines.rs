@@ -5,9 +5,8 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
 
-use crate::environment::wait_until;
+use crate::environment::{HANG, wait_until};
 use crate::process::ManagedProcess;
 use crate::sandbox::Sandbox;
 use crate::shell::output_of;
@@ -90,7 +89,7 @@ impl Machine {
             .args(["sh", "-ec", BEGIN, "machine", name])
             .arg(&folder);
         let process = ManagedProcess::start(name, command, &sandbox.log_path(name));
-        wait_until("the machine is ready", Duration::from_secs(20), || {
+        wait_until("the machine is ready", HANG, || {
             folder.join("ready").exists().then_some(())
         });
         let children = format!("/proc/{0}/task/{0}/children", process.id());

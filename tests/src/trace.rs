@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::Sandbox;
-use crate::environment::wait_for;
+use crate::environment::{HANG, wait_for};
 use crate::process::spawn;
 
 /// The calls that bring data to stable storage.
@@ -73,7 +73,7 @@ impl Trace {
             .stderr(Stdio::null());
         let strace = spawn(command).expect("start strace");
         let tracer = format!("TracerPid:\t{}", strace.id());
-        wait_for("strace watches every thread", Duration::from_secs(20), || {
+        wait_for("strace watches every thread", HANG, || {
             let threads = std::fs::read_dir(format!("/proc/{id}/task")).expect("the process runs");
             threads.flatten().all(|thread| {
                 std::fs::read_to_string(thread.path().join("status"))

@@ -396,7 +396,8 @@ fn run(runtime: &tokio::runtime::Handle, work: impl Future<Output = ()> + Send +
 mod tests {
     use super::*;
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
+
+    use quorumfs_tests::environment::HANG;
 
     #[test]
     fn ready_work_runs_at_once_and_waiting_work_later() {
@@ -422,7 +423,7 @@ mod tests {
             finished.send((value, std::thread::current().id())).unwrap();
         });
         sender.send(7).unwrap();
-        let (value, thread) = finish.recv_timeout(Duration::from_secs(10)).unwrap();
+        let (value, thread) = finish.recv_timeout(HANG).unwrap();
         assert_eq!(value, 7);
         assert_ne!(thread, here);
     }
@@ -451,10 +452,7 @@ mod tests {
         });
         let start = std::time::Instant::now();
         while dropped.load(Ordering::SeqCst) < 2 {
-            assert!(
-                start.elapsed() < Duration::from_secs(10),
-                "the reply was never dropped"
-            );
+            assert!(start.elapsed() < HANG, "the reply was never dropped");
             std::thread::yield_now();
         }
     }

@@ -30,6 +30,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use nix::mount::{MntFlags, MsFlags};
 use quorumfs_proto::InodeNumber;
 use quorumfs_tasks::Tasks;
+use quorumfs_tests::environment::HANG;
 
 use super::{FuseEdge, serve_kernel};
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
@@ -147,7 +148,7 @@ impl TestMount {
         // A process that another test is starting holds copies of all open descriptors until it runs.
         let begin = std::time::Instant::now();
         while self.mounted.unmount(Urgency::Polite).unwrap() == Unmounting::Busy {
-            assert!(begin.elapsed() < Duration::from_secs(10), "it stays busy");
+            assert!(begin.elapsed() < HANG, "it stays busy");
             std::thread::sleep(Duration::from_millis(10));
         }
         let ended = self.ended.take().unwrap();
@@ -536,7 +537,7 @@ fn a_busy_mount_is_detached_and_served_until_it_is_let_go() {
     drop(open);
     let ended = mount
         .runtime
-        .block_on(async { tokio::time::timeout(Duration::from_secs(10), ended).await });
+        .block_on(async { tokio::time::timeout(HANG, ended).await });
     ended.unwrap().unwrap().unwrap();
     let again = self::mount(&cluster, 2);
     assert_eq!(fs::read(again.path("file")).unwrap(), b"late");

@@ -62,7 +62,7 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
     for slot in cluster.slots() {
         wait_for(
             &format!("node {slot} says that nothing can be written"),
-            Duration::from_secs(10),
+            HANG,
             || {
                 cluster.http(slot).get("/readyz").status == 503
                     && cluster.status(slot).is_ok_and(|status| !status.writable)
@@ -80,11 +80,9 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
         write_synced(&mount.path("again"), 77, FILE_BYTES).is_ok()
     });
     for slot in cluster.slots() {
-        wait_for(
-            &format!("node {slot} is ready again"),
-            Duration::from_secs(10),
-            || cluster.http(slot).get("/readyz").status == 200,
-        );
+        wait_for(&format!("node {slot} is ready again"), HANG, || {
+            cluster.http(slot).get("/readyz").status == 200
+        });
     }
     Content::new(77, FILE_BYTES).assert_equals(File::open(mount.path("again")).expect("open"), "again");
     for number in kept / 2..kept {

@@ -150,20 +150,29 @@ fn mount_points_that_cannot_be_are_named() {
     assert_says(&said, &["is busy"]);
     assert!(is_mounted(busy.directory()), "the mount that was there still is");
     fs::write(busy.path("file"), "works").expect("write");
-    for (what, arguments) in [
-        ("unknown mount flag", &["--bogus"][..]),
-        ("unknown mount option", &["-o", "bogus"]),
+    for (what, arguments, says) in [
+        (
+            "unknown mount flag",
+            &["--bogus"][..],
+            "unexpected argument '--bogus'",
+        ),
+        (
+            "unknown mount option",
+            &["-o", "bogus"],
+            "unknown mount option `bogus`",
+        ),
     ] {
         let said = fails(
             &sandbox,
             what,
             with(mount(&sandbox.make_folder("mnt")), arguments),
         );
-        assert_says(&said, &["bogus"]);
+        assert_says(&said, &[says]);
     }
     // The other ways to get the nodes wrong are tested in `mount/src/options/spec.rs`.
     let without_port = mount_of("127.0.0.1", &sandbox.make_folder("mnt"));
-    fails(&sandbox, "node without port", without_port);
+    let said = fails(&sandbox, "node without port", without_port);
+    assert_says(&said, &["`127.0.0.1` is not HOST:PORT"]);
     busy.unmount();
 }
 

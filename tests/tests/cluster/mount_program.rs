@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use quorumfs_tests::environment::{binary, wait_for};
+use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::mount::{MountOptions, is_mounted};
 use quorumfs_tests::posix::errno;
 use quorumfs_tests::process::processes_under;
@@ -107,11 +107,9 @@ fn umount_ends_the_process(place: &Path) {
                     && !line.starts_with(b"timeout")
             })
     };
-    wait_for(
-        "the program ends when it is unmounted",
-        Duration::from_secs(20),
-        || !is_mounted(place) && !runs(),
-    );
+    wait_for("the program ends when it is unmounted", HANG, || {
+        !is_mounted(place) && !runs()
+    });
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use quorumfs_tests::damage::{find_bytes, flip};
-use quorumfs_tests::environment::wait_for;
+use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Random, Sandbox, healing, shell};
 
@@ -98,7 +98,7 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
     );
     mount.unmount();
     for slot in bad {
-        cluster.wait_log(slot, "a copy failed its check", Duration::from_secs(30));
+        cluster.wait_log(slot, "a copy failed its check", HANG);
     }
     // Repaired: the two can serve it without the one that was always good.
     wait_for("the bad copies are replaced", Duration::from_secs(90), || {

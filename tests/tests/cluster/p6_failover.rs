@@ -156,7 +156,7 @@ fn p6_with_a_timeout_calls_fail_in_time_and_work_again_later() {
     assert!(took <= HANG, "gave up only after {took:?}");
     cluster.start_all();
     cluster.wait_ready();
-    wait_for("the mount recovers by itself", Duration::from_secs(20), || {
+    wait_for("the mount recovers by itself", HANG, || {
         // An attempt that timed out may have made it.
         fs::create_dir_all(mount.path("after")).is_ok()
     });

@@ -16,8 +16,6 @@ use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 
 /// From a signal to the end of a program.
 const END_LIMIT: Duration = HANG;
-/// From its start until a program waits for an answer.
-const BLOCK_LIMIT: Duration = Duration::from_secs(20);
 
 /// A shell script and what it starts, in a process group of its own.
 struct Program {
@@ -57,7 +55,7 @@ impl Program {
 
     /// Waits until one of them waits for an answer of the mount.
     fn wait_blocked(&self) {
-        wait_for(&format!("{} waits for the mount", self.what), BLOCK_LIMIT, || {
+        wait_for(&format!("{} waits for the mount", self.what), HANG, || {
             self.members().iter().any(|id| {
                 let place = fs::read_to_string(format!("/proc/{id}/wchan")).unwrap_or_default();
                 place == "request_wait_answer"
@@ -71,13 +69,9 @@ impl Program {
     }
 
     /// Waits until all of them have ended.
-    fn wait_ended(self) -> ExitStatus {
-        self.wait_ended_within(END_LIMIT)
-    }
-
-    fn wait_ended_within(mut self, limit: Duration) -> ExitStatus {
+    fn wait_ended(mut self) -> ExitStatus {
         let start = Instant::now();
-        wait_for(&format!("{} ends", self.what), limit, || {
+        wait_for(&format!("{} ends", self.what), END_LIMIT, || {
             // The shell first: until it is waited for it is one of the group.
             let ended = self.child.try_wait().expect("wait for a program").is_some();
             ended && self.members().is_empty()
@@ -131,7 +125,7 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         made.display()
     );
     let looping = Program::start("loop", &mount.path("loop"), &script);
-    wait_for("directories are made", BLOCK_LIMIT, || {
+    wait_for("directories are made", HANG, || {
         fs::read_to_string(&made).is_ok_and(|text| text.lines().count() > 5)
     });
     let gate = sandbox.path("gate");
@@ -148,7 +142,7 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         .collect();
     for (what, _) in programs {
         let ready = format!("{}.{what}", gate.display());
-        wait_for("the file is open", BLOCK_LIMIT, || Path::new(&ready).exists());
+        wait_for("the file is open", HANG, || Path::new(&ready).exists());
     }
     let stopped = stop_quorum(&cluster);
     // As long as its leases last, the mount answers from memory.
@@ -246,11 +240,7 @@ fn p6_a_handled_interrupt_ends_a_call_that_only_asks() {
     for slot in stopped {
         cluster.start_node(slot);
     }
-    assert_eq!(
-        changing.wait_ended_within(Duration::from_secs(40)).code(),
-        Some(3),
-        "no call fails"
-    );
+    assert_eq!(changing.wait_ended().code(), Some(3), "no call fails");
     mount.unmount();
 }
 
@@ -269,7 +259,7 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
         sandbox.path("gate").display()
     );
     let writing = Program::start("writer", ended.directory(), &dirty);
-    wait_for("the file is open", BLOCK_LIMIT, || sandbox.path("gate").exists());
+    wait_for("the file is open", HANG, || sandbox.path("gate").exists());
     stop_quorum(&cluster);
     fs::write(sandbox.path("gate.go"), "").expect("open the gate");
     writing.wait_blocked();
@@ -283,16 +273,14 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     let _busy =
         Program::start("umount -f", &sandbox.path(""), &format!("exec umount -f '{at}'")).wait_ended();
     reading.wait_ended();
-    wait_for("the mount is gone", Duration::from_secs(20), || {
-        !is_mounted(forced.directory())
-    });
-    assert!(forced.wait_ended(Duration::from_secs(30)).success());
+    wait_for("the mount is gone", HANG, || !is_mounted(forced.directory()));
+    assert!(forced.wait_ended(HANG).success());
 
     let at = lazy.directory().display().to_string();
     let detaching = Program::start("umount -l", &sandbox.path(""), &format!("exec umount -l '{at}'"));
     assert!(detaching.wait_ended().success());
     assert!(!is_mounted(lazy.directory()));
-    lazy.wait_ended(Duration::from_secs(30));
+    lazy.wait_ended(HANG);
 
     cluster_script(&sandbox, script.directory());
     assert!(!is_mounted(script.directory()));

@@ -14,7 +14,7 @@ use quorumfs_proto::{
     Answer, Attributes, ClientResponse, Command, Extent, InodeNumber, Name, Operation, OperationResult,
     Outcome, Query,
 };
-use quorumfs_tests::environment::{Finally, wait_for};
+use quorumfs_tests::environment::{Finally, HANG, wait_for};
 use quorumfs_tests::process::resident_peak_bytes;
 use quorumfs_tests::random::Content;
 use quorumfs_tests::wire_client::WireClient;
@@ -366,8 +366,8 @@ fn p8_nodes_that_wait_for_each_other_do_not_quote_each_other_for_ever() {
         std::fs::remove_dir_all(cluster.data_folder(slot)).expect("wipe");
     }
     cluster.start_all();
-    cluster.wait_log(1, "not serving yet", Duration::from_secs(30));
-    cluster.wait_log(2, "not serving yet", Duration::from_secs(30));
+    cluster.wait_log(1, "not serving yet", HANG);
+    cluster.wait_log(2, "not serving yet", HANG);
     let growth = log_growth(&cluster, &[1, 2, 3]);
     println!("while nodes wait the logs grow by {growth:?} bytes");
     assert!(growth.iter().all(|bytes| *bytes < GROWTH_BYTES_MAX), "{growth:?}");

@@ -1,12 +1,9 @@
 //! The dashboard and the file browser, in a real browser.
 
 use std::fs;
-use std::time::Duration;
 
-use quorumfs_tests::environment::wait_for;
+use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 #[test]
 fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
@@ -136,7 +133,7 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
         b"a line of text"
     );
     browser.click("Replace");
-    wait_for("the uploads are stored", PATIENCE, || {
+    wait_for("the uploads are stored", HANG, || {
         let size = |name: &str| fs::metadata(mount.path("docs").join(name)).map_or(0, |file| file.len());
         ["note.txt", "one.bin", "two.bin"].map(size) == [2 << 20; 3]
     });
@@ -208,7 +205,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     browser.fill("search", "*.wav");
     browser.click("Search");
     browser.click("trip/day/Song.WAV");
-    wait_for("the player has sought", PATIENCE, || {
+    wait_for("the player has sought", HANG, || {
         let seek = "const player = document.querySelector('audio');
             if (player?.readyState && !player.currentTime) player.currentTime = 100;
             return player?.currentTime === 100 && player.readyState > 1 && !player.seeking";

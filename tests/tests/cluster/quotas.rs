@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::mount::MountOptions;
@@ -60,9 +59,7 @@ fn quotas_hold_on_every_mount_and_are_told() {
     ));
     set_quota(&home(0), "bytes=4MiB inodes=40");
     let counted = "bytes=4194304 inodes=40 used_bytes=108894 used_inodes=3";
-    wait_for("the count of what was there", Duration::from_secs(10), || {
-        quota(&home(1)) == counted
-    });
+    wait_for("the count of what was there", HANG, || quota(&home(1)) == counted);
     for mount in [0, 1] {
         write_too_much(&home(mount).join("large"), 8);
         assert_eq!(fs::metadata(home(mount).join("large")).expect("stat").len(), 0);
@@ -126,7 +123,7 @@ fn a_close_tells_of_a_quota_that_was_set_after_the_first_look_at_the_file() {
     let look = || fs::metadata(home.join("known")).expect("stat");
     look();
     set_quota(&other.path("home"), "bytes=1MiB");
-    wait_for("the count of what was there", Duration::from_secs(10), || {
+    wait_for("the count of what was there", HANG, || {
         look();
         quota(&other.path("home")).contains("used_bytes=1048576")
     });

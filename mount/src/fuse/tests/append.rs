@@ -175,10 +175,7 @@ fn an_append_is_seen_and_kept_although_more_of_it_may_follow() {
     write_in_one(&log, &bytes);
     let begin = std::time::Instant::now();
     while fs::metadata(other.path("log")).unwrap().len() != 2 + 2 * bytes.len() as u64 {
-        assert!(
-            begin.elapsed() < Duration::from_secs(20),
-            "it never reaches the cluster"
-        );
+        assert!(begin.elapsed() < HANG, "it never reaches the cluster");
         std::thread::sleep(Duration::from_millis(20));
     }
     drop(log);
