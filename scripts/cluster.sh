@@ -61,7 +61,7 @@ wait_writable() {
 
 # Builds the three programs as scripts/test.sh does, which then finds them: nearly as fast as a release, in half the time.
 build() {
-  echo "building the programs (the first time five to ten minutes) …"
+  echo "building the programs (the first time some five minutes) …"
   local programs=(--bin quorumfs-node --bin quorumfs-mount --bin quorumfs)
   if [ -t 2 ]; then cargo build "${programs[@]}"; return; fi # Cargo shows how far it is.
   local crates; crates=$(cargo tree --prefix none --edges normal,build | cut -d' ' -f1,2 | sort -u | wc -l)

@@ -4,7 +4,7 @@
 #   scripts/test.sh                    builds everything once, runs the unit tests, a few whole clusters and simulated storms
 #   scripts/test.sh all                everything: lints, documentation, all whole clusters, conformance suites and 1,000 storms, too
 #   scripts/test.sh rest               what `all` does beyond `scripts/test.sh` without arguments
-#   scripts/test.sh soak [MINUTES]     all tests with new random choices, again and again for so long (60)
+#   scripts/test.sh soak [MINUTES]     unit tests, clusters and storms with new random choices, for so long (60)
 #   scripts/test.sh storms [COUNT]     simulated storms with new seeds: so many, or until one finds something
 #   scripts/test.sh quick              lints, documentation, unit tests
 #   scripts/test.sh cluster [FILTER]   whole clusters, or only the tests whose names contain FILTER
@@ -17,6 +17,7 @@ cd "$(dirname "$0")/.."
 part=${1:-first}
 case $part in first | all | rest | soak | storms | quick | cluster) ;; *) sed -n '2,14s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
 [[ $part != soak || ${2:-60} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is no number of minutes; try: scripts/test.sh soak 60" >&2; exit 2; }
+[[ $part != storms || ${2:-1} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is no number of storms; try: scripts/test.sh storms 1000" >&2; exit 2; }
 new_seed() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
 [ "$part" != storms ] ||
   exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --findings 1
