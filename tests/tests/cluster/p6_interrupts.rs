@@ -14,9 +14,6 @@ use quorumfs_tests::mount::is_mounted;
 use quorumfs_tests::process::spawn;
 use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 
-/// From a signal to the end of a program.
-const END_LIMIT: Duration = HANG;
-
 /// A shell script and what it starts, in a process group of its own.
 struct Program {
     what: &'static str,
@@ -71,7 +68,7 @@ impl Program {
     /// Waits until all of them have ended.
     fn wait_ended(mut self) -> ExitStatus {
         let start = Instant::now();
-        wait_for(&format!("{} ends", self.what), END_LIMIT, || {
+        wait_for(&format!("{} ends", self.what), HANG, || {
             // The shell first: until it is waited for it is one of the group.
             let ended = self.child.try_wait().expect("wait for a program").is_some();
             ended && self.members().is_empty()

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use quorumfs_fs::Durability;
+use quorumfs_tests::environment::wait_for;
 
 const MIB: usize = 1 << 20;
 /// Records of each of four writers.
@@ -173,11 +174,9 @@ fn an_append_is_seen_and_kept_although_more_of_it_may_follow() {
     // Committed by age alone.
     let log = File::options().append(true).open(one.path("log")).unwrap();
     write_in_one(&log, &bytes);
-    let begin = std::time::Instant::now();
-    while fs::metadata(other.path("log")).unwrap().len() != 2 + 2 * bytes.len() as u64 {
-        assert!(begin.elapsed() < HANG, "it never reaches the cluster");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for("it reaches the cluster", HANG, || {
+        fs::metadata(other.path("log")).unwrap().len() == 2 + 2 * bytes.len() as u64
+    });
     drop(log);
     one.unmount();
     other.unmount();

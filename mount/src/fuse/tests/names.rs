@@ -389,12 +389,10 @@ fn a_removed_working_directory_answers_stat_although_another_mount_moved_it_befo
             );
         }
     }
-    let begin = std::time::Instant::now();
-    while cluster.inode_count() != 7 {
-        assert!(begin.elapsed() < HANG, "they are never released");
-        std::thread::sleep(Duration::from_millis(50));
+    wait_for("they are released", HANG, || {
         cluster.reclaim();
-    }
+        cluster.inode_count() == 7
+    });
     one.unmount();
     other.unmount();
 }
