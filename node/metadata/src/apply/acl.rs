@@ -42,9 +42,8 @@ impl Transaction<'_> {
 
     /// Makes the access control list of an inode agree with its mode, which a program has set.
     pub(super) fn follow_mode(&mut self, inode: InodeNumber) -> Result<(), Failure> {
-        let attributes = &self.inode(inode)?.attributes;
-        let mode = attributes.mode;
-        if attributes.xattr_count == 0 || !self.has_acls() {
+        let mode = self.inode(inode)?.attributes.mode;
+        if !self.has_acls() {
             return Ok(());
         }
         let name = AclKind::Access.name();

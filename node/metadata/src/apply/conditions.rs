@@ -2,6 +2,8 @@
 
 use quorumfs_proto::command::Condition;
 use quorumfs_proto::{FsError, OperationResult};
+use quorumfs_rules::Rows as _;
+use quorumfs_rules::names::directory;
 
 use super::super::fault::Failure;
 use super::super::limits::level;
@@ -20,7 +22,7 @@ impl Transaction<'_> {
         self.require_conditions_level()?;
         match condition {
             Condition::Entry { parent, name, seen } => {
-                let parent = self.directory(*parent)?;
+                let parent = directory(self, *parent)?;
                 let found = self.entry(parent, name)?.map(|entry| entry.inode);
                 let is_same = match (found, seen) {
                     (None, None) => true,

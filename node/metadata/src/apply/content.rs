@@ -7,13 +7,13 @@ use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{Privileges, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp};
+use quorumfs_rules::attributes::valid_time;
 
 use super::super::command::Crowded;
 use super::super::fault::Failure;
 use super::super::limits::{CUTS_MAX, level};
 use super::super::overlay::{Direction, KeyRange};
 use super::super::tables::{Cut, ExtentRecord, Extents, Rows as _};
-use super::attributes::valid_time;
 use super::transaction::Transaction;
 
 impl Transaction<'_> {

@@ -5,6 +5,8 @@
 //! what that session has made.
 
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp};
+use quorumfs_rules::Rows as _;
+use quorumfs_rules::names::directory;
 
 use super::super::fault::Failure;
 use super::super::limits::level;
@@ -37,7 +39,7 @@ impl Transaction<'_> {
             Operation::Unlink { .. } | Operation::RemoveDirectory { .. } | Operation::Rename { .. } => {
                 let expected = [Some(held_back.inode), held_back.other];
                 for ((parent, name), expected) in operation.names().zip(expected) {
-                    let parent = self.directory(*parent)?;
+                    let parent = directory(self, *parent)?;
                     if self.entry(parent, name)?.map(|entry| entry.inode) != expected {
                         return Err(FsError::Stale.into());
                     }

@@ -3,7 +3,7 @@
 //! A [`Batch`](crate::Batch) applies entries one after the other to its own copy of the layers, which is then published
 //! as a whole. This file has what all entries share: the time, and the lanes that make a mutation take effect once.
 //! `writer` has the rows and the rollback of a refused mutation, `transaction` runs the operations of one mutation, the
-//! other files are its operations.
+//! other files are its operations. Those of names and attributes are [`quorumfs_rules`], on `rows`.
 
 mod acl;
 mod attributes;
@@ -11,13 +11,12 @@ mod conditions;
 mod content;
 mod held_back;
 mod locks;
-mod namespace;
 mod orphans;
 mod path_locks;
 mod quotas;
 mod ranges;
-mod rename;
 mod rewrite;
+mod rows;
 mod saving;
 mod sessions;
 mod snapshots;

@@ -10,7 +10,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name, OperationResult};
 use super::super::fault::Failure;
 use super::super::limits::PATH_LOCKS_MAX;
 use super::super::overlay::KeyRange;
-use super::super::tables::{PathLocks, RowOf, Rows as _};
+use super::super::tables::{DirentKey, Dirents, PathLocks, RowOf, Rows as _};
 use super::transaction::Transaction;
 
 /// Which of the locks on a path concern a change elsewhere.
@@ -116,7 +116,7 @@ impl Transaction<'_> {
         }
         let mut at = InodeNumber::ROOT;
         for name in path {
-            match self.entry(at, name)? {
+            match self.writer.get::<Dirents>(&DirentKey::new(at, name))? {
                 Some(entry) => at = entry.inode,
                 None => return Ok(Vec::new()),
             }

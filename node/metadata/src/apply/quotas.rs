@@ -95,7 +95,7 @@ impl Transaction<'_> {
         if self.writer.summary.feature_level < level::QUOTAS {
             return Err(FsError::NotSupported.into());
         }
-        self.directory(Target::Inode(directory))?;
+        quorumfs_rules::names::directory(self, Target::Inode(directory))?;
         let record = self.inode(directory)?;
         let (has_entries, around) = (record.attributes.size > 0, record.counts_towards());
         let known = self.writer.summary.quotas.get(&directory).cloned();

@@ -222,31 +222,11 @@ impl<'w> Transaction<'w> {
     }
 
     pub(super) fn operate(&mut self, operation: &Operation) -> Result<OperationResult, Failure> {
+        if let Some(decided) = quorumfs_rules::apply(self, operation) {
+            return decided;
+        }
         match operation {
-            Operation::Create {
-                parent,
-                name,
-                inode,
-                existing,
-            } => self.create(*parent, name, inode, *existing),
             Operation::CreateUnlinked { inode } => self.create_unlinked(inode),
-            Operation::Link {
-                inode,
-                parent,
-                name,
-                existing,
-            } => self.link(*inode, *parent, name, *existing),
-            Operation::Unlink { parent, name, held } => self.unlink(*parent, name, *held),
-            Operation::RemoveDirectory { parent, name } => self.remove_directory(*parent, name),
-            Operation::Rename {
-                from_parent,
-                from_name,
-                to_parent,
-                to_name,
-                mode,
-                held,
-            } => self.rename((*from_parent, from_name), (*to_parent, to_name), *mode, *held),
-            Operation::SetAttributes { inode, changes } => self.set_attributes(*inode, changes),
             Operation::Write {
                 inode,
                 extents,
@@ -289,6 +269,7 @@ impl<'w> Transaction<'w> {
             Operation::Require(condition) => self.require(condition),
             Operation::LockPath { path, action } => self.change_path_locks(path, action),
             Operation::Snapshot(action) => self.writer.change_snapshots(self.now, action),
+            _ => Err(StorageFault::inconsistent("an operation has no rule").into()),
         }
     }
 
@@ -324,15 +305,13 @@ impl<'w> Transaction<'w> {
         Ok(&mut loaded.record)
     }
 
-    /// Returns the inode's attributes for changes, and sets the change time: that of the operation, but later than before the
-    /// mutation, because clients know newer attributes by it.
+    /// Returns the inode's attributes for changes, with the new ctime.
     pub(super) fn change(&mut self, inode: InodeNumber) -> Result<&mut Attributes, Failure> {
         let now = self.now;
         let loaded = self.load(inode)?;
         loaded.state = LoadedState::Changed;
         let attributes = &mut loaded.record.attributes;
-        let earliest = loaded.ctime_before.plus_nanoseconds(1);
-        attributes.ctime = now.max(earliest).max(attributes.ctime);
+        quorumfs_rules::attributes::stamp(attributes, now, loaded.ctime_before);
         Ok(attributes)
     }
 
@@ -346,7 +325,7 @@ impl<'w> Transaction<'w> {
     }
 
     /// Adds an inode with a number that was never used.
-    pub(super) fn add_inode(
+    pub(super) fn add_record(
         &mut self,
         attributes: impl FnOnce(InodeNumber) -> Attributes,
     ) -> Result<InodeNumber, StorageFault> {

@@ -10,6 +10,8 @@
 
 use quorumfs_proto::command::{Held, NewInode, NewKind, Target};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult};
+use quorumfs_rules::Rows as _;
+use quorumfs_rules::names::{directory, drop_link, remove_entry};
 
 use super::super::fault::Failure;
 use super::super::overlay::KeyRange;
@@ -19,9 +21,9 @@ use super::transaction::Transaction;
 impl Transaction<'_> {
     pub(super) fn remove_tree(&mut self, parent: Target, name: &Name) -> Result<OperationResult, Failure> {
         self.require_conditions_level()?;
-        let parent = self.directory(parent)?;
+        let parent = directory(self, parent)?;
         let entry = self.entry(parent, name)?.ok_or(FsError::NotFound)?;
-        self.remove_entry(parent, name, &entry)?;
+        remove_entry(self, (parent, name), entry)?;
         let last = self.drop_tree(&entry)?;
         Ok(OperationResult::Removed {
             inode: entry.inode,
@@ -31,7 +33,7 @@ impl Transaction<'_> {
 
     /// Removes one link of what an entry named. Returns whether it was the last.
     fn drop_tree(&mut self, entry: &DirentRecord) -> Result<bool, Failure> {
-        let last = self.drop_link(entry, Held::Open)?;
+        let last = drop_link(self, *entry, Held::Open)?;
         if entry.kind == FileKind::Directory && self.inode(entry.inode)?.attributes.size > 0 {
             self.writer.put_reclaimable(entry.inode);
         }
@@ -48,7 +50,7 @@ impl Transaction<'_> {
             return Err(FsError::InvalidArgument.into());
         }
         let maker = self.session()?;
-        let parent = self.directory(parent)?;
+        let parent = directory(self, parent)?;
         let inode = self.make_inode(new, Some(parent))?;
         self.make_nameless(inode, maker);
         Ok(OperationResult::Entry { inode, created: true })

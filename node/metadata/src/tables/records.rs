@@ -99,11 +99,7 @@ impl InodeRecord {
 }
 
 /// An entry of a directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DirentRecord {
-    pub(crate) inode: InodeNumber,
-    pub(crate) kind: FileKind,
-}
+pub(crate) use quorumfs_rules::Entry as DirentRecord;
 
 /// Stands in an extent for content that was not written. No session has this number.
 pub(crate) const NO_CHUNK: ChunkId = ChunkId {

@@ -1,0 +1,118 @@
+//! The tables as the rules of names and attributes see them ([`quorumfs_rules`]), and the books that these rules leave to a node.
+
+use quorumfs_proto::command::{NewInode, NewKind, Privileges, Target};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp};
+use quorumfs_rules::{Books, Entry, Rows};
+
+use super::super::fault::{Failure, StorageFault};
+use super::super::tables::{DirentKey, Dirents, Symlinks};
+use super::transaction::Transaction;
+
+impl Rows for Transaction<'_> {
+    type Error = Failure;
+
+    fn now(&self) -> Timestamp {
+        self.now
+    }
+
+    fn number(&self, target: Target) -> Result<InodeNumber, Failure> {
+        Ok(self.resolve(target)?)
+    }
+
+    fn attributes(&mut self, inode: InodeNumber) -> Result<&Attributes, Failure> {
+        Ok(&self.inode(inode)?.attributes)
+    }
+
+    fn change(&mut self, inode: InodeNumber) -> Result<&mut Attributes, Failure> {
+        Transaction::change(self, inode)
+    }
+
+    fn entry(&mut self, directory: InodeNumber, name: &Name) -> Result<Option<Entry>, Failure> {
+        Ok(self.writer.get::<Dirents>(&DirentKey::new(directory, name))?)
+    }
+
+    fn set_entry(&mut self, directory: InodeNumber, name: &Name, entry: Option<Entry>) {
+        let key = DirentKey::new(directory, name);
+        match entry {
+            Some(entry) => self.writer.put::<Dirents>(&key, &entry),
+            None => self.writer.remove::<Dirents>(&key),
+        }
+    }
+
+    fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Failure> {
+        self.make_inode(new, Some(directory))
+    }
+
+    fn keep_books(&mut self, books: Books<'_>) -> Result<(), Failure> {
+        match books {
+            Books::NewName(name) => Ok(self.require_unreserved(name)?),
+            Books::LinkedDirectory(inode) => self.require_apart(inode),
+            Books::FirstName(inode) => self.end_orphanhood(inode),
+            Books::LastName(inode, held) => self.make_orphan(inode, held),
+            Books::CountsIn {
+                inode,
+                directory,
+                names_left,
+            } => self.count_in(inode, directory, names_left),
+            Books::Moves { directory, into } => self.require_no_cycle(directory, into),
+            Books::Resized(inode, size) => {
+                self.truncate(inode, size)?;
+                self.lose_privileges(inode, Privileges::Keep)
+            }
+            Books::LosesCapability(inode) => self.drop_capability(inode),
+            Books::NewMode(inode) => self.follow_mode(inode),
+        }
+    }
+}
+
+impl Transaction<'_> {
+    /// Returns the record of a new inode. Without a directory it inherits nothing.
+    pub(super) fn make_inode(
+        &mut self,
+        new: &NewInode,
+        directory: Option<InodeNumber>,
+    ) -> Result<InodeNumber, Failure> {
+        let now = self.now;
+        let directory = match directory {
+            Some(directory) => Some(self.inode(directory)?.attributes.clone()),
+            None => None,
+        };
+        let attributes = |inode| new.attributes(inode, directory.as_ref(), now);
+        let inode = match self.held_back {
+            Some(held_back) => self.adopt_unnamed(held_back.inode, attributes)?,
+            None => self.add_record(attributes)?,
+        };
+        if let NewKind::Symlink(target) = &new.kind {
+            self.writer.put::<Symlinks>(&inode, target);
+        }
+        if let Some(directory) = directory {
+            self.count_in(inode, directory.inode, 0)?;
+        }
+        Ok(inode)
+    }
+
+    /// Checks that `directory` does not move into itself or below itself.
+    ///
+    /// # Errors
+    /// [`FsError::InvalidArgument`] if it would, [`FsError::NameTooLong`] if the path to the root is longer than one
+    /// command may walk.
+    fn require_no_cycle(&mut self, directory: InodeNumber, into: InodeNumber) -> Result<(), Failure> {
+        let mut ancestor = into;
+        // No path is longer than the number of inodes.
+        for _ in 0..=self.writer.summary.inode_count {
+            if ancestor == directory {
+                return Err(FsError::InvalidArgument.into());
+            }
+            if ancestor == InodeNumber::ROOT {
+                return Ok(());
+            }
+            self.ancestors_left = self.ancestors_left.checked_sub(1).ok_or(FsError::NameTooLong)?;
+            ancestor = self
+                .peek(ancestor)?
+                .ok_or_else(|| StorageFault::inconsistent(format!("directory {ancestor} is missing")))?
+                .attributes
+                .parent;
+        }
+        Err(StorageFault::inconsistent(format!("directory {into} does not lead to the root")).into())
+    }
+}

@@ -1,0 +1,102 @@
+//! Changes of attributes: setattr in all its forms.
+
+use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, OperationResult, Timestamp};
+
+use crate::names::found;
+use crate::{Books, Rows};
+
+const SET_USER_ID: u16 = 0o4000;
+const SET_GROUP_ID: u16 = 0o2000;
+const GROUP_EXECUTE: u16 = 0o0010;
+const MODE_BITS: u16 = 0o7777;
+
+/// Applies the changes in this order: truncation, owner (which drops privileges), then the mode and the times as given.
+pub(crate) fn set<R: Rows>(
+    rows: &mut R,
+    target: Target,
+    changes: &AttributeChanges,
+) -> Result<OperationResult, R::Error> {
+    let inode = rows.number(target)?;
+    let now = rows.now();
+    rows.attributes(inode)?;
+    if let Some(size) = changes.size {
+        rows.keep_books(Books::Resized(inode, size))?;
+        rows.change(inode)?.mtime = now;
+    }
+    let chown = changes.uid.is_some() || changes.gid.is_some();
+    if chown {
+        let attributes = rows.change(inode)?;
+        attributes.uid = changes.uid.unwrap_or(attributes.uid);
+        attributes.gid = changes.gid.unwrap_or(attributes.gid);
+    }
+    if chown || changes.privileges == Some(Privileges::Drop) {
+        drop_privileges(rows, inode)?;
+    }
+    if let Some(mode) = changes.mode {
+        if mode & !MODE_BITS != 0 {
+            return Err(FsError::InvalidArgument.into());
+        }
+        let attributes = rows.change(inode)?;
+        attributes.mode = mode;
+        if attributes.xattr_count > 0 {
+            rows.keep_books(Books::NewMode(inode))?;
+        }
+    }
+    let time = |set: SetTime| match set {
+        SetTime::Now => Ok(now),
+        SetTime::At(time) => valid_time(time),
+    };
+    if let Some(atime) = changes.atime {
+        rows.change(inode)?.atime = time(atime)?;
+    }
+    if let Some(mtime) = changes.mtime {
+        rows.change(inode)?.mtime = time(mtime)?;
+    }
+    Ok(found(inode))
+}
+
+/// Drops what a write, a truncation or a chown by a program removes from a file: bits of the mode, and file capabilities.
+pub fn drop_privileges<R: Rows>(rows: &mut R, inode: InodeNumber) -> Result<(), R::Error> {
+    let Attributes {
+        kind,
+        mode,
+        has_capability,
+        ..
+    } = *rows.attributes(inode)?;
+    if kind == FileKind::Directory {
+        return Ok(());
+    }
+    if has_capability {
+        rows.keep_books(Books::LosesCapability(inode))?;
+    }
+    if mode != without_privileges(mode) {
+        rows.change(inode)?.mode = without_privileges(mode);
+    }
+    Ok(())
+}
+
+/// Returns `mode` without set-user-id, and without set-group-id if the group may execute: without that right the bit once meant
+/// mandatory locking and is kept, as on Linux.
+pub fn without_privileges(mode: u16) -> u16 {
+    match mode & GROUP_EXECUTE {
+        0 => mode & !SET_USER_ID,
+        _ => mode & !(SET_USER_ID | SET_GROUP_ID),
+    }
+}
+
+/// Sets the ctime of a change at `now`. It is later than the ctime `before` the command, because clients know newer attributes by it.
+pub fn stamp(attributes: &mut Attributes, now: Timestamp, before: Timestamp) {
+    attributes.ctime = now.max(before.plus_nanoseconds(1)).max(attributes.ctime);
+}
+
+/// Checks a time that a client gives.
+///
+/// # Errors
+/// [`FsError::InvalidArgument`] if it has a second or more of nanoseconds.
+pub fn valid_time(time: Timestamp) -> Result<Timestamp, FsError> {
+    match time.nanoseconds < 1_000_000_000 {
+        true => Ok(time),
+        false => Err(FsError::InvalidArgument),
+    }
+}

@@ -1,0 +1,207 @@
+//! Names: create, link, unlink, rmdir.
+//!
+//! Invariants: an inode's `links` is the number of entries that refer to it (for a directory 2 plus its number of
+//! sub-directories). A directory's `size` is the number of its entries. The `parent` pointers of directories lead to the root.
+
+use quorumfs_proto::command::{Held, IfExists, NewInode, NewKind, Target};
+use quorumfs_proto::limits::LINKS_MAX;
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, OperationResult};
+
+use crate::{Books, Entry, Rows};
+
+pub(crate) fn create<R: Rows>(
+    rows: &mut R,
+    (parent, name): (Target, &Name),
+    new: &NewInode,
+    existing: IfExists,
+) -> Result<OperationResult, R::Error> {
+    let parent = directory(rows, parent)?;
+    if let Some(entry) = rows.entry(parent, name)? {
+        return match (existing, &new.kind, entry.kind) {
+            (IfExists::Refuse, ..) => Err(FsError::Exists.into()),
+            (IfExists::Open, NewKind::Directory, kind) if kind != FileKind::Directory => {
+                Err(FsError::NotDirectory.into())
+            }
+            (IfExists::Open, kind, FileKind::Directory) if *kind != NewKind::Directory => {
+                Err(FsError::IsDirectory.into())
+            }
+            (IfExists::Open, ..) => {
+                rows.attributes(entry.inode)?;
+                Ok(found(entry.inode))
+            }
+        };
+    }
+    rows.keep_books(Books::NewName(name))?;
+    let inode = add_named(rows, (parent, name), new)?;
+    Ok(OperationResult::Entry { inode, created: true })
+}
+
+/// Makes an inode under a name that does not exist.
+pub(crate) fn add_named<R: Rows>(
+    rows: &mut R,
+    (parent, name): (InodeNumber, &Name),
+    new: &NewInode,
+) -> Result<InodeNumber, R::Error> {
+    let inode = rows.add_inode(new, parent)?;
+    let kind = rows.attributes(inode)?.kind;
+    add_entry(rows, (parent, name), Entry { inode, kind })?;
+    Ok(inode)
+}
+
+pub(crate) fn link<R: Rows>(
+    rows: &mut R,
+    target: Target,
+    (parent, name): (Target, &Name),
+    existing: IfExists,
+) -> Result<OperationResult, R::Error> {
+    let parent = directory(rows, parent)?;
+    let inode = rows.number(target)?;
+    let Attributes { kind, mut links, .. } = *rows.attributes(inode)?;
+    if kind == FileKind::Directory {
+        rows.keep_books(Books::LinkedDirectory(inode))?;
+        // A directory that was made apart has links of its own.
+        links = 0;
+    }
+    let entry = rows.entry(parent, name)?;
+    match (entry, existing) {
+        (Some(_), IfExists::Refuse) => return Err(FsError::Exists.into()),
+        (Some(entry), IfExists::Open) if entry.inode == inode => return Ok(found(inode)),
+        (Some(entry), IfExists::Open) if entry.kind == FileKind::Directory => {
+            return Err(FsError::IsDirectory.into());
+        }
+        (Some(_), IfExists::Open) => {}
+        (None, _) => rows.keep_books(Books::NewName(name))?,
+    }
+    if links >= LINKS_MAX {
+        return Err(FsError::TooManyLinks.into());
+    }
+    if links == 0 {
+        rows.keep_books(Books::FirstName(inode))?;
+    }
+    rows.keep_books(Books::CountsIn {
+        inode,
+        directory: parent,
+        names_left: links,
+    })?;
+    if let Some(entry) = entry {
+        remove_entry(rows, (parent, name), entry)?;
+        // The operation does not say whether the sender has the replaced file open, so the sender is asked too.
+        drop_link(rows, entry, Held::Open)?;
+    }
+    let attributes = rows.change(inode)?;
+    match kind {
+        FileKind::Directory => attributes.parent = parent,
+        _ => attributes.links += 1,
+    }
+    add_entry(rows, (parent, name), Entry { inode, kind })?;
+    Ok(found(inode))
+}
+
+pub(crate) fn unlink<R: Rows>(
+    rows: &mut R,
+    (parent, name): (Target, &Name),
+    held: Held,
+) -> Result<OperationResult, R::Error> {
+    let parent = directory(rows, parent)?;
+    let entry = rows.entry(parent, name)?.ok_or(FsError::NotFound)?;
+    if entry.kind == FileKind::Directory {
+        return Err(FsError::IsDirectory.into());
+    }
+    remove_entry(rows, (parent, name), entry)?;
+    let (inode, last) = (entry.inode, drop_link(rows, entry, held)?);
+    Ok(OperationResult::Removed { inode, last })
+}
+
+pub(crate) fn remove_directory<R: Rows>(
+    rows: &mut R,
+    (parent, name): (Target, &Name),
+) -> Result<OperationResult, R::Error> {
+    let parent = directory(rows, parent)?;
+    let entry = rows.entry(parent, name)?.ok_or(FsError::NotFound)?;
+    if entry.kind != FileKind::Directory {
+        return Err(FsError::NotDirectory.into());
+    }
+    require_empty(rows, entry.inode)?;
+    remove_entry(rows, (parent, name), entry)?;
+    // A program may have the directory as its working directory, so all sessions are asked, as for files.
+    let (inode, last) = (entry.inode, drop_link(rows, entry, Held::Open)?);
+    Ok(OperationResult::Removed { inode, last })
+}
+
+/// Returns the result of an operation on an inode that existed.
+pub(crate) fn found(inode: InodeNumber) -> OperationResult {
+    OperationResult::Entry {
+        inode,
+        created: false,
+    }
+}
+
+/// Returns a directory whose entries can be looked up and changed.
+///
+/// # Errors
+/// [`FsError::NotFound`] if the directory has been removed.
+pub fn directory<R: Rows>(rows: &mut R, target: Target) -> Result<InodeNumber, R::Error> {
+    let inode = rows.number(target)?;
+    let attributes = rows.attributes(inode)?;
+    match (attributes.kind, attributes.links) {
+        (FileKind::Directory, 0) => Err(FsError::NotFound.into()),
+        (FileKind::Directory, _) => Ok(inode),
+        _ => Err(FsError::NotDirectory.into()),
+    }
+}
+
+pub(crate) fn require_empty<R: Rows>(rows: &mut R, directory: InodeNumber) -> Result<(), R::Error> {
+    match rows.attributes(directory)?.size {
+        0 => Ok(()),
+        _ => Err(FsError::NotEmpty.into()),
+    }
+}
+
+/// Adds an entry that does not exist. The caller updates the links of the inode.
+pub(crate) fn add_entry<R: Rows>(
+    rows: &mut R,
+    (directory, name): (InodeNumber, &Name),
+    entry: Entry,
+) -> Result<(), R::Error> {
+    rows.set_entry(directory, name, Some(entry));
+    let attributes = change_directory(rows, directory)?;
+    attributes.size += 1;
+    attributes.links += u32::from(entry.kind == FileKind::Directory);
+    Ok(())
+}
+
+/// Removes an entry that exists. The caller updates the links of the inode.
+pub fn remove_entry<R: Rows>(
+    rows: &mut R,
+    (directory, name): (InodeNumber, &Name),
+    entry: Entry,
+) -> Result<(), R::Error> {
+    rows.set_entry(directory, name, None);
+    let attributes = change_directory(rows, directory)?;
+    attributes.size -= 1;
+    attributes.links -= u32::from(entry.kind == FileKind::Directory);
+    Ok(())
+}
+
+/// Removes one link of the inode of `entry`. Returns whether it was the last; a directory has only one.
+pub fn drop_link<R: Rows>(rows: &mut R, entry: Entry, held: Held) -> Result<bool, R::Error> {
+    let attributes = rows.change(entry.inode)?;
+    attributes.links = match entry.kind {
+        FileKind::Directory => 0,
+        _ => attributes.links - 1,
+    };
+    let last = attributes.links == 0;
+    if last {
+        rows.keep_books(Books::LastName(entry.inode, held))?;
+    }
+    Ok(last)
+}
+
+/// Returns the attributes of a directory whose entries are being changed.
+fn change_directory<R: Rows>(rows: &mut R, directory: InodeNumber) -> Result<&mut Attributes, R::Error> {
+    let now = rows.now();
+    let attributes = rows.change(directory)?;
+    attributes.mtime = now;
+    attributes.content_version += 1;
+    Ok(attributes)
+}
