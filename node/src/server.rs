@@ -38,6 +38,7 @@ use quorumfs_node_parts::incoming::require_role_of_node;
 use quorumfs_node_parts::integrity::audit::Auditor;
 use quorumfs_node_parts::integrity::repair::{Repair, RepairOptions, RepairParts};
 use quorumfs_node_parts::integrity::sweep::Sweeper;
+use quorumfs_node_parts::leader::calls::LeaderCalls;
 use quorumfs_node_parts::leader::leases::Leases;
 use quorumfs_node_parts::leader::names::NamesInUse;
 use quorumfs_node_parts::leader::read::ReadPath;
@@ -472,13 +473,19 @@ async fn run_parts(
     });
 
     let (consensus_fault, content_fault, audited) = (consensus.clone(), content.clone(), auditor.clone());
+    let calls = LeaderCalls {
+        leases: leases.clone(),
+        names: NamesInUse::default(),
+        rewriter,
+        read_path: read_path.clone(),
+        snapshots: snapshots.clone(),
+    };
     let parts = Parts {
         cluster: membership.cluster,
         consensus,
         metadata,
         content,
         write_path,
-        rewriter,
         snapshots,
         read_path,
         recovery,
@@ -488,7 +495,7 @@ async fn run_parts(
         placement,
         space,
         leases,
-        names: NamesInUse::default(),
+        calls,
         membership_changes,
         relocations,
         sessions,

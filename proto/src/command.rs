@@ -20,7 +20,6 @@ mod conditions;
 mod new_inode;
 mod space;
 
-pub use concerns::held_back_inodes;
 pub use conditions::{Condition, SeenInode};
 pub use new_inode::{NewInode, NewKind};
 
@@ -110,17 +109,6 @@ impl Command {
             return Err(FsError::TooBig);
         }
         Ok(())
-    }
-
-    /// Whether the command moves or removes directories that it finds by name: which these are, is known when it is applied.
-    /// Of an operation that was held back it is certain before.
-    pub fn finds_directories(&self) -> bool {
-        let mut is_held = false;
-        self.operations.iter().any(|operation| {
-            let finds = !is_held && operation.moves_directories();
-            is_held = matches!(operation, Operation::HeldBack { .. });
-            finds
-        })
     }
 
     /// Whether the command only states which inodes a session does not have open: no client can see a change.
@@ -289,9 +277,9 @@ pub enum Operation {
     HeldBack {
         /// When it took effect for the programs. It counts as that time, but not as later than the command.
         at: Timestamp,
-        /// The inode that a creation names, which the session has made with `CreateUnlinked`; otherwise the inode to which
-        /// the operation's (first) name refers. If it refers to another, which only happens after the leases have lapsed, the
-        /// command is refused with [`FsError::Stale`].
+        /// The number of the inode that a creation makes, from `ReserveInodes` (or `CreateUnlinked`, as earlier mounts have it);
+        /// otherwise the inode to which the operation's (first) name refers. If it refers to another, which only happens after
+        /// the leases have lapsed, the command is refused with [`FsError::Stale`].
         inode: InodeNumber,
         /// The inode to which the new name of a rename refers.
         other: Option<InodeNumber>,
@@ -363,6 +351,20 @@ pub enum Operation {
     },
     /// Changes the snapshots. It is alone in its command. Answers `Snapshot`, or `Done` for a schedule.
     Snapshot(SnapshotAction),
+    /// Takes inode numbers that the cluster will not give out again, for creations that are held back. They outlast the
+    /// session. Answers `Reserved`.
+    ReserveInodes {
+        /// How many: 1 to [`limits::RESERVED_INODES_MAX`].
+        count: u32,
+    },
+    /// States that the close of the bytes that the next operation writes has returned, under write leases. Answers `Done`.
+    HeldBackWrite {
+        /// The file.
+        inode: InodeNumber,
+        /// The version of its content over which they were written. If it has another, which only happens after the leases have
+        /// lapsed, the command is refused with [`FsError::Stale`]: the newer content stays.
+        content_version: u64,
+    },
 }
 
 impl Operation {
@@ -414,6 +416,9 @@ impl Operation {
             } if lock.owner.len() > limits::LOCK_OWNER_BYTES_MAX => Err(FsError::TooBig),
             Operation::Allocate { range, .. } | Operation::CopyRange { range, .. } => range.end().map(|_| ()),
             Operation::Accessed { files } if files.len() > limits::COMMAND_ACCESSED_MAX => {
+                Err(FsError::InvalidArgument)
+            }
+            Operation::ReserveInodes { count } if !(1..=limits::RESERVED_INODES_MAX).contains(count) => {
                 Err(FsError::InvalidArgument)
             }
             Operation::Locks { .. } if self.locks().len() > 2 * limits::FILE_LOCKS_MAX => {

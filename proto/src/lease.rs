@@ -24,7 +24,7 @@ pub enum RecallScope {
     Inodes(Vec<RecalledInode>),
     /// Everything that was granted before: the leader needs the memory.
     All,
-    /// The write leases on these directories: the session commits the names that it holds back there. Without directories it
+    /// The write leases on these inodes: the session commits the changes that it holds back. Without inodes it
     /// commits all that its programs have written: a snapshot is about to be made.
     Writes(Vec<InodeNumber>),
 }

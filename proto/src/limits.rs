@@ -31,6 +31,13 @@ pub const XATTR_LIST_BYTES_MAX: usize = 64 << 10;
 /// Most operations in one command.
 pub const COMMAND_OPERATIONS_MAX: usize = 256;
 
+/// Most inode numbers that one operation reserves.
+pub const RESERVED_INODES_MAX: u32 = 1024;
+
+/// Most bytes of content that a mount holds back after their close. A recall waits for them, so they must reach the cluster within
+/// [`LEASE_MS`]: at 40 Mbit/s they do.
+pub const JOURNAL_BYTES_MAX: u64 = 8 << 20;
+
 /// Most files in one command whose times of access are stated.
 pub const COMMAND_ACCESSED_MAX: usize = 1024;
 

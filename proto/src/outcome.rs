@@ -76,4 +76,9 @@ pub enum OperationResult {
     },
     /// This snapshot was made or deleted.
     Snapshot(Box<Snapshot>),
+    /// Inode numbers were reserved.
+    Reserved {
+        /// The first; the others follow it.
+        first: InodeNumber,
+    },
 }

@@ -151,6 +151,19 @@ pub enum Answer {
     Deleted(DeletedEntries),
 }
 
+impl Answer {
+    /// Returns the attributes that it has of inodes which were found by their names.
+    pub fn found(&self) -> impl Iterator<Item = &Attributes> {
+        let (one, entries) = match self {
+            Answer::Attributes(found) => (Some(found), &[][..]),
+            Answer::Entries(page) => (None, &page.entries[..]),
+            _ => (None, &[][..]),
+        };
+        let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
+        one.into_iter().chain(listed)
+    }
+}
+
 /// Part of the entries of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryPage {
@@ -204,6 +217,21 @@ macro_rules! take {
 }
 
 impl Query {
+    /// Returns the inode whose lease covers the answer: the one that is asked about, or the directory of a look-up. `None` if the
+    /// answer is of many inodes, or of what no lease keeps true.
+    pub fn subject(&self) -> Option<InodeNumber> {
+        match self {
+            Query::Lookup { parent: inode, .. }
+            | Query::Attributes { inode }
+            | Query::ReadDirectory { inode, .. }
+            | Query::ReadLink { inode }
+            | Query::GetXattr { inode, .. }
+            | Query::ListXattrs { inode }
+            | Query::Extents { inode, .. } => Some(*inode),
+            _ => None,
+        }
+    }
+
     /// Asks for all snapshots.
     pub fn snapshots() -> TypedQuery<SnapshotList> {
         TypedQuery {

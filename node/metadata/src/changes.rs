@@ -1,8 +1,8 @@
 //! Which inodes an applied entry changed, as far as clients can see it. Pure.
 
-use quorumfs_proto::command::{Target, held_back_inodes};
+use quorumfs_proto::command::Target;
 use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
-use quorumfs_proto::{FileKind, InodeNumber, Operation, OperationResult, Outcome, SessionId};
+use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, OperationResult, Outcome, SessionId};
 
 use super::command::{ApplyResult, LogBody, LogCommand};
 
@@ -39,7 +39,7 @@ pub fn changes_of(
     if outcome.index != index {
         return None;
     }
-    let earlier = changed_earlier(&mutation.command.operations);
+    let earlier = changed_earlier(&mutation.command);
     // An operation that changes an inode sets its ctime to the time of the command, unless programs saw the change before;
     // other inodes are only reported.
     let changed = outcome
@@ -68,15 +68,7 @@ pub fn changes_of(
                 directory.names.push(name.clone());
             }
         }
-        let written = match operation {
-            Operation::Write { inode, .. }
-            | Operation::Append { inode, .. }
-            | Operation::Allocate { inode, .. }
-            | Operation::CopyRange { to: inode, .. } => Some(inode),
-            Operation::SetAttributes { inode, changes } if changes.size.is_some() => Some(inode),
-            _ => None,
-        };
-        let written = written.and_then(Target::number);
+        let written = operation.written_file();
         if let Some(file) = changes.iter_mut().find(|change| Some(change.inode) == written) {
             file.content = ContentChange::Changed;
         }
@@ -94,12 +86,12 @@ pub fn changes_of(
 }
 
 /// Returns the inodes whose change programs of the sender may have seen before the command.
-fn changed_earlier(operations: &[Operation]) -> Vec<InodeNumber> {
-    let written = operations.iter().filter_map(|operation| match operation {
+fn changed_earlier(command: &Command) -> Vec<InodeNumber> {
+    let written = command.operations.iter().filter_map(|operation| match operation {
         Operation::Write { inode, .. } => inode.number(),
         _ => None,
     });
-    written.chain(held_back_inodes(operations)).collect()
+    written.chain(command.held_back_inodes()).collect()
 }
 
 /// Returns the inode that the operation number `at` of a command made or found.
@@ -112,7 +104,6 @@ fn entry(outcome: &Outcome, at: usize) -> Option<InodeNumber> {
 
 #[cfg(test)]
 mod tests {
-    use quorumfs_proto::Command;
     use quorumfs_proto::command::{AttributeChanges, Held, NewKind, RenameMode};
 
     use super::super::tests::support::{Node, create, name, set, truncate, unlink};

@@ -34,8 +34,11 @@ pub mod level {
     pub const CONDITIONS: u32 = 8;
     /// Snapshots ([`Operation::Snapshot`](quorumfs_proto::Operation::Snapshot)); no new entry is called `.snapshots`.
     pub const SNAPSHOTS: u32 = 9;
+    /// [`Operation::ReserveInodes`](quorumfs_proto::Operation::ReserveInodes) and
+    /// [`Operation::HeldBackWrite`](quorumfs_proto::Operation::HeldBackWrite).
+    pub const JOURNALS: u32 = 10;
     /// The highest that this program knows.
-    pub const NEWEST: u32 = SNAPSHOTS;
+    pub const NEWEST: u32 = JOURNALS;
 }
 
 /// Most locks on paths: taking one looks at all, to remove those that have ended.

@@ -180,7 +180,7 @@ impl View {
     }
 
     /// Returns the living sessions.
-    pub fn living_sessions(&self) -> impl Iterator<Item = SessionId> + '_ {
+    pub fn living_sessions(&self) -> impl ExactSizeIterator<Item = SessionId> + '_ {
         self.summary.living.keys().copied()
     }
 

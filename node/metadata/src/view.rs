@@ -115,6 +115,22 @@ impl View {
         Ok(found)
     }
 
+    /// Returns the inodes in which `query` looks for the names of a path, whether it finds them or not.
+    pub fn passed_by(&self, query: &Query) -> Vec<InodeNumber> {
+        let Query::Resolve { from, path } = query else {
+            return Vec::new();
+        };
+        let mut passed = vec![*from];
+        for name in &path[..path.len().saturating_sub(1)] {
+            // The answer tells why it is not there.
+            match self.lookup(passed[passed.len() - 1], name) {
+                Ok(found) => passed.push(found.inode),
+                Err(_) => break,
+            }
+        }
+        passed
+    }
+
     /// Returns entries after a cookie, about `bytes_max` bytes of them and at least one. Entries with equal cookies
     /// come together.
     pub fn read_directory(

@@ -11,10 +11,9 @@ use quorumfs_proto::{ClusterId, Member};
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
 use crate::integrity::sweep::Sweeper;
+use crate::leader::calls::LeaderCalls;
 use crate::leader::leases::Leases;
-use crate::leader::names::NamesInUse;
 use crate::leader::read::ReadPath;
-use crate::leader::rewrite::Rewriter;
 use crate::leader::sessions::SessionTracker;
 use crate::leader::snapshots::SnapshotKeeper;
 use crate::leader::write::WritePath;
@@ -73,8 +72,6 @@ pub struct Parts {
     pub content: Arc<ContentStore>,
     /// The write path.
     pub write_path: Arc<WritePath>,
-    /// Combines small extents, so that writes are not refused.
-    pub rewriter: Arc<Rewriter>,
     /// Makes snapshots by the schedule, and frees them.
     pub snapshots: Arc<SnapshotKeeper>,
     /// The read path.
@@ -93,8 +90,8 @@ pub struct Parts {
     pub space: Arc<SpaceMonitor>,
     /// Knows which sessions may answer from memory.
     pub leases: Arc<Leases>,
-    /// The names that commands in progress concern.
-    pub names: NamesInUse,
+    /// Decides the calls of sessions under their leases.
+    pub calls: LeaderCalls,
     /// Adds and removes members.
     pub membership_changes: Arc<MembershipChanges>,
     /// Finds members with new addresses.

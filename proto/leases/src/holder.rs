@@ -85,43 +85,43 @@ impl SessionLease {
     }
 }
 
-/// Directories that were not written for this time are given up with the next recall.
+/// Inodes that were not written for this time are given up with the next recall.
 const IDLE: Duration = Duration::from_millis(500);
 /// Most write leases of a session; beyond it the idle ones are forgotten.
 const WRITES_MAX: usize = 16 << 10;
 
-/// The write leases of a session: the directories in which it may hold back names that it creates.
+/// The write leases of a session: the inodes whose changes it may hold back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "comparable", derive(Hash))]
 pub struct WriteLeases {
     /// The number of the session's lease under which they were granted.
     lease: u64,
     /// With the time of their last use.
-    directories: Map<InodeNumber, Time>,
+    inodes: Map<InodeNumber, Time>,
     /// A grant that is older than the last recall is void: the two may arrive in any order.
     next_recall_min: u64,
 }
 
 impl WriteLeases {
     /// Takes what the leader granted together with the lease of this number.
-    pub fn granted(&mut self, lease: u64, directories: &[u64], next_recall: u64, now: Time) {
-        if directories.is_empty() || next_recall < self.next_recall_min || lease < self.lease {
+    pub fn granted(&mut self, lease: u64, inodes: &[u64], next_recall: u64, now: Time) {
+        if inodes.is_empty() || next_recall < self.next_recall_min || lease < self.lease {
             return;
         }
         if lease > self.lease {
             self.lease = lease;
-            self.directories.clear();
+            self.inodes.clear();
         }
-        if self.directories.len() >= WRITES_MAX {
-            self.directories.retain(|_, used| now < *used + IDLE);
+        if self.inodes.len() >= WRITES_MAX {
+            self.inodes.retain(|_, used| now < *used + IDLE);
         }
-        let granted = directories.iter().map(|directory| (InodeNumber(*directory), now));
-        self.directories.extend(granted);
+        let granted = inodes.iter().map(|inode| (InodeNumber(*inode), now));
+        self.inodes.extend(granted);
     }
 
-    /// Whether the session may hold back names in `directory` while it holds the lease with this number.
-    pub fn use_for(&mut self, lease: u64, directory: InodeNumber, now: Time) -> bool {
-        match self.directories.get_mut(&directory) {
+    /// Whether the session may hold back changes of `inode` while it holds the lease with this number.
+    pub fn use_for(&mut self, lease: u64, inode: InodeNumber, now: Time) -> bool {
+        match self.inodes.get_mut(&inode) {
             Some(used) if lease == self.lease => {
                 *used = now;
                 true
@@ -130,23 +130,23 @@ impl WriteLeases {
         }
     }
 
-    /// Gives up the leases on `directories`, which the recall `number` names, and those that are idle. Returns the latter.
-    pub fn recalled(&mut self, number: u64, directories: &[InodeNumber], now: Time) -> Vec<InodeNumber> {
+    /// Gives up the leases on `inodes`, which the recall `number` names, and those that are idle. Returns the latter.
+    pub fn recalled(&mut self, number: u64, inodes: &[InodeNumber], now: Time) -> Vec<InodeNumber> {
         self.next_recall_min = self.next_recall_min.max(number + 1);
-        for directory in directories {
-            self.directories.remove(directory);
+        for inode in inodes {
+            self.inodes.remove(inode);
         }
-        let idle = self.directories.iter().filter(|(_, used)| now >= **used + IDLE);
-        let idle: Vec<InodeNumber> = idle.map(|(directory, _)| *directory).collect();
-        for directory in &idle {
-            self.directories.remove(directory);
+        let idle = self.inodes.iter().filter(|(_, used)| now >= **used + IDLE);
+        let idle: Vec<InodeNumber> = idle.map(|(inode, _)| *inode).collect();
+        for inode in &idle {
+            self.inodes.remove(inode);
         }
         idle
     }
 
     /// Gives up all.
     pub fn clear(&mut self) {
-        self.directories.clear();
+        self.inodes.clear();
     }
 }
 

@@ -13,7 +13,7 @@
 //! So no call that begins after another one has shown the new state is answered with the old one (P5), and the exact
 //! inodes of a change are known, because the change was applied before anybody is asked.
 //!
-//! A session that creates something in a directory may get a *write lease* on it, which lets it hold back further names
+//! A session that changes a directory or a file may get a *write lease* on it, which lets it hold back further changes
 //! for a moment ([`table::LeaseTable::grant_write`]).
 //!
 //! All leases of a session lapse together, at a deadline that each answer of the leader moves on ([`holder`]). A new

@@ -1,6 +1,6 @@
 //! Which inodes an answer shows.
 
-use quorumfs_proto::command::{Target, held_back_inodes};
+use quorumfs_proto::command::Target;
 use quorumfs_proto::{Answer, Command, InodeNumber, Operation, Outcome, Query};
 
 /// The inodes whose state an answer shows.
@@ -13,41 +13,15 @@ pub enum ShownInodes {
 }
 
 impl ShownInodes {
-    /// Returns what `answer` to `query` shows. The absence of a name is shown, too.
-    pub fn by_query(query: &Query, answer: Option<&Answer>) -> ShownInodes {
-        let (asked, found) = match (query, answer) {
-            (Query::Lookup { parent, .. }, Some(Answer::Attributes(found))) => {
-                return ShownInodes::These(vec![parent.leased_as(), found.inode.leased_as()]);
-            }
-            // The directories on the way are not in the answer.
-            (Query::Resolve { .. }, _) => return ShownInodes::Any,
-            (
-                Query::Space
-                | Query::Locks { .. }
-                | Query::Quotas { .. }
-                | Query::PathLocks { .. }
-                | Query::Past(_),
-                _,
-            ) => {
-                return ShownInodes::These(Vec::new());
-            }
-            (Query::ReadDirectory { inode, .. }, Some(Answer::Entries(page))) => {
-                let detailed = page.entries.iter().filter(|entry| entry.attributes.is_some());
-                (*inode, detailed.map(|entry| entry.inode.leased_as()).collect())
-            }
-            (Query::Lookup { parent: inode, .. }, _)
-            | (
-                Query::Attributes { inode }
-                | Query::ReadDirectory { inode, .. }
-                | Query::ReadLink { inode }
-                | Query::GetXattr { inode, .. }
-                | Query::ListXattrs { inode }
-                | Query::Extents { inode, .. },
-                _,
-            ) => (*inode, Vec::new()),
-        };
-        let mut inodes: Vec<InodeNumber> = found;
-        inodes.push(asked.leased_as());
+    /// Returns what `answer` to `query` shows; the look-up of a path has `passed` these directories. The absence of a name is
+    /// shown, too.
+    pub fn by_query(query: &Query, answer: Option<&Answer>, passed: Vec<InodeNumber>) -> ShownInodes {
+        let found = answer
+            .into_iter()
+            .flat_map(Answer::found)
+            .map(|found| found.inode);
+        let shown = passed.into_iter().chain(query.subject()).chain(found);
+        let mut inodes = Vec::from_iter(shown.map(InodeNumber::leased_as));
         inodes.dedup();
         ShownInodes::These(inodes)
     }
@@ -64,16 +38,9 @@ impl ShownInodes {
         ShownInodes::These(touched.chain(outcome.changed_snapshots()).collect())
     }
 
-    /// Returns those of the inodes that other sessions than the sender of `operations` may know from before: what the sender
-    /// held back under write leases, they could not ask about since then.
-    #[must_use]
-    pub fn besides_held_back(&self, operations: &[Operation]) -> ShownInodes {
-        let ShownInodes::These(shown) = self else {
-            return ShownInodes::Any;
-        };
-        let held_back = held_back_inodes(operations);
-        let others = shown.iter().filter(|inode| !held_back.contains(inode));
-        ShownInodes::These(others.copied().collect())
+    /// Whether all are among `inodes`.
+    pub fn are_among(&self, inodes: &[InodeNumber]) -> bool {
+        matches!(self, ShownInodes::These(shown) if shown.iter().all(|inode| inodes.contains(inode)))
     }
 }
 
@@ -95,7 +62,7 @@ mod tests {
             parent: DIRECTORY,
             name,
         };
-        let shown = ShownInodes::by_query(&lookup, None);
+        let shown = ShownInodes::by_query(&lookup, None, Vec::new());
         assert_eq!(shown, ShownInodes::These(vec![DIRECTORY]));
         let list = Query::ReadDirectory {
             inode: DIRECTORY,
@@ -104,7 +71,7 @@ mod tests {
             detail: EntryDetail::Name,
         };
         let empty = Answer::Entries(DirectoryPage::default());
-        assert_eq!(ShownInodes::by_query(&list, Some(&empty)), shown);
+        assert_eq!(ShownInodes::by_query(&list, Some(&empty), Vec::new()), shown);
     }
 
     #[test]
@@ -136,9 +103,14 @@ mod tests {
             name: Name::new("new").unwrap(),
             existing: IfExists::Refuse,
         };
-        let shown = ShownInodes::These(vec![DIRECTORY, new, OTHER]);
-        let besides = shown.besides_held_back(&[held_back, link.clone()]);
-        assert_eq!(besides, ShownInodes::These(vec![OTHER]));
-        assert_eq!(shown.besides_held_back(&[link]), shown);
+        let held = |operations| {
+            let chunks = Vec::new();
+            Command { chunks, operations }.held_back_inodes()
+        };
+        let own = ShownInodes::These(vec![DIRECTORY, new]);
+        assert!(!own.are_among(&held(vec![link.clone()])));
+        let held_back = held(vec![held_back, link]);
+        assert!(own.are_among(&held_back));
+        assert!(!ShownInodes::These(vec![DIRECTORY, new, OTHER]).are_among(&held_back));
     }
 }

@@ -6,7 +6,7 @@
 //! - A lease on an inode is granted only for a state that shows the inode's last change; every later change is announced
 //!   to its holder, unless the holder made the change itself.
 //! - While a recall is open, no other session gets an answer that shows the change.
-//! - While a session has a write lease on a directory, no other session has a lease on it ([`writes`]).
+//! - While a session has a write lease on an inode, no other session has a lease on it ([`writes`]).
 //! - The deadline of a session moves on only while none of its recalls has been open for the length of a lease. So a
 //!   recall ends after twice that time at the latest.
 //! - Memory is bounded by [`LeaseOptions::grants_max`], and by the number of commands in progress for recalls.
@@ -406,8 +406,9 @@ impl LeaseTable {
                     }
                 }
             }
-            RecallScope::Writes(_) => {
-                self.writes.returned(session, number, released, self.through);
+            RecallScope::Writes(recalled) => {
+                self.writes
+                    .returned(session, (number, recalled), released, self.through);
             }
         }
     }

@@ -1,70 +1,64 @@
-//! On which directories the sender of a call wants write leases.
+//! On which inodes the sender of a call wants write leases.
 
 use quorumfs_proto::command::NewKind;
-use quorumfs_proto::{FileKind, InodeNumber, Operation, OperationResult, Outcome, Query};
+use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, Outcome, Query};
 
 /// What a client holds back under write leases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holding {
     /// Nothing: it wants no write leases.
     Nothing,
     /// The names of new files.
     NewFiles,
     /// All changes of names, and of the attributes of directories.
+    Names,
+    /// These, and the attributes and closed content of files.
     AllChanges,
 }
 
-/// What a command changes. Who changes a directory is likely to change more there, and has the lease already if it held the
-/// change back.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// What a command changes. Who changes a directory or a file is likely to change more there, and has the lease already if it
+/// held the change back.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WantedWrites {
-    /// Whether it makes a change that the client holds back if it has a lease, but did not.
-    changes_at_once: bool,
-    /// The operations that create directories which were held back.
-    held_directories: Vec<usize>,
+    /// Whether it makes a change of names that the client holds back if it has a lease, but did not.
+    changes_names: bool,
+    /// The directories whose creation was held back, and the files whose content was not.
+    inodes: Vec<InodeNumber>,
 }
 
 impl WantedWrites {
-    /// Returns what a command of these operations changes.
-    pub fn by(operations: &[Operation], holding: Holding) -> WantedWrites {
-        let mut wanted = WantedWrites {
-            changes_at_once: false,
-            held_directories: Vec::new(),
-        };
-        let mut is_held = false;
-        for (at, operation) in operations.iter().enumerate() {
-            match operation {
+    /// Returns what `command` changes.
+    pub fn by(command: &Command, holding: Holding) -> WantedWrites {
+        let mut wanted = WantedWrites::default();
+        // Most files that are written with their creation are never written again.
+        let wants_files = holding == Holding::AllChanges && !command.is_held_back();
+        for (held, operation) in command.with_held_back() {
+            match (held, operation) {
                 _ if holding == Holding::Nothing => break,
-                Operation::Create { .. } if !is_held => wanted.changes_at_once = true,
-                Operation::Create { inode, .. } if inode.kind == NewKind::Directory => {
-                    wanted.held_directories.push(at);
+                (Some(made), Operation::Create { inode, .. }) if inode.kind == NewKind::Directory => {
+                    wanted.inodes.push(made);
                 }
-                operation if holding == Holding::AllChanges && !is_held => {
-                    wanted.changes_at_once |= operation.names().next().is_some();
+                (Some(_), _) => {}
+                (None, Operation::Create { .. }) => wanted.changes_names = true,
+                (None, operation) => {
+                    wanted.changes_names |= holding >= Holding::Names && operation.names().next().is_some();
+                    // An append is never held back.
+                    if wants_files && !matches!(operation, Operation::Append { .. }) {
+                        wanted.inodes.extend(operation.written_file());
+                    }
                 }
-                _ => {}
             }
-            is_held = matches!(operation, Operation::HeldBack { .. });
         }
         wanted
     }
 
-    /// Returns the directories, given the outcome of the command.
-    pub fn directories(&self, outcome: &Outcome) -> Vec<InodeNumber> {
-        if self.changes_at_once {
-            let touched = outcome.touched.iter();
-            let directories =
-                touched.filter(|touched| touched.kind == FileKind::Directory && touched.links > 0);
-            return directories.map(|directory| directory.inode).collect();
-        }
-        let results = self.held_directories.iter().map(|at| outcome.results.get(*at));
-        let made = results.filter_map(|result| match result {
-            Some(OperationResult::Entry { inode, .. }) => Some(*inode),
-            _ => None,
+    /// Returns the inodes, given the outcome of the command.
+    pub fn inodes(&self, outcome: &Outcome) -> Vec<InodeNumber> {
+        let wanted = outcome.touched.iter().filter(|touched| {
+            let has_new_names = self.changes_names && touched.kind == FileKind::Directory;
+            touched.links > 0 && (has_new_names || self.inodes.contains(&touched.inode))
         });
-        // It may have been removed again.
-        made.filter(|inode| outcome.attributes_of(*inode).is_some())
-            .collect()
+        wanted.map(|touched| touched.inode).collect()
     }
 }
 
@@ -72,9 +66,7 @@ impl WantedWrites {
 /// what is in it.
 pub fn directory_of_query(query: &Query, holding: Holding) -> Option<InodeNumber> {
     match query {
-        Query::ReadDirectory { inode, .. } if holding == Holding::AllChanges && !inode.is_past() => {
-            Some(*inode)
-        }
+        Query::ReadDirectory { inode, .. } if holding >= Holding::Names && !inode.is_past() => Some(*inode),
         _ => None,
     }
 }

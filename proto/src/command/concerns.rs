@@ -1,20 +1,44 @@
-//! Which names and inodes operations concern.
+//! What operations name. What they find by these names, and change, is known when they have run.
 
-use super::{Condition, Operation, Target};
+use super::{Command, Condition, Operation, Target};
 use crate::ids::InodeNumber;
 use crate::name::Name;
 
-/// Returns the inodes whose change programs of the sender have seen before the command, because it was held back.
-pub fn held_back_inodes(operations: &[Operation]) -> Vec<InodeNumber> {
-    let mut held_back = Vec::new();
-    for (operation, next) in operations.iter().zip(operations.iter().skip(1)) {
-        if let Operation::HeldBack { inode, other, .. } = operation {
-            held_back.push(*inode);
-            held_back.extend(other);
-            held_back.extend(next.targets().filter_map(Target::number));
-        }
+impl Command {
+    /// Returns the operations, each with the inode that was stated before it if it was held back.
+    pub fn with_held_back(&self) -> impl Iterator<Item = (Option<InodeNumber>, &Operation)> {
+        let stated = self.operations.iter().map(|before| match before {
+            Operation::HeldBack { inode, .. } | Operation::HeldBackWrite { inode, .. } => Some(*inode),
+            _ => None,
+        });
+        std::iter::once(None).chain(stated).zip(&self.operations)
     }
-    held_back
+
+    /// Whether programs of the sender have seen a change before the command.
+    pub fn is_held_back(&self) -> bool {
+        self.with_held_back().any(|(held, _)| held.is_some())
+    }
+
+    /// Returns the inodes of these changes.
+    pub fn held_back_inodes(&self) -> Vec<InodeNumber> {
+        let mut inodes = Vec::new();
+        for (held, operation) in self.with_held_back() {
+            if let Operation::HeldBack { other, .. } = operation {
+                inodes.extend(other);
+            } else if let Some(held) = held {
+                inodes.push(held);
+                inodes.extend(operation.targets().filter_map(Target::number));
+            }
+        }
+        inodes
+    }
+
+    /// Whether the command moves or removes directories that it finds by name: which these are, is known when it is applied.
+    /// Of an operation that was held back it is certain before.
+    pub fn finds_directories(&self) -> bool {
+        self.with_held_back()
+            .any(|(held, operation)| held.is_none() && operation.moves_directories())
+    }
 }
 
 impl Operation {
@@ -41,25 +65,21 @@ impl Operation {
                 to_name,
                 ..
             } => [Some((from_parent, from_name)), Some((to_parent, to_name))],
-            Operation::CreateUnlinked { .. }
-            | Operation::ReleaseUnlinked { .. }
-            | Operation::Locks { .. }
-            | Operation::HeldBack { .. }
-            | Operation::SetAttributes { .. }
-            | Operation::Write { .. }
-            | Operation::Append { .. }
-            | Operation::SetXattr { .. }
-            | Operation::RemoveXattr { .. }
-            | Operation::Allocate { .. }
-            | Operation::CopyRange { .. }
-            | Operation::Accessed { .. }
-            | Operation::SetQuota { .. }
-            | Operation::CreateApart { .. }
-            | Operation::Require(_)
-            | Operation::Snapshot(_)
-            | Operation::LockPath { .. } => [None, None],
+            _ => [None, None],
         };
         names.into_iter().flatten()
+    }
+
+    /// Returns the file whose content the operation changes.
+    pub fn written_file(&self) -> Option<InodeNumber> {
+        match self {
+            Operation::Write { inode, .. }
+            | Operation::Append { inode, .. }
+            | Operation::Allocate { inode, .. }
+            | Operation::CopyRange { to: inode, .. } => inode.number(),
+            Operation::SetAttributes { inode, changes } if changes.size.is_some() => inode.number(),
+            _ => None,
+        }
     }
 
     /// Returns the inodes that the operation refers to, except those that it finds by a name.
@@ -78,11 +98,13 @@ impl Operation {
             }
             Operation::Create { .. }
             | Operation::CreateUnlinked { .. }
+            | Operation::ReserveInodes { .. }
             | Operation::ReleaseUnlinked { .. }
             // Locks are no part of what leases keep true.
             | Operation::Locks { .. }
             // It is told by the operation that follows.
             | Operation::HeldBack { .. }
+            | Operation::HeldBackWrite { .. }
             // Nobody is told of times of access.
             | Operation::Accessed { .. }
             // Its attributes stay as they are.

@@ -46,6 +46,8 @@ impl Operation {
                 | Operation::Rename { .. }
                 | Operation::Locks { .. }
                 | Operation::HeldBack { .. }
+                | Operation::HeldBackWrite { .. }
+                | Operation::ReserveInodes { .. }
                 | Operation::Allocate { .. }
                 | Operation::Accessed { .. }
                 | Operation::SetQuota { .. }

@@ -405,7 +405,7 @@ impl Cluster for Connection {
     ) -> Covered<Result<Outcome, FsError>> {
         self.pause().await;
         let leases = &self.cluster.leases;
-        let wanted = WantedWrites::by(&command.operations, leases.holding(self.session()));
+        let wanted = WantedWrites::by(&command, leases.holding(self.session()));
         // The directories that it finds by name are among them.
         let needed = match command.finds_directories() {
             true => ShownInodes::Any,
@@ -422,8 +422,8 @@ impl Cluster for Connection {
         let (as_of, shown) = (outcome.index, ShownInodes::by_outcome(outcome));
         let covers = leases.cover(self.session(), &shown, as_of).await;
         if covers {
-            let directories = wanted.directories(outcome).into_iter();
-            directories.for_each(|directory| leases.grant_write(self.session(), directory, as_of));
+            let inodes = wanted.inodes(outcome).into_iter();
+            inodes.for_each(|inode| leases.grant_write(self.session(), inode, as_of));
         }
         self.pause().await;
         Covered {
@@ -438,7 +438,8 @@ impl Cluster for Connection {
         self.pause().await;
         let (value, as_of, shown) = loop {
             let (value, as_of) = self.cluster.answer(&query);
-            let shown = ShownInodes::by_query(&query, value.as_ref().ok());
+            let passed = self.cluster.state.lock().view().passed_by(&query);
+            let shown = ShownInodes::by_query(&query, value.as_ref().ok(), passed);
             let leases = &self.cluster.leases;
             if !leases.recall_writes(self.session(), &shown).await && !leases.may_lack_names(as_of) {
                 break (value, as_of, shown);

@@ -57,15 +57,40 @@ impl Transaction<'_> {
         result
     }
 
-    /// Makes the inode that a creation names of one that the session has made without a name, and not used since.
+    /// Applies [`Operation::HeldBackWrite`].
+    pub(super) fn require_content_version(
+        &mut self,
+        inode: InodeNumber,
+        version: u64,
+    ) -> Result<OperationResult, Failure> {
+        self.require_level(level::JOURNALS)?;
+        match self.inode(inode)?.attributes.content_version == version {
+            true => Ok(OperationResult::Done),
+            false => Err(FsError::Stale.into()),
+        }
+    }
+
+    /// Applies [`Operation::ReserveInodes`]. No row says who has the numbers, so nothing is left to free when a mount dies.
+    pub(super) fn reserve_inodes(&mut self, count: u32) -> Result<OperationResult, Failure> {
+        self.require_level(level::JOURNALS)?;
+        let first = self.take_numbers(count)?;
+        Ok(OperationResult::Reserved { first })
+    }
+
+    /// Whether a creation may take this number: it was given out, and no inode has it.
+    pub(super) fn is_reserved(&self, inode: InodeNumber) -> Result<bool, Failure> {
+        let summary = &self.writer.summary;
+        let was_given = (InodeNumber::ROOT.0..summary.next_inode).contains(&inode.0);
+        Ok(summary.feature_level >= level::JOURNALS && was_given && self.peek(inode)?.is_none())
+    }
+
+    /// Gives `attributes` to the inode of their number, which the session has made without a name, and not used since: so mounts of
+    /// earlier versions get their numbers.
     ///
     /// # Errors
     /// [`FsError::Stale`] if there is none of that number.
-    pub(super) fn adopt_unnamed(
-        &mut self,
-        inode: InodeNumber,
-        attributes: impl FnOnce(InodeNumber) -> Attributes,
-    ) -> Result<InodeNumber, Failure> {
+    pub(super) fn adopt_unnamed(&mut self, attributes: Attributes) -> Result<(), Failure> {
+        let inode = attributes.inode;
         let unnamed = &self.inode(inode)?.attributes;
         let is_unused = unnamed.links == 0
             && unnamed.kind == FileKind::File
@@ -75,7 +100,7 @@ impl Transaction<'_> {
             return Err(FsError::Stale.into());
         }
         self.end_orphanhood(inode)?;
-        self.inode_mut(inode)?.attributes = attributes(inode);
-        Ok(inode)
+        self.inode_mut(inode)?.attributes = attributes;
+        Ok(())
     }
 }

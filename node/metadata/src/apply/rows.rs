@@ -77,11 +77,15 @@ impl Transaction<'_> {
             Some(directory) => Some(self.inode(directory)?.attributes.clone()),
             None => None,
         };
-        let attributes = |inode| new.attributes(inode, directory.as_ref(), now);
         let inode = match self.held_back {
-            Some(held_back) => self.adopt_unnamed(held_back.inode, attributes)?,
-            None => self.add_record(attributes)?,
+            Some(held_back) => held_back.inode,
+            None => self.take_numbers(1)?,
         };
+        let attributes = new.attributes(inode, directory.as_ref(), now);
+        match self.held_back.is_none() || self.is_reserved(inode)? {
+            true => self.add_record(attributes),
+            false => self.adopt_unnamed(attributes)?,
+        }
         if let NewKind::Symlink(target) = &new.kind {
             self.writer.put::<Symlinks>(&inode, target);
         }

@@ -248,6 +248,11 @@ impl<'w> Transaction<'w> {
             Operation::ReleaseUnlinked { inodes } => self.release_unlinked(inodes),
             Operation::Locks { inode, action } => self.change_locks(*inode, action),
             Operation::HeldBack { at, inode, other } => self.begin_held_back(*at, *inode, *other),
+            Operation::HeldBackWrite {
+                inode,
+                content_version,
+            } => self.require_content_version(*inode, *content_version),
+            Operation::ReserveInodes { count } => self.reserve_inodes(*count),
             Operation::Allocate {
                 inode,
                 range,
@@ -324,21 +329,24 @@ impl<'w> Transaction<'w> {
         }
     }
 
-    /// Adds an inode with a number that was never used.
-    pub(super) fn add_record(
-        &mut self,
-        attributes: impl FnOnce(InodeNumber) -> Attributes,
-    ) -> Result<InodeNumber, StorageFault> {
+    /// Takes `count` inode numbers that were never used; returns the first.
+    pub(super) fn take_numbers(&mut self, count: u32) -> Result<InodeNumber, StorageFault> {
         let summary = &mut self.writer.summary;
-        let inode = InodeNumber(summary.next_inode);
-        if inode.is_past() {
+        let first = InodeNumber(summary.next_inode);
+        if InodeNumber(first.0 + u64::from(count) - 1).is_past() {
             return Err(StorageFault::inconsistent("inode numbers are used up"));
         }
-        summary.next_inode += 1;
-        summary.inode_count += 1;
+        summary.next_inode += u64::from(count);
+        Ok(first)
+    }
+
+    /// Adds an inode whose number no other has.
+    pub(super) fn add_record(&mut self, attributes: Attributes) {
+        let inode = attributes.inode;
+        self.writer.summary.inode_count += 1;
         let loaded = Loaded {
             record: InodeRecord {
-                attributes: attributes(inode),
+                attributes,
                 cuts: Vec::new(),
                 trim_cursor: 0,
             },
@@ -347,7 +355,6 @@ impl<'w> Transaction<'w> {
             counted_before: None,
         };
         self.inodes.insert(inode, loaded);
-        Ok(inode)
     }
 
     /// Removes the inode. It must be loaded, and no rows may belong to it.

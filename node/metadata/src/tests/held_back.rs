@@ -1,11 +1,12 @@
 //! Changes that a session has shown to its programs before.
 
 use quorumfs_proto::command::{Command, Held, NewKind, Operation, RenameMode, Target};
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Outcome, Timestamp};
+use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Outcome, Timestamp};
 
 use super::super::{LogBody, changes_of};
 use super::support::{Node, create, name, unlink, write_chunks};
-use crate::LogCommand;
+use crate::{Failure, LogCommand};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -62,6 +63,30 @@ fn a_creation_has_its_number_and_its_time() {
     let foreign = unnamed(&mut node);
     let stolen = held_back(then, foreign, None, create(ROOT, "e", NewKind::File));
     assert_eq!(send(&mut node, 2, stolen), Err(FsError::NotFound));
+}
+
+#[test]
+fn a_snapshot_has_nothing_of_a_number_that_was_reserved_before_it() {
+    let mut node = Node::at_newest_level(1);
+    let reserved = node.operate(Operation::ReserveInodes { count: 2 }).unwrap();
+    let [OperationResult::Reserved { first }] = reserved.results[..] else {
+        panic!("{reserved:?}");
+    };
+    let make = SnapshotAction::Create(name("before"), SnapshotKind::Manual);
+    let made = node.operate(Operation::Snapshot(make)).unwrap();
+    let [OperationResult::Snapshot(snapshot)] = &made.results[..] else {
+        panic!("{made:?}");
+    };
+    let then = node.view().last_stamp();
+    let creation = held_back(then, first, None, create(ROOT, "late", NewKind::File));
+    send(&mut node, 1, creation).unwrap();
+    let view = node.view();
+    assert_eq!(view.lookup(ROOT, &name("late")).unwrap().inode, first);
+    let verdict = |found| Failure::split(found).unwrap();
+    let past = view.lookup(ROOT.in_snapshot(snapshot.id), &name("late"));
+    assert_eq!(verdict(past), Err(FsError::NotFound));
+    let past = view.attributes(first.in_snapshot(snapshot.id));
+    assert_eq!(verdict(past), Err(FsError::Stale));
 }
 
 #[test]

@@ -249,7 +249,9 @@ impl Model {
             Operation::Allocate { .. } | Operation::CopyRange { .. } | Operation::Accessed { .. } => {
                 unreachable!("`tests::ranges` has them")
             }
-            Operation::HeldBack { .. } => unreachable!("`tests::held_back` has them"),
+            Operation::HeldBack { .. }
+            | Operation::HeldBackWrite { .. }
+            | Operation::ReserveInodes { .. } => unreachable!("`tests::held_back` has them"),
             Operation::SetQuota { .. } => unreachable!("`tests::quotas` has them"),
             Operation::Remove { .. }
             | Operation::CreateApart { .. }

@@ -187,6 +187,7 @@ fn describe(outcome: &Outcome) -> String {
             Some(other) => format!("moved #{inode} to the name of #{other}"),
             None => format!("moved #{inode}"),
         },
+        OperationResult::Reserved { first } => format!("reserved from #{first}"),
         OperationResult::Appended { offset } => format!("appended at {offset}"),
         other => format!("{other:?}"),
     });

@@ -4,7 +4,7 @@
 //! the clients, and the waiting:
 //!
 //! 1. [`Leases::admit`] holds a command back, and [`Leases::recall_writes`] an answer, as long as another session may hold
-//!    back names that it concerns.
+//!    back changes that it concerns.
 //! 2. [`Observer::applied`] is called for each applied entry before its effect is visible, and sends the recalls.
 //! 3. [`Leases::settle`] holds an answer back as long as another session may still answer with an older state.
 //! 4. [`Leases::grant`] gives the session leases on what the answer shows.
@@ -216,13 +216,13 @@ impl Leases {
             .await;
     }
 
-    /// Returns when no other session holds back names that concern a command of `session`, which names the inodes `named`.
+    /// Returns when no other session holds back changes that concern a command of `session`, which names the inodes `named`.
     /// `moved` finds the directories that it moves or removes, if it does; what was held back may have changed which these are.
     pub async fn admit(
         &self,
         session: SessionId,
         named: &ShownInodes,
-        moved: Option<impl Fn() -> Vec<InodeNumber>>,
+        moved: Option<impl Fn() -> ShownInodes>,
     ) -> NeededInodes<'_> {
         let mut needed = listed(named);
         if moved.is_some() {
@@ -232,10 +232,13 @@ impl Leases {
         let find = || moved.as_ref().filter(|_| has_writes).map(|find| find());
         let mut found = find();
         loop {
-            let mut concerned = named.clone();
-            if let (Some(found), ShownInodes::These(inodes)) = (&found, &mut concerned) {
-                inodes.extend(found);
-            }
+            let concerned = match (named, &found) {
+                (ShownInodes::These(named), Some(ShownInodes::These(found))) => {
+                    ShownInodes::These([&named[..], found].concat())
+                }
+                (_, None) => named.clone(),
+                _ => ShownInodes::Any,
+            };
             self.wait(|state| state.recall_writes(session, &concerned, self.now()))
                 .await;
             let before = std::mem::replace(&mut found, find());
@@ -245,13 +248,21 @@ impl Leases {
         }
     }
 
-    /// Whether `session` commits names that it held back under a write lease of an earlier leader. Others wait for that, and
-    /// it waits for nobody: no other session had a lease on these directories.
+    /// Recalls all write leases, and does not wait for them.
+    pub fn recall_all_writes(&self) {
+        let mut state = self.state.lock();
+        if state.table.has_writes() {
+            state.recall_writes(SessionId(0), &ShownInodes::Any, self.now());
+        }
+    }
+
+    /// Whether `session` commits changes that it held back under a write lease of an earlier leader. Others wait for that, and
+    /// it waits for nobody: no other session had a lease on these inodes.
     pub fn comes_first(&self, session: SessionId) -> bool {
         self.state.lock().table.has_inherited(session, self.now())
     }
 
-    /// Returns `None` if no other session held back names that an answer to `session` should show; it shows `shown` as of
+    /// Returns `None` if no other session held back changes that an answer to `session` should show; it shows `shown` as of
     /// the index `as_of`. Otherwise waits until they are committed; the question must then be asked again.
     pub async fn recall_writes(
         &self,
@@ -329,13 +340,13 @@ impl Leases {
         let next_recall = state.table.next_recall();
         let granted = written
             .iter()
-            .filter(|directory| covers && state.table.grant_write(call.session, **directory, as_of, now));
+            .filter(|inode| covers && state.table.grant_write(call.session, **inode, as_of, now));
         LeaseGrant {
             lease_ms: if is_renewed { LEASE_MS } else { 0 },
             term: call.term,
             as_of,
             covers,
-            writes: granted.map(|directory| directory.0).collect(),
+            writes: granted.map(|inode| inode.0).collect(),
             next_recall,
         }
     }

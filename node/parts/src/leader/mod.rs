@@ -3,6 +3,7 @@
 //!
 //! Followers use this module to read chunks and to report the leader's address.
 
+pub mod calls;
 pub mod leases;
 pub mod names;
 pub mod read;

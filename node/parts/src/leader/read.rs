@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use quorumfs_leases::shown::ShownInodes;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::{Answer, ChunkId, ChunkRange, FsError, Query, Refusal};
 use tokio::time::timeout;
@@ -31,6 +32,9 @@ const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
 /// Most time for the search for a chunk that no file refers to. Nearly always it is dead, and a node that has lost power never says that
 /// it has none. If this node is only behind, the client finds the chunk at the others.
 const UNNAMED_SEARCH_TIME: Duration = Duration::from_millis(100);
+
+/// What [`ReadPath::query`] returns.
+type Answered = (Result<Answer, FsError>, u64, ShownInodes);
 
 /// The read path of a node; see the module documentation.
 pub struct ReadPath {
@@ -58,11 +62,11 @@ pub struct ReadPath {
 
 impl ReadPath {
     /// Answers a query; the answer includes everything that was acknowledged before it came (P5). Returns it with the
-    /// log index of the state that it shows.
+    /// log index of the state, and the inodes, that it shows.
     ///
     /// # Errors
     /// [`Refusal`] if nothing can be answered now.
-    pub async fn query(&self, query: &Query) -> Result<(Result<Answer, FsError>, u64), Refusal> {
+    pub async fn query(&self, query: &Query) -> Result<Answered, Refusal> {
         self.barrier().await?;
         self.answer(query).await.map_err(|fault| {
             error!(%fault, "cannot read the metadata for a query");
@@ -82,11 +86,12 @@ impl ReadPath {
         Ok(self.consensus.barrier().await?)
     }
 
-    async fn answer(&self, query: &Query) -> Result<(Result<Answer, FsError>, u64), StorageFault> {
+    async fn answer(&self, query: &Query) -> Result<Answered, StorageFault> {
         let view = self.metadata.view()?;
-        let as_of = view.index();
+        let (as_of, passed) = (view.index(), view.passed_by(query));
         let answer = self.answer_from(view, query).await?;
-        Ok((answer, as_of))
+        let shown = ShownInodes::by_query(query, answer.as_ref().ok(), passed);
+        Ok((answer, as_of, shown))
     }
 
     async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Answer, FsError>, StorageFault> {

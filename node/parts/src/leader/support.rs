@@ -17,42 +17,39 @@ pub enum Support {
 
 /// Returns whether `command` is supported at the feature level `level`.
 pub fn support_of(command: &Command, level: u32) -> Support {
-    let is_missing = |needed_level: u32, operation: fn(&Operation) -> bool| {
-        level < needed_level && command.operations.iter().any(operation)
-    };
-    let waits = is_missing(level::LOCKS, |operation| {
-        matches!(operation, Operation::Locks { .. } | Operation::HeldBack { .. })
-    });
-    if waits {
-        return Support::Later;
+    let missing = command.operations.iter().map(level_of);
+    let mut missing = missing.filter(|needed| *needed > level).peekable();
+    if missing.peek().is_none() {
+        return Support::Full;
     }
-    let has_substitute = is_missing(level::RANGES, |operation| match operation {
-        Operation::Allocate { .. } | Operation::CopyRange { .. } | Operation::Accessed { .. } => true,
-        Operation::Rename { mode, .. } => *mode == RenameMode::Whiteout,
-        Operation::SetXattr { name, .. } | Operation::RemoveXattr { name, .. } => AclKind::of(name).is_some(),
-        _ => false,
-    });
-    let has_substitute = has_substitute
-        || is_missing(level::QUOTAS, |operation| {
-            matches!(operation, Operation::SetQuota { .. })
-        })
-        || is_missing(level::SNAPSHOTS, |operation| {
-            matches!(operation, Operation::Snapshot(_))
-        })
-        || is_missing(level::CONDITIONS, |operation| {
-            matches!(
-                operation,
-                Operation::Remove { .. }
-                    | Operation::CreateApart { .. }
-                    | Operation::Require(_)
-                    | Operation::LockPath { .. }
-            )
-        });
-    match has_substitute {
-        false => Support::Full,
-        // A new cluster reaches its level within moments.
-        true if level == level::FIRST => Support::Later,
-        true => Support::None,
+    // A new cluster reaches its level within moments. For locks programs have no substitute.
+    match level == level::FIRST || missing.any(|needed| needed == level::LOCKS) {
+        true => Support::Later,
+        false => Support::None,
+    }
+}
+
+/// Returns the feature level that brought `operation`.
+fn level_of(operation: &Operation) -> u32 {
+    match operation {
+        Operation::Locks { .. } | Operation::HeldBack { .. } => level::LOCKS,
+        Operation::Allocate { .. } | Operation::CopyRange { .. } | Operation::Accessed { .. } => {
+            level::RANGES
+        }
+        Operation::Rename { mode, .. } if *mode == RenameMode::Whiteout => level::RANGES,
+        Operation::SetXattr { name, .. } | Operation::RemoveXattr { name, .. }
+            if AclKind::of(name).is_some() =>
+        {
+            level::RANGES
+        }
+        Operation::SetQuota { .. } => level::QUOTAS,
+        Operation::Remove { .. }
+        | Operation::CreateApart { .. }
+        | Operation::Require(_)
+        | Operation::LockPath { .. } => level::CONDITIONS,
+        Operation::Snapshot(_) => level::SNAPSHOTS,
+        Operation::ReserveInodes { .. } | Operation::HeldBackWrite { .. } => level::JOURNALS,
+        _ => 0,
     }
 }
 

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
 use quorumfs_proto::{InodeNumber, Member, NodeId};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
@@ -185,6 +186,16 @@ impl SpaceMonitor {
     /// Returns `false` if a quorum answers and too few of its nodes have space, apart from what is set aside.
     pub fn quorum_has_room(&self) -> bool {
         self.quorum_space_now(self.set_aside_bytes()) != QuorumSpace::Full
+    }
+
+    /// Like [`SpaceMonitor::quorum_has_room`], apart from what all sessions may hold back.
+    pub fn quorum_has_room_for_journals(&self) -> bool {
+        let sessions = self
+            .metadata
+            .view()
+            .map_or(0, |view| view.living_sessions().len());
+        let kept_free_bytes = self.set_aside_bytes() + sessions as u64 * JOURNAL_BYTES_MAX;
+        self.quorum_space_now(kept_free_bytes) != QuorumSpace::Full
     }
 
     /// Like [`SpaceMonitor::quorum_has_room`], after the files are freed that have been removed before, if their space would be

@@ -1,23 +1,19 @@
-//! The calls of mounts: who may make them, what they do, and which leases their answers grant.
+//! The calls of mounts: who may make them, and what they do.
 //!
-//! Does not know streams and their bounds.
+//! Does not know streams and their bounds, nor which leases a call recalls and grants.
 
 use std::time::{Duration, Instant};
 
 use quorumfs_leases::shown::ShownInodes;
-use quorumfs_leases::wanted::{Holding, WantedWrites, directory_of_query};
+use quorumfs_leases::wanted::Holding;
 use quorumfs_metadata::{Failure, SessionKey, UnlinkedAnswer, level};
-use quorumfs_proto::call::{Mutation, SessionState};
-use quorumfs_proto::snapshot::SnapshotAction;
-use quorumfs_proto::{
-    Answer, ClientRequest, ClientResponse, FileKind, InodeNumber, Name, Operation, Query, Refusal, SessionId,
-    Timestamp, codec,
-};
+use quorumfs_proto::call::SessionState;
+use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, Timestamp, codec};
 use quorumfs_wire as wire;
 use tracing::error;
 
-use quorumfs_consensus::Observer as _;
 use quorumfs_node_parts::call_stream::{CallStream, Standing};
+use quorumfs_node_parts::leader::calls::Granted;
 use quorumfs_node_parts::leader::leases::LeaseCall;
 use quorumfs_node_parts::node::{Node, Parts};
 use quorumfs_node_parts::observe::metrics::CountedCommand;
@@ -57,13 +53,19 @@ struct CallResult {
     question: Option<wire::UnlinkedQuestion>,
 }
 
-impl From<ClientResponse> for CallResult {
-    fn from(reply: ClientResponse) -> CallResult {
+impl From<Granted> for CallResult {
+    fn from((reply, lease): Granted) -> CallResult {
         CallResult {
             reply,
-            lease: None,
+            lease,
             question: None,
         }
+    }
+}
+
+impl From<ClientResponse> for CallResult {
+    fn from(reply: ClientResponse) -> CallResult {
+        (reply, None).into()
     }
 }
 
@@ -183,7 +185,8 @@ async fn execute(
             check_session(parts, stream, session).await?;
             parts.sessions.note_call(session, stream);
             let call = begin_lease_call(node, parts, stream, session, request).await?;
-            Ok(mutate(parts, mutation, call, holding(parts, request)).await)
+            let holding = parts.calls.holding(request);
+            Ok(parts.calls.mutate(mutation, call, holding).await.into())
         }
         ClientRequest::Query(query) => {
             let session = SessionId(request.session);
@@ -194,11 +197,13 @@ async fn execute(
             match found {
                 Standing::Proven => {
                     let call = begin_lease_call(node, parts, stream, session, request).await?;
-                    answer_query(parts, session, &query, call, holding(parts, request)).await
+                    let holding = parts.calls.holding(request);
+                    Ok(parts.calls.query(session, &query, call, holding).await?.into())
                 }
                 Standing::Unknown => {
                     enter_term(node, parts).await?;
-                    answer_query(parts, SessionId(0), &query, None, Holding::Nothing).await
+                    let answered = parts.calls.query(SessionId(0), &query, None, Holding::Nothing);
+                    Ok(answered.await?.into())
                 }
                 Standing::Refused(refusal) => Err(refusal),
             }
@@ -207,6 +212,8 @@ async fn execute(
             check_session(parts, stream, session).await?;
             let call = begin_lease_call(node, parts, stream, session, request).await?;
             parts.read_path.barrier().await?;
+            // Others may have filled the disks.
+            parts.calls.holding(request);
             Ok(CallResult {
                 lease: call.map(|call| parts.leases.grant(&call, &ShownInodes::These(Vec::new()), 0, &[])),
                 ..CallResult::from(ClientResponse::Session(SessionState::default()))
@@ -348,145 +355,6 @@ async fn begin_lease_call(
         .report(session, Duration::from_millis(lapse_in_ms.into()));
     let begin = || parts.leases.begin_call(session, stream, parts.consensus.term());
     Ok(request.takes_leases.then(begin))
-}
-
-/// Returns what the client may hold back: nothing without space, nor before all nodes know of it.
-fn holding(parts: &Parts, request: &wire::CallRequest) -> Holding {
-    let is_permitted = parts.placement.feature_level() >= level::LOCKS && parts.space.quorum_has_room();
-    match (request.holds_names && is_permitted, request.holds_changes) {
-        (false, _) => Holding::Nothing,
-        (true, false) => Holding::NewFiles,
-        (true, true) => Holding::AllChanges,
-    }
-}
-
-/// Returns those of `directories` in which a session may hold changes back: the others have quotas that the cluster must check
-/// first. It cannot check the number of files after programs have seen them, nor, for a rename, whether quotas are crossed.
-fn without_quotas(parts: &Parts, mut directories: Vec<InodeNumber>, holding: Holding) -> Vec<InodeNumber> {
-    if directories.is_empty() {
-        return directories;
-    }
-    let view = match parts.metadata.view() {
-        Ok(view) if view.has_quotas() => view,
-        // After damage the node must stop.
-        _ => return directories,
-    };
-    directories.retain(|directory| {
-        let quotas = view.quotas(*directory).unwrap_or_default();
-        match holding {
-            Holding::AllChanges => quotas.is_empty(),
-            _ => quotas.iter().all(|quota| quota.limits.inodes.is_none()),
-        }
-    });
-    directories
-}
-
-async fn mutate(parts: &Parts, mutation: Mutation, call: Option<LeaseCall>, holding: Holding) -> CallResult {
-    let operations = &mutation.command.operations;
-    if let [Operation::Snapshot(SnapshotAction::Create(..))] = operations[..] {
-        parts.leases.have_all_commit().await;
-    }
-    let sets_quota = |operation: &Operation| matches!(operation, Operation::SetQuota { .. });
-    let (session, named) = match operations.iter().any(sets_quota) {
-        // Nobody holds anything back when a quota begins to count, not even the sender.
-        true => (SessionId(0), ShownInodes::Any),
-        false => (
-            mutation.request.session,
-            ShownInodes::by_refusal(&mutation.command),
-        ),
-    };
-    let moves = mutation.command.finds_directories();
-    let held_back = |operation: &Operation| matches!(operation, Operation::HeldBack { .. });
-    let is_held_back = operations.iter().any(held_back);
-    // Who moves a directory waits for what is held back in it, which therefore waits for no name.
-    let _used = match is_held_back {
-        true => None,
-        false => Some(parts.names.take(names_of(operations), moves).await),
-    };
-    let comes_first = is_held_back && parts.leases.comes_first(session);
-    let moved = moves.then_some(|| moved_directories(parts, operations));
-    let _needed = match comes_first {
-        true => None,
-        false => Some(parts.leases.admit(session, &named, moved).await),
-    };
-    let wanted = WantedWrites::by(operations, holding);
-    let first_operations = comes_first.then(|| operations.clone());
-    let reply = parts.rewriter.mutate(mutation).await;
-    let (shown, as_of) = match &reply {
-        ClientResponse::Outcome(Ok(outcome)) => (ShownInodes::by_outcome(outcome), outcome.index),
-        // A refusal shows a state up to now.
-        ClientResponse::Outcome(Err(_)) => (named, parts.metadata.position().index),
-        _ => return reply.into(),
-    };
-    // What only its sender knows waits for nobody, so that the names after it are committed in time.
-    let only_held_back = first_operations
-        .is_some_and(|operations| shown.besides_held_back(&operations) == ShownInodes::These(Vec::new()));
-    if !only_held_back {
-        parts.leases.settle(session, &shown, as_of).await;
-    }
-    let written = match &reply {
-        ClientResponse::Outcome(Ok(outcome)) => without_quotas(parts, wanted.directories(outcome), holding),
-        _ => Vec::new(),
-    };
-    CallResult {
-        lease: call.map(|call| parts.leases.grant(&call, &shown, as_of, &written)),
-        ..CallResult::from(reply)
-    }
-}
-
-/// Returns the names that `operations` may change in directories that exist.
-fn names_of(operations: &[Operation]) -> Vec<(InodeNumber, Name)> {
-    let names = operations.iter().flat_map(Operation::names);
-    names
-        .filter_map(|(parent, name)| Some((parent.number()?, name.clone())))
-        .collect()
-}
-
-/// Returns the directories that `operations` move, replace or remove.
-fn moved_directories(parts: &Parts, operations: &[Operation]) -> Vec<InodeNumber> {
-    let Ok(view) = parts.metadata.view() else {
-        // After damage the node must stop, and changes nothing more.
-        return Vec::new();
-    };
-    let names = operations
-        .iter()
-        .filter(|operation| operation.moves_directories());
-    let names = names.flat_map(Operation::names);
-    let found = names.filter_map(|(parent, name)| view.lookup(parent.number()?, name).ok());
-    let directories = found.filter(|found| found.kind == FileKind::Directory);
-    directories.map(|found| found.inode).collect()
-}
-
-async fn answer_query(
-    parts: &Parts,
-    session: SessionId,
-    query: &Query,
-    call: Option<LeaseCall>,
-    holding: Holding,
-) -> Result<CallResult, Refusal> {
-    parts.snapshots.note_read(query);
-    let mut _needed = None;
-    let (answer, as_of, shown) = loop {
-        let (answer, as_of) = parts.read_path.query(query).await?;
-        let shown = ShownInodes::by_query(query, answer.as_ref().ok());
-        match parts.leases.recall_writes(session, &shown, as_of).await {
-            None => break (answer, as_of, shown),
-            needed => _needed = needed,
-        }
-    };
-    parts.leases.settle(session, &shown, as_of).await;
-    if let (Query::Locks { inode }, Ok(Answer::Locks(file))) = (query, &answer)
-        && let Some(decider) = file.decider.filter(|_| !file.queue.is_empty())
-    {
-        // Whoever asks waits for it, so it has not heard, or not answered yet.
-        parts.leases.locks_changed(&[(decider, *inode)]);
-    }
-    let written = directory_of_query(query, holding).into_iter().collect();
-    let written = without_quotas(parts, written, holding);
-    Ok(CallResult {
-        lease: call.map(|call| parts.leases.grant(&call, &shown, as_of, &written)),
-        ..CallResult::from(ClientResponse::Answer(answer))
-    })
 }
 
 async fn open_session(

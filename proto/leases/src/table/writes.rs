@@ -1,13 +1,12 @@
-//! Write leases: the right of one session to hold back the names that it creates in a directory.
+//! Write leases: the right of one session to hold back its changes of a directory or a file.
 //!
-//! A program that creates a file gets its answer at once; the cluster learns the name with the first content, when the
-//! file is closed, or after a second. Before any other session is answered about the directory, or changes it, the lease
-//! is recalled, and the holder commits the names.
+//! Its programs get their answers at once, and the cluster learns of the changes within a second. Before any other session is
+//! answered about the inode, or changes it, the lease is recalled, and the holder commits them.
 //!
 //! Invariants:
-//! - A session gets a write lease on a directory only while no other session has a lease on it, has yet to answer a recall
-//!   of it, or has a call in progress that needs it. Then the names that the holder knows are the names that exist.
-//! - A call of another session that needs the directory is executed after the lease was returned or has lapsed. A
+//! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to answer a recall
+//!   of it, or has a call in progress that needs it. Then what the holder knows of it is true.
+//! - A call of another session that needs the inode is executed after the lease was returned or has lapsed. A
 //!   question is asked again after that.
 //! - A write lease lapses with all leases of its session.
 
@@ -48,9 +47,9 @@ impl Writes {
         self.leases.clear();
     }
 
-    /// Returns the session that has, or had, the lease on `directory`.
-    pub(super) fn holder(&self, directory: InodeNumber) -> Option<SessionId> {
-        self.leases.get(&directory).map(|write| write.grant.session)
+    /// Returns the session that has, or had, the lease on `inode`.
+    pub(super) fn holder(&self, inode: InodeNumber) -> Option<SessionId> {
+        self.leases.get(&inode).map(|write| write.grant.session)
     }
 
     /// Notes that leases have ended after the entry `through` was applied.
@@ -67,37 +66,42 @@ impl Writes {
         }
     }
 
-    /// Notes that `session` has answered the recall `number`, and has given up the leases on `released` as well.
+    /// Notes that `session` has answered the recall `number` of the inodes `recalled`, and has given up the leases on `released` as well.
     /// The last applied entry is `through`.
     pub(super) fn returned(
         &mut self,
         session: SessionId,
-        number: u64,
+        (number, recalled): (u64, &[InodeNumber]),
         released: &[InodeNumber],
         through: u64,
     ) {
         self.ended(through);
-        self.leases.retain(|_, write| write.recall != Some(number));
-        for directory in released {
+        for inode in recalled {
+            if self
+                .leases
+                .get(inode)
+                .is_some_and(|write| write.recall == Some(number))
+            {
+                self.leases.remove(inode);
+            }
+        }
+        for inode in released {
             let given_up = |write: &Write| {
                 // What was granted after the recall is not meant.
                 write.grant.session == session
                     && write.grant.before_recall <= number
                     && write.recall.is_none()
             };
-            if self.leases.get(directory).is_some_and(given_up) {
-                self.leases.remove(directory);
+            if self.leases.get(inode).is_some_and(given_up) {
+                self.leases.remove(inode);
             }
         }
     }
 
-    fn is_needed_by_others(&self, directory: InodeNumber, session: SessionId) -> bool {
+    fn is_needed_by_others(&self, inode: InodeNumber, session: SessionId) -> bool {
         let needs = |inode| self.needed.get(&inode);
         let others = |sessions: &SmallVec<[SessionId; 1]>| sessions.iter().any(|other| *other != session);
-        [directory, ANY_DIRECTORY]
-            .into_iter()
-            .filter_map(needs)
-            .any(others)
+        [inode, ANY_DIRECTORY].into_iter().filter_map(needs).any(others)
     }
 }
 
@@ -130,8 +134,8 @@ impl LeaseTable {
         !self.writes.leases.is_empty()
     }
 
-    /// Grants `session` a write lease on `directory`, whose state at the index `as_of` it gets together with a lease.
-    pub fn grant_write(&mut self, session: SessionId, directory: InodeNumber, as_of: u64, now: Time) -> bool {
+    /// Grants `session` a write lease on `inode`, whose state at the index `as_of` it gets together with a lease.
+    pub fn grant_write(&mut self, session: SessionId, inode: InodeNumber, as_of: u64, now: Time) -> bool {
         if self.end_if_lapsed(session, now) {
             return false;
         }
@@ -139,20 +143,20 @@ impl LeaseTable {
         let is_other = |grant: &Grant| grant.session != session && is_valid(sessions, grant, now);
         let is_shared = self
             .grants
-            .get(&directory)
+            .get(&inode)
             .is_some_and(|grants| grants.iter().any(is_other));
         let is_written = self
             .writes
             .leases
-            .get(&directory)
+            .get(&inode)
             .is_some_and(|write| write.recall.is_some() || is_other(&write.grant));
         if is_shared
             || is_written
-            || self.pending.contains_key(&directory)
-            || !self.changes.is_current(directory, as_of)
-            || self.writes.is_needed_by_others(directory, session)
+            || self.pending.contains_key(&inode)
+            || !self.changes.is_current(inode, as_of)
+            || self.writes.is_needed_by_others(inode, session)
             || self.writes.leases.len() >= self.options.grants_max
-            || is_contended(&self.options, &self.contention, directory, now)
+            || is_contended(&self.options, &self.contention, inode, now)
         {
             return false;
         }
@@ -164,10 +168,7 @@ impl LeaseTable {
             epoch: holder.epoch,
             before_recall: self.next_recall,
         };
-        let before = self
-            .writes
-            .leases
-            .insert(directory, Write { grant, recall: None });
+        let before = self.writes.leases.insert(inode, Write { grant, recall: None });
         if before.is_some_and(|before| before.grant.session != session) {
             self.writes.ended(self.through);
         }
@@ -180,8 +181,8 @@ impl LeaseTable {
         as_of < self.writes.ended_at
     }
 
-    /// Whether `session` may still commit names that it held back under a write lease of an earlier leader: that waits for
-    /// nobody, because no other session had a lease on these directories.
+    /// Whether `session` may still commit changes that it held back under a write lease of an earlier leader: that waits for
+    /// nobody, because no other session had a lease on these inodes.
     pub fn has_inherited(&self, session: SessionId, now: Time) -> bool {
         self.inherited.get(&session).is_some_and(|until| *until > now)
     }
@@ -222,8 +223,8 @@ impl LeaseTable {
         }
         let mut until = None;
         let mut opened: Vec<(SessionId, Vec<InodeNumber>)> = Vec::new();
-        for directory in concerned {
-            let Some(write) = self.writes.leases.get(&directory).copied() else {
+        for inode in concerned {
+            let Some(write) = self.writes.leases.get(&inode).copied() else {
                 continue;
             };
             let holder = write.grant.session;
@@ -231,31 +232,31 @@ impl LeaseTable {
                 continue;
             }
             if !is_valid(&self.sessions, &write.grant, now) {
-                self.writes.leases.remove(&directory);
+                self.writes.leases.remove(&inode);
                 self.writes.ended(self.through);
                 continue;
             }
             until = until.max(self.sessions.get(&holder).map(|holder| holder.until));
             if write.recall.is_none() {
-                count_recall(&self.options, &mut self.contention, directory, now);
+                count_recall(&self.options, &mut self.contention, inode, now);
                 match opened.iter_mut().find(|(other, _)| *other == holder) {
-                    Some((_, directories)) => directories.push(directory),
-                    None => opened.push((holder, vec![directory])),
+                    Some((_, inodes)) => inodes.push(inode),
+                    None => opened.push((holder, vec![inode])),
                 }
             }
         }
-        for (holder, directories) in opened {
+        for (holder, inodes) in opened {
             let Some(known) = self.sessions.get_mut(&holder) else {
                 continue;
             };
             let number = self.next_recall;
             self.next_recall += 1;
-            for directory in &directories {
-                if let Some(write) = self.writes.leases.get_mut(directory) {
+            for inode in &inodes {
+                if let Some(write) = self.writes.leases.get_mut(inode) {
                     write.recall = Some(number);
                 }
             }
-            let scope = RecallScope::Writes(directories);
+            let scope = RecallScope::Writes(inodes);
             recalls.push((holder, known.open(number, self.through, scope, now)));
         }
         until

@@ -118,6 +118,13 @@ impl<'a> Reader<'a> {
                 inode: self.inode()?.number().ok_or("the inode must exist")?,
                 other: self.inode_number("other")?,
             },
+            "held-back-write" => Operation::HeldBackWrite {
+                content_version: self.number("version")?.ok_or("`version=` is missing")?,
+                inode: self.inode()?.number().ok_or("the inode must exist")?,
+            },
+            "reserve" => Operation::ReserveInodes {
+                count: self.number("count")?.unwrap_or(1),
+            },
             "require" => {
                 let (parent, name) = self.place()?;
                 let content_version = self.number("version")?;

@@ -75,7 +75,7 @@ kinds! {
     /// Operations on files. A command may have several; each counts, with the duration of the command.
     OperationKind {
         Create "create" "files created by name, or opened because they existed",
-        CreateUnlinked "create_unlinked" "files created without a name (REST uploads in progress, and in advance by mounts)",
+        CreateUnlinked "create_unlinked" "files created without a name (REST uploads in progress), and ranges of inode numbers that mounts reserve",
         Mkdir "mkdir" "directories created",
         Symlink "symlink" "symbolic links created",
         Mknod "mknod" "named pipes, sockets and devices created",
@@ -153,7 +153,9 @@ impl OperationKind {
                     OperationKind::Mknod
                 }
             },
-            Operation::CreateUnlinked { .. } => OperationKind::CreateUnlinked,
+            Operation::CreateUnlinked { .. } | Operation::ReserveInodes { .. } => {
+                OperationKind::CreateUnlinked
+            }
             Operation::Link { .. } => OperationKind::Link,
             Operation::Unlink { .. } => OperationKind::Delete,
             Operation::RemoveDirectory { .. } => OperationKind::Rmdir,
@@ -173,7 +175,9 @@ impl OperationKind {
             Operation::CreateApart { .. } => OperationKind::Mkdir,
             Operation::Snapshot(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,
-            Operation::HeldBack { .. } | Operation::Require(_) => return None,
+            Operation::HeldBack { .. } | Operation::HeldBackWrite { .. } | Operation::Require(_) => {
+                return None;
+            }
         })
     }
 
