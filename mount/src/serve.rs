@@ -28,7 +28,7 @@ use crate::fuse::{FuseEdge, serve_kernel};
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
 use crate::options::{Access, DiskCacheOptions, DurabilityOption, MountRequest};
-use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions, HoldsNames, Leased};
+use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions};
 
 /// Longest time that a stopping mount serves its users: service managers kill after 90 s, and flushed data is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -308,7 +308,7 @@ async fn start(
     mount_point: &MountPoint,
     tls: Option<Arc<Certificates>>,
     waits: mpsc::UnboundedSender<String>,
-) -> Result<(Client, Service<HoldsNames<Leased<Client>>>), ServeError> {
+) -> Result<(Client, Service<Client>), ServeError> {
     let tasks = Arc::new(Tasks::default());
     if let Some(tls) = &tls {
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
@@ -331,11 +331,7 @@ async fn start(
     .await
     .map_err(ServeError::Connect)?;
     let root = resolve_root(&client, &request.spec.subdirectory).await?;
-    let filesystem = Filesystem::new(
-        HoldsNames::new(Leased::new(client.clone())),
-        filesystem_options(request, root),
-        &tasks,
-    );
+    let filesystem = Filesystem::with_leases(client.clone(), filesystem_options(request, root), &tasks);
     let edge = FuseEdge::new(
         Arc::clone(&filesystem),
         root,
@@ -459,7 +455,7 @@ mod tests {
     use crate::fuse::tests::{TestMount, mount};
     use quorumfs_memory::{Connection, MemoryCluster};
 
-    fn service(mount: &mut TestMount) -> Service<HoldsNames<Leased<Connection>>> {
+    fn service(mount: &mut TestMount) -> Service<Connection> {
         Service {
             filesystem: Arc::clone(&mount.filesystem),
             mounted: mount.mounted.clone(),

@@ -1,23 +1,14 @@
 //! Work of several programs or mounts on the same files. It knows directories only, not what cluster is behind them.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::random::Random;
 
-/// When other mounts see the new bytes of an existing file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Visible {
-    /// With `durability=close`.
-    AfterClose,
-    /// With `durability=fsync`.
-    AfterFsync,
-}
-
 /// Makes random changes in the directories of two mounts by turns. The other one must show each at once.
-pub fn change_and_look(mounts: [&Path; 2], visible: Visible) {
+pub fn change_and_look(mounts: [&Path; 2]) {
     let mut random = Random::announced();
     for round in 0..200 {
         let (here, there) = (mounts[round % 2], mounts[(round + 1) % 2]);
@@ -55,10 +46,6 @@ pub fn change_and_look(mounts: [&Path; 2], visible: Visible) {
             (Some(_), _) => {
                 let text = "x".repeat(random.below(100_000) as usize);
                 fs::write(&own, &text).expect("write");
-                if visible == Visible::AfterFsync {
-                    // The bytes of an existing file are seen once they are committed.
-                    File::open(&own).and_then(|file| file.sync_all()).expect("fsync");
-                }
                 assert!(
                     fs::read_to_string(&other).expect("read") == text,
                     "round {round}: {name} is rewritten"

@@ -19,7 +19,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::cluster::Cluster;
 use crate::connector::Purpose;
-use crate::interface::{Covered, NameHolder};
+use crate::interface::{Covered, JournalHolder};
 use crate::leader_link::{LeaderLink, Protocol, Verdict};
 use crate::lease::BootTime;
 
@@ -53,8 +53,8 @@ impl Protocol for Calls {
         let lease = cluster.lease();
         lease.describe(request);
         request.takes_leases = lease.holder().is_some();
-        request.holds_names = lease.name_holder().is_some();
-        request.holds_changes = lease.name_holder().is_some_and(NameHolder::holds_all_changes);
+        request.holds_names = lease.journal().is_some();
+        request.holds_changes = lease.journal().is_some_and(JournalHolder::holds_all_changes);
         request.hello = cluster.hello().filter(|hello| hello.session != *announced);
         if let Some(hello) = &request.hello {
             request.local_addresses = cluster.local_addresses();
@@ -93,7 +93,7 @@ impl Protocol for Calls {
     }
 
     /// The next stream may lead to another leader, which does not know of any leases and lets all clients wait until they
-    /// have lapsed. So everything that was learned under them is forgotten at once, and names that are held back are the
+    /// have lapsed. So everything that was learned under them is forgotten at once, and changes that are held back are the
     /// first that the next leader hears of.
     fn ended(cluster: &Arc<Cluster>) {
         let lease = cluster.lease();
@@ -101,9 +101,9 @@ impl Protocol for Calls {
             return;
         };
         let given_up = lease.give_up();
-        let names = lease.name_holder().filter(|names| names.holds_names());
-        lease.set_comes_first(names.is_some());
-        let committed = names.map(|names| names.commit_names_in(&[]));
+        let journal = lease.journal().filter(|journal| journal.has_entries());
+        lease.set_comes_first(journal.is_some());
+        let committed = journal.map(JournalHolder::commit);
         let forgotten = holder.forget_all();
         let cluster = Arc::clone(cluster);
         quorumfs_tasks::spawn(async move {
@@ -223,11 +223,9 @@ impl LeaderLink<Calls> {
         let mut forgotten = match &recall.scope {
             RecallScope::Inodes(recalled) => holder.recall(recall.index, recalled),
             RecallScope::Writes(none) if none.is_empty() => holder.commit_all().map(|()| Vec::new()).boxed(),
-            RecallScope::Writes(directories) => {
-                let released = lease.give_up_writes(number, directories);
-                let given_up = [&directories[..], &released[..]].concat();
-                let names = lease.name_holder();
-                let committed = names.map(|names| names.commit_names_in(&given_up));
+            RecallScope::Writes(inodes) => {
+                let released = lease.give_up_writes(number, inodes);
+                let committed = lease.journal().map(JournalHolder::commit);
                 Box::pin(async move {
                     if let Some(committed) = committed {
                         committed.await;
@@ -237,8 +235,7 @@ impl LeaderLink<Calls> {
             }
             RecallScope::All => {
                 let given_up = lease.give_up();
-                let names = lease.name_holder();
-                let committed = names.map(|names| names.commit_names_in(&[]));
+                let committed = lease.journal().map(JournalHolder::commit);
                 let forgotten = holder.forget_all();
                 let cluster = self.shared_cluster();
                 Box::pin(async move {

@@ -24,7 +24,7 @@ use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
 use crate::disk_cache::DiskCache;
-use crate::interface::{Covered, LeaseHolder, LockHandler, NameHolder};
+use crate::interface::{Covered, JournalHolder, LeaseHolder, LockHandler};
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::{LeaderLink, Protocol};
 use crate::mutation::{Abandoned, Mutator};
@@ -290,8 +290,8 @@ impl Client {
             });
     }
 
-    /// Takes write leases from now on, under which `holder` holds back names. Only the first call has an effect.
-    pub fn take_writes(&self, holder: Box<dyn NameHolder>) {
+    /// Takes write leases from now on, under which `holder` holds changes back. Only the first call has an effect.
+    pub fn take_writes(&self, holder: Box<dyn JournalHolder>) {
         self.inner.cluster.lease().take_writes(holder);
     }
 
@@ -300,10 +300,10 @@ impl Client {
         self.inner.cluster.lease().on_changed_locks(handler);
     }
 
-    /// Whether this client may hold back the names that it creates in `directory`: no other client can see or change the
-    /// directory before the holder of [`Client::take_writes`] has committed them, unless the lease lapses.
-    pub fn writes(&self, directory: InodeNumber) -> bool {
-        self.inner.cluster.lease().writes(directory)
+    /// Whether this session has a write lease on `inode`: no other client can see or change it before the holder of
+    /// [`Client::take_writes`] has committed, unless the lease lapses.
+    pub fn writes(&self, inode: InodeNumber) -> bool {
+        self.inner.cluster.lease().writes(inode)
     }
 
     /// Returns the time of the leader's clock, for changes that this client stamps itself. It is never before the

@@ -2,19 +2,17 @@
 //! in-memory cluster. [`Client`] implements it for a real cluster.
 
 use std::future::Future;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::{Client, FreshChunk};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::command::{AttributeChanges, NewInode};
 use quorumfs_proto::lease::RecalledInode;
-use quorumfs_proto::query::{Answer, TypedQuery};
+use quorumfs_proto::query::{Answer, TakeAnswer, TypedQuery};
 use quorumfs_proto::{
-    Attributes, ChunkId, Command, FileKind, FsError, InodeNumber, Name, NewChunk, Operation, Outcome, Query,
-    SessionId, Timestamp,
+    ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
 };
 
 /// Returns those of the given unlinked inodes that this client does not have open.
@@ -36,19 +34,15 @@ pub trait LeaseHolder: Send + Sync + 'static {
     }
 }
 
-/// Names that a client holds back under its write leases. No call may block.
-pub trait NameHolder: Send + Sync + 'static {
-    /// Whether any name is held back.
-    fn holds_names(&self) -> bool;
-    /// Whether it can hold back all changes of names, not only those of new files.
+/// Who holds changes back under write leases. No call may block.
+pub trait JournalHolder: Send + Sync + 'static {
+    /// Whether any change is held back.
+    fn has_entries(&self) -> bool;
+    /// Whether it holds back all kinds of changes, not only new files.
     fn holds_all_changes(&self) -> bool;
-    /// Commits the names that are held back in these directories, or in all if there are none. The future resolves when
-    /// they are decided.
-    fn commit_names_in(&self, directories: &[InodeNumber]) -> BoxFuture<'static, ()>;
+    /// Commits all that is held back, because write leases were given up. The future resolves when it is decided.
+    fn commit(&self) -> BoxFuture<'static, ()>;
 }
-
-/// Commits what was held back with [`Cluster::hold_back`] so far. Must not block.
-pub type CommitHandler = Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Is told the files whose locks have changed: another session wants one, or one that this client waits for was granted or
 /// refused. Must not block.
@@ -84,24 +78,6 @@ impl<T> Covered<T> {
             lease: self.lease,
         }
     }
-}
-
-/// A change that took effect on this client alone.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HeldChange {
-    /// What the programs see of it.
-    pub outcome: Outcome,
-    /// The operations that make it in the cluster.
-    pub operations: [Operation; 2],
-}
-
-/// Names that are held back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeldNames {
-    /// Those in this directory.
-    In(InodeNumber),
-    /// Those of files that were created before this time.
-    Before(Instant),
 }
 
 /// Content that no file refers to yet. While a value exists, the cluster does not delete its chunk.
@@ -155,12 +131,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn ask<A>(&self, query: TypedQuery<A>) -> impl Future<Output = Result<A, FsError>> + Send {
         let (query, take) = query.into_parts();
         let answer = self.query(query);
-        async move {
-            take(answer.await?).map_err(|_| {
-                tracing::error!("the cluster answered a different query than the one that was sent");
-                FsError::Io
-            })
-        }
+        async move { take_answer(take, answer.await?) }
     }
 
     /// Assigns a chunk id to `payload` and computes its checksums.
@@ -191,85 +162,13 @@ pub trait Cluster: Send + Sync + 'static {
     /// Takes leases from now on; `holder` gives them back. Only the first call has an effect.
     fn take_leases(&self, _holder: Box<dyn LeaseHolder>) {}
 
-    /// Returns how long these attributes may be kept outside of this process, which is told when they are recalled.
-    fn lease_on(&self, _attributes: &Attributes) -> Duration {
-        Duration::ZERO
-    }
+    /// Takes write leases from now on, under which `holder` holds changes back. Only the first call has an effect.
+    fn take_writes(&self, _holder: Box<dyn JournalHolder>) {}
 
-    /// Like [`Cluster::lease_on`], for a name of this inode.
-    fn lease_on_name(&self, _parent: InodeNumber, _name: &Name, _inode: (InodeNumber, FileKind)) -> Duration {
-        Duration::ZERO
-    }
-
-    /// Takes write leases from now on, under which `holder` holds back names. Only the first call has an effect.
-    fn take_writes(&self, _holder: Box<dyn NameHolder>) {}
-
-    /// Whether this session may hold back the names that it creates in `directory`.
-    fn writes(&self, _directory: InodeNumber) -> bool {
+    /// Whether this session has a write lease on `inode`.
+    fn writes(&self, _inode: InodeNumber) -> bool {
         false
     }
-
-    /// Returns the attributes of `parent`, if this session may hold back names there and knows that `name` does not exist.
-    fn free_name(&self, _parent: InodeNumber, _name: &Name) -> Option<Attributes> {
-        None
-    }
-
-    /// Creates a file for a caller that has it open from then on, without asking the cluster; `None` if that is not
-    /// possible. The name is committed with the file's first change of content, and by [`Cluster::commit_names`].
-    fn create_held(&self, _parent: InodeNumber, _name: &Name, _new: &NewInode) -> Option<Attributes> {
-        None
-    }
-
-    /// Changes the attributes of a file whose name is held back; `None` if it is not, or if the size changes.
-    fn change_held(&self, _inode: InodeNumber, _changes: &AttributeChanges) -> Option<Attributes> {
-        None
-    }
-
-    /// Returns when the names of these files are not held back (any more).
-    ///
-    /// # Errors
-    /// Why a file did not get its name: it is lost unless the reason is temporary.
-    fn commit_names(&self, _inodes: Vec<InodeNumber>) -> impl Future<Output = Result<(), FsError>> + Send {
-        async { Ok(()) }
-    }
-
-    /// Returns the files whose names are held back, the oldest first.
-    fn held_names(&self, _scope: HeldNames) -> Vec<InodeNumber> {
-        Vec::new()
-    }
-
-    /// Lets `operation` take effect on this client alone, if nobody else can tell; `None` if that is not possible. A creation
-    /// names the inode `unnamed`, which this session has made before; `None` leaves the choice to the cluster.
-    ///
-    /// The caller sends the operations of all changes in the order of the calls, any number of changes in one command. A change
-    /// that is refused alone is forgotten: the caller does not send it again.
-    fn hold_back(&self, _operation: &Operation, _unnamed: Option<InodeNumber>) -> Option<HeldChange> {
-        None
-    }
-
-    /// Whether the creation of this inode is held back.
-    fn is_held_back(&self, _inode: InodeNumber) -> bool {
-        false
-    }
-
-    /// Whether what was held back must be committed before the cluster can answer `query`.
-    fn must_commit_for(&self, _query: &Query) -> bool {
-        false
-    }
-
-    /// Whether a change is held back that others may ask for without a recall of a write lease.
-    fn exposes_changes(&self) -> bool {
-        false
-    }
-
-    /// Returns when everything is committed that was held back with [`Cluster::hold_back`] before.
-    fn commit_held_back(&self) -> impl Future<Output = ()> + Send {
-        async {}
-    }
-
-    /// Sets who commits what was held back, when somebody asks for it. Only the first call has an effect; without it nothing
-    /// is held back with [`Cluster::hold_back`].
-    fn on_commit_needed(&self, _handler: CommitHandler) {}
 
     /// Sets who is told of changes of locks. Some changes are not told. Only the first call has an effect.
     fn on_changed_locks(&self, _handler: LockHandler) {}
@@ -290,6 +189,17 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Sets the handler of questions about which unlinked inodes are open on this client.
     fn set_unlinked_handler(&self, handler: UnlinkedHandler);
+}
+
+/// Returns `answer` in the type of its query.
+///
+/// # Errors
+/// [`FsError::Io`] if it has another.
+pub fn take_answer<A>(take: TakeAnswer<A>, answer: Answer) -> Result<A, FsError> {
+    take(answer).map_err(|_| {
+        tracing::error!("the cluster answered a different query than the one that was sent");
+        FsError::Io
+    })
 }
 
 impl FreshContent for FreshChunk {
@@ -341,12 +251,12 @@ impl Cluster for Client {
         Client::take_leases(self, holder);
     }
 
-    fn take_writes(&self, holder: Box<dyn NameHolder>) {
+    fn take_writes(&self, holder: Box<dyn JournalHolder>) {
         Client::take_writes(self, holder);
     }
 
-    fn writes(&self, directory: InodeNumber) -> bool {
-        Client::writes(self, directory)
+    fn writes(&self, inode: InodeNumber) -> bool {
+        Client::writes(self, inode)
     }
 
     fn on_changed_locks(&self, handler: LockHandler) {

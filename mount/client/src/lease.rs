@@ -14,7 +14,7 @@ use quorumfs_leases::holder::{SessionLease, WriteLeases};
 use quorumfs_proto::{InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 
-use crate::interface::{LeaseHolder, LockHandler, NameHolder};
+use crate::interface::{JournalHolder, LeaseHolder, LockHandler};
 
 /// A time of CLOCK_BOOTTIME (clock_gettime(2)): since the start of the machine, including suspension.
 /// `std::time::Instant` stops during suspension, so a lease measured with it would outlast the leader's.
@@ -60,9 +60,9 @@ pub(crate) struct Lease {
     is_used: AtomicBool,
     /// Keeps what is learned, and forgets what is recalled. Without it the client takes no leases.
     holder: OnceLock<Box<dyn LeaseHolder>>,
-    /// Holds back names. Without it the client takes no write leases.
-    names: OnceLock<Box<dyn NameHolder>>,
-    /// Whether names are held back of which no leader knows any more.
+    /// Holds changes back. Without it the client takes no write leases.
+    journal: OnceLock<Box<dyn JournalHolder>>,
+    /// Whether changes are held back of which no leader knows any more.
     comes_first: AtomicBool,
     /// Is told of changes of locks.
     locks: OnceLock<LockHandler>,
@@ -94,14 +94,14 @@ impl Lease {
         self.holder.get().map(|holder| &**holder)
     }
 
-    /// Sets who holds back names: from now on the client takes write leases. Only the first call has an effect.
-    pub(crate) fn take_writes(&self, holder: Box<dyn NameHolder>) {
-        let _ = self.names.set(holder);
+    /// Sets who holds changes back: from now on the client takes write leases. Only the first call has an effect.
+    pub(crate) fn take_writes(&self, holder: Box<dyn JournalHolder>) {
+        let _ = self.journal.set(holder);
     }
 
-    /// Returns who holds back names.
-    pub(crate) fn name_holder(&self) -> Option<&dyn NameHolder> {
-        self.names.get().map(|holder| &**holder)
+    /// Returns who holds changes back.
+    pub(crate) fn journal(&self) -> Option<&dyn JournalHolder> {
+        self.journal.get().map(|holder| &**holder)
     }
 
     /// Sets who is told of changes of locks. Only the first call has an effect.
@@ -116,19 +116,19 @@ impl Lease {
         }
     }
 
-    /// Whether the session may hold back names in `directory`.
-    pub(crate) fn writes(&self, directory: InodeNumber) -> bool {
+    /// Whether the session may hold back changes of `inode`.
+    pub(crate) fn writes(&self, inode: InodeNumber) -> bool {
         let mut state = self.state.lock();
         let now = BootTime::now().0;
         let State { lease, writes, .. } = &mut *state;
         let held = lease.held(now);
-        held.is_some_and(|(_, number)| writes.use_for(number, directory, now))
+        held.is_some_and(|(_, number)| writes.use_for(number, inode, now))
     }
 
-    /// Gives up the write leases on `directories`, as the recall `number` asks, and idle ones. Returns the latter.
-    pub(crate) fn give_up_writes(&self, number: u64, directories: &[InodeNumber]) -> Vec<InodeNumber> {
+    /// Gives up the write leases on `inodes`, as the recall `number` asks, and idle ones. Returns the latter.
+    pub(crate) fn give_up_writes(&self, number: u64, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let mut state = self.state.lock();
-        state.writes.recalled(number, directories, BootTime::now().0)
+        state.writes.recalled(number, inodes, BootTime::now().0)
     }
 
     /// Takes what the answer to a request sent at `sent_at` granted. Returns the number of the lease under which the state
@@ -152,13 +152,13 @@ impl Lease {
         self.state.lock().session
     }
 
-    /// Notes whether names are held back of which no leader knows any more.
+    /// Notes whether changes are held back of which no leader knows any more.
     pub(crate) fn set_comes_first(&self, comes_first: bool) {
         self.comes_first.store(comes_first, Ordering::Release);
     }
 
     /// Says in `request` how long a new leader must wait for this client: until everything has lapsed that was granted to it;
-    /// and as long as it can if names are held back that must come before changes of others.
+    /// and as long as it can if changes are held back that must come before changes of others.
     pub(crate) fn describe(&self, request: &mut CallRequest) {
         let in_ms = |left: Duration| u32::try_from(left.as_millis() + 1).unwrap_or(u32::MAX);
         let (state, now) = (self.state.lock(), BootTime::now().0);

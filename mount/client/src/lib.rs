@@ -61,7 +61,6 @@ pub use chunk::FreshChunk;
 pub use client::{Client, ClientOptions, ConnectError};
 pub use disk_cache::DiskCache;
 pub use interface::{
-    Cluster, CommitHandler, Covered, FreshContent, HeldChange, HeldNames, LeaseHolder, LockHandler,
-    NameHolder, UnlinkedHandler,
+    Cluster, Covered, FreshContent, JournalHolder, LeaseHolder, LockHandler, UnlinkedHandler, take_answer,
 };
 pub use time_limit::{has_time_limit, without_time_limit};

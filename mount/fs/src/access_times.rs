@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(contents(&fs, "file").await, b"new");
         assert_eq!(atime().await, first, "it was read already");
         fs.flush_all().await.unwrap();
-        let known = other.cluster().ask(Query::attributes(inode)).await.unwrap();
+        let known = other.ask(Query::attributes(inode)).await.unwrap();
         assert_eq!((known.atime, known.ctime), (first, written.ctime));
 
         // A program may set another time, also an older one.

@@ -64,7 +64,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(), FsError> {
         if self.join_held_append(node, &data, privileges) {
             // Not interruptible: the first part may be acknowledged to another caller.
-            uninterruptible(self.drain_changes()).await?;
+            uninterruptible(self.make_way_for(node.inode)).await?;
             let _lock = node.commit_lock.lock().await;
             return match held_stage(node) {
                 Some(AppendStage::Closed) => self.commit_held_append(node).await,
@@ -72,7 +72,7 @@ impl<C: Cluster> Filesystem<C> {
                 Some(AppendStage::Open) | None => Ok(()),
             };
         }
-        self.drain_changes().await?;
+        self.make_way_for(node.inode).await?;
         let may_continue = may_continue(data.len(), more_bytes);
         if may_continue {
             self.within_call_time(interruptible(
@@ -198,7 +198,7 @@ impl<C: Cluster> Filesystem<C> {
                     privileges,
                 }],
             };
-            let outcome = match self.cluster.mutate(command, &stored).await {
+            let outcome = match self.send_command(command, &stored, 0).await {
                 Err(FsError::ChunkDead) => continue,
                 other => other?,
             };
@@ -213,7 +213,7 @@ impl<C: Cluster> Filesystem<C> {
                     };
                     state.extents.patch(attributes.content_version, &[extent]);
                     // In the same step as the held bytes are removed, which would otherwise count twice.
-                    state.update_attributes(attributes);
+                    state.content_committed(attributes);
                     state.last_appended = data.last().map(|byte| LastByte {
                         version: attributes.content_version,
                         at: *offset + u64::from(length) - 1,

@@ -41,8 +41,10 @@ impl<C: Cluster> Filesystem<C> {
             inode: Target::Inode(inode),
             changes: changes.clone(),
         };
-        let held = self.cluster.change_held(inode, &changes);
-        if let Some(attributes) = held.or_else(|| self.hold_back(&set)?.attributes_of(inode).cloned()) {
+        if let Some(attributes) = self
+            .hold_back(&set)
+            .and_then(|held| held.attributes_of(inode).cloned())
+        {
             if let Some(node) = self.open.find(inode) {
                 node.state.lock().attributes_set(&changes);
             }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use futures::future::join_all;
 use quorumfs_client::{has_time_limit, without_time_limit};
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Privileges, Target};
@@ -18,8 +19,9 @@ use quorumfs_proto::{Command, FsError, InodeNumber, NewChunk, Operation, Outcome
 
 use super::{Cluster, Durability, Filesystem, FreshContent, OpenInode, Put};
 use crate::commit_lock::{lock_after_append, lock_in_background};
-use crate::handles::{InodeState, Scope};
+use crate::handles::{Closed, InodeState, Scope};
 use crate::interrupt::{check_interrupted, interruptible};
+use crate::journal::{Entries, Waiting};
 use crate::write_buffer::Pack;
 
 /// Most times that the chunks of one command are replaced after the cluster declared them dead although their session
@@ -86,11 +88,49 @@ impl ChunkRetries {
 impl<C: Cluster> Filesystem<C> {
     /// Commits the bytes written before the call.
     pub(super) async fn commit(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
-        if self.options.durability == Durability::Fsync && scope == Scope::Everything {
-            // With what is queued before it, in one command.
-            self.queue_content(node);
+        if self.follows_journal(node.inode) {
+            Box::pin(self.commit_with_journal(node, scope)).await?;
         }
-        self.drain_changes().await?;
+        match self
+            .own
+            .upgrade()
+            .filter(|_| self.keeps_bytes() && self.options.call_timeout.is_some())
+        {
+            None => self.commit_in_turn(node, scope).await,
+            Some(filesystem) => {
+                let node = Arc::clone(node);
+                let committing = async move { filesystem.commit_in_turn(&node, scope).await };
+                let committing = quorumfs_tasks::spawn(without_time_limit(committing));
+                let committed = committing.map(|ended| ended.unwrap_or(Err(FsError::Io)));
+                self.within_call_time(interruptible(committed)).await
+            }
+        }
+    }
+
+    /// Whether written bytes outlast the time of a call: their programs may not hear of a failure.
+    fn keeps_bytes(&self) -> bool {
+        self.options.durability == Durability::Fsync
+    }
+
+    /// Commits the journal; if possible with the bytes of `node`, in one command.
+    async fn commit_with_journal(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
+        if scope == Scope::Everything {
+            // First, so that no entry of another program waits for them. Their commit finds out how they ended.
+            self.seal(node, scope);
+            let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
+            self.within_call_time(interruptible(join_all(puts).map(Ok)))
+                .await?;
+            self.append_content(node, Waiting::Caller);
+        }
+        self.commit_journal().await?;
+        match self.options.durability {
+            // Attributes that were set meanwhile are durable with this close.
+            Durability::Close => self.make_way_for(node.inode).await,
+            Durability::Fsync => Ok(()),
+        }
+    }
+
+    async fn commit_in_turn(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         let result = {
             // If the caller is interrupted here, the bytes wait for the next commit.
             let _lock = self.within_call_time(lock_after_append(node)).await?;
@@ -111,10 +151,12 @@ impl<C: Cluster> Filesystem<C> {
             }
         }
         let (filesystem, node) = (Arc::clone(self), Arc::clone(node));
-        let is_told = self.options.durability == Durability::Fsync;
         let committing = async move {
-            // What is not decided there is tried again later.
-            let _ = filesystem.drain_changes().await;
+            if filesystem.make_way_for(node.inode).await.is_err() {
+                // It is tried again later.
+                node.state.lock().queued_commit = None;
+                return;
+            }
             {
                 let _lock = lock_in_background(&node).await;
                 let scope = node.state.lock().queued_commit.take().unwrap_or(scope);
@@ -123,8 +165,7 @@ impl<C: Cluster> Filesystem<C> {
             }
             filesystem.open.remove_if_idle(&node);
         };
-        match is_told {
-            // Their programs may have closed them.
+        match self.keeps_bytes() {
             true => quorumfs_tasks::spawn(without_time_limit(committing)),
             false => quorumfs_tasks::spawn(committing),
         };
@@ -133,20 +174,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Like `commit`; the caller holds the commit lock.
     pub(super) async fn commit_locked(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         let last = self.seal(node, scope);
-        let committed = self.commit_up_to(node, last).await;
-        match scope {
-            Scope::Sealed => committed,
-            Scope::Everything => committed.and(self.commit_name(node).await),
-        }
-    }
-
-    /// Commits the name of a new file, unless the commit of its content has done that.
-    pub(super) async fn commit_name(&self, node: &OpenInode<C>) -> Result<(), FsError> {
-        let named = self.cluster.commit_names(vec![node.inode]).await;
-        if let Err(error) = named {
-            node.state.lock().failures.record(error);
-        }
-        named
+        self.commit_up_to(node, last).await
     }
 
     /// Commits the packs up to the sequence `last`; the caller holds the commit lock.
@@ -170,7 +198,8 @@ impl<C: Cluster> Filesystem<C> {
         node: &OpenInode<C>,
         operation: Operation,
     ) -> Result<Outcome, FsError> {
-        self.drain_changes().await?;
+        self.make_way_for(node.inode).await?;
+        self.make_way_for_all(std::slice::from_ref(&operation)).await?;
         let outcome = {
             let _lock = self.within_call_time(lock_after_append(node)).await?;
             self.commit_with_locked(node, operation).await
@@ -271,14 +300,15 @@ impl<C: Cluster> Filesystem<C> {
         packs: &[Arc<Pack>],
         add: AddOperations<'_>,
     ) -> Result<Outcome, FsError> {
-        self.send_together(&[Part { node, packs }], &[], add).await
+        self.send_together(&[Part { node, packs }], &Entries::default(), add)
+            .await
     }
 
-    /// Like [`Filesystem::send`], with packs of several files, after the operations `before`.
+    /// Like [`Filesystem::send`], with packs of several files, after the entries `before` of the journal.
     pub(super) async fn send_together(
         &self,
         parts: &[Part<'_, C>],
-        before: &[Operation],
+        before: &Entries,
         add: AddOperations<'_>,
     ) -> Result<Outcome, FsError> {
         let mut chunks = Vec::with_capacity(parts.len());
@@ -303,7 +333,7 @@ impl<C: Cluster> Filesystem<C> {
         parts: &[Part<'_, C>],
         mut chunks: Vec<Vec<C::Chunk>>,
         stamps: &[Stamp],
-        before: &[Operation],
+        before: &Entries,
         add: AddOperations<'_>,
     ) -> Result<Outcome, FsError> {
         let mut retries = ChunkRetries::default();
@@ -313,7 +343,7 @@ impl<C: Cluster> Filesystem<C> {
             }
             let mut command = Command {
                 chunks: Vec::new(),
-                operations: before.to_vec(),
+                operations: before.operations.clone(),
             };
             let mut stored = Vec::new();
             let mut extents = Vec::with_capacity(parts.len());
@@ -326,6 +356,14 @@ impl<C: Cluster> Filesystem<C> {
                 }
                 for chunk in chunks {
                     tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "it is being committed");
+                }
+                let closed = part.node.state.lock().closed;
+                if let Some(Closed { content_version, .. }) = closed {
+                    let inode = part.node.inode;
+                    command.operations.push(Operation::HeldBackWrite {
+                        inode,
+                        content_version,
+                    });
                 }
                 command.operations.push(Operation::Write {
                     inode: Target::Inode(part.node.inode),
@@ -343,7 +381,7 @@ impl<C: Cluster> Filesystem<C> {
                 Operation::Allocate { .. } | Operation::CopyRange { .. } => true,
                 _ => false,
             });
-            match self.cluster.mutate(command, &stored).await {
+            match self.send_command(command, &stored, before.through).await {
                 Ok(outcome) => {
                     for (part, extents) in parts.iter().zip(&extents) {
                         self.record_committed(part, extents, &outcome, resizes);
@@ -434,7 +472,10 @@ impl<C: Cluster> Filesystem<C> {
                 .as_ref()
                 .map(|committed| committed.content_version);
             if let Some(attributes) = outcome.attributes_of(node.inode) {
-                state.update_attributes(attributes);
+                match resizes || !packs.is_empty() {
+                    true => state.content_committed(attributes),
+                    false => state.update_attributes(attributes),
+                }
                 let after = attributes.content_version;
                 if resizes {
                     state.extents.clear();
@@ -459,7 +500,9 @@ impl<C: Cluster> Filesystem<C> {
         let bytes: usize = packs.iter().map(|pack| pack.payload.len()).sum();
         tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written bytes; they are lost");
         let mut state = node.state.lock();
-        state.failures.record(error);
+        // The program has no stale handle: it has lost what it was told to be written.
+        let is_late = error == FsError::Stale && (state.closed.is_some() || state.is_lost);
+        state.failures.record(if is_late { FsError::Io } else { error });
         self.remove_packs(node, &mut state, packs);
         drop(state);
         self.page_versions.forget(node.inode);
@@ -474,6 +517,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
     pub(super) fn remove_packs_to(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, last: u64) {
         state.buffer.remove_through(last);
+        state.closed.take_if(|closed| closed.through <= last);
         let later: BTreeMap<u64, Put<C>> = state.puts.split_off(&(last + 1));
         state.puts = later;
         self.dirty.update(node, state);

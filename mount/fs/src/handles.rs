@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::command::{AttributeChanges, Privileges};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
+use quorumfs_rules::attributes::without_privileges;
 
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
@@ -80,12 +81,26 @@ pub struct InodeState<Put> {
     pub dirty_since: Option<Instant>,
     /// While dirty: the session that had a lock on the file, and has released it. No other may commit the bytes.
     pub locked_in: Option<SessionId>,
+    /// The uncommitted bytes whose close has returned.
+    pub closed: Option<Closed>,
+    /// Whether the cluster has refused the creation of the file.
+    pub is_lost: bool,
     /// The scope of the queued background commit.
     pub queued_commit: Option<Scope>,
     /// The bytes charged to the mount's dirty bytes.
     pub charged_bytes: u64,
     /// Failed commits.
     pub failures: Failures,
+}
+
+/// Bytes whose close has returned. Another mount may take them for old if this one is cut off, so they are committed only over the content
+/// that they were written over.
+#[derive(Clone, Copy, Debug)]
+pub struct Closed {
+    /// The sequence of their last pack.
+    pub through: u64,
+    /// The version of that content, after the commits of this mount.
+    pub content_version: u64,
 }
 
 /// The last byte of a file at a version of its content.
@@ -218,6 +233,14 @@ impl<Put> InodeState<Put> {
         }
     }
 
+    /// Like [`InodeState::update_attributes`], after a command of this mount has changed the content.
+    pub fn content_committed(&mut self, attributes: &Attributes) {
+        self.update_attributes(attributes);
+        if let Some(closed) = &mut self.closed {
+            closed.content_version = attributes.content_version;
+        }
+    }
+
     /// Notes that a program has set attributes after the uncommitted writes, whose commit must not change them again.
     pub fn attributes_set(&mut self, changes: &AttributeChanges) {
         if changes.mtime.is_some() {
@@ -255,17 +278,6 @@ impl<Put> InodeState<Put> {
             attributes.has_capability = false;
         }
         Some(attributes)
-    }
-}
-
-/// Returns the mode after a write, by the rule of the cluster: set-group-id stays if the group cannot execute.
-pub fn without_privileges(mode: u16) -> u16 {
-    const SET_USER_ID: u16 = 0o4000;
-    const SET_GROUP_ID: u16 = 0o2000;
-    const GROUP_EXECUTE: u16 = 0o0010;
-    match mode & GROUP_EXECUTE {
-        0 => mode & !SET_USER_ID,
-        _ => mode & !(SET_USER_ID | SET_GROUP_ID),
     }
 }
 
@@ -383,6 +395,8 @@ impl<Put> OpenFiles<Put> {
                     privileges_sent: Privileges::Keep,
                     dirty_since: None,
                     locked_in: None,
+                    closed: None,
+                    is_lost: false,
                     queued_commit: None,
                     charged_bytes: 0,
                     failures,

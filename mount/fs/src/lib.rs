@@ -17,7 +17,7 @@
 //!
 //! Invariants: commands that change the content of one file are sent one after another, in the order of the writes
 //! (`SharedInode::commit_lock`); mtime is the time of the write, not of its commit; attributes are never set before
-//! bytes that were written earlier are committed; no decision of the cluster is anticipated.
+//! bytes that were written earlier are committed; no decision of the cluster is anticipated, except by the `journal`.
 //!
 //! Every operation must be polled to completion; a caller that may be dropped spawns it. An operation that only waits
 //! ends early if its caller is interrupted ([`crate::interrupt`]), but not while it commits bytes of other callers.
@@ -30,14 +30,14 @@ mod acl;
 mod append;
 mod attributes;
 pub mod caches;
-mod change_queue;
 mod commit;
 mod commit_lock;
+mod counted;
 mod directory;
 mod dirty;
 pub mod handles;
-mod held;
 pub mod interrupt;
+mod journal;
 mod leased;
 mod lock_table;
 mod locks;
@@ -67,8 +67,8 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use futures::stream::{self, StreamExt as _};
-use quorumfs_client::HeldNames;
-use quorumfs_proto::query::TypedQuery;
+use parking_lot::Mutex;
+use quorumfs_client::LeaseHolder;
 use quorumfs_proto::statistics::CacheStatistics;
 use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Outcome};
 use quorumfs_tasks::Tasks;
@@ -76,8 +76,6 @@ use tokio::sync::Semaphore;
 use tokio::time::{Interval, MissedTickBehavior};
 
 pub use self::directory::DirectoryItem;
-pub use self::held::HoldsNames;
-pub use self::leased::Leased;
 pub use self::locks::WantedLock;
 pub use self::namespace::MovedDirectories;
 pub use self::open::{NewFile, Opened};
@@ -97,9 +95,10 @@ pub use append::may_be_first_part;
 pub use quorumfs_client::{Cluster, FreshContent};
 
 use self::access_times::AccessTimes;
-use self::change_queue::ChangeQueue;
 use self::directory::OpenDirectories;
 use self::dirty::DirtyBytes;
+use self::journal::Commits;
+use self::leased::Leased;
 use self::recent_lookups::RecentLookups;
 use self::unlinked::Unlinked;
 use crate::caches::chunk_cache::ChunkCache;
@@ -123,8 +122,8 @@ pub enum Durability {
     /// When it returns; writes, when their file is closed.
     #[default]
     Close,
-    /// After fsync, or within [`FsOptions::dirty_age_ms`]: closes and changes of names queue their commits and return. The
-    /// order stays.
+    /// After fsync, or within [`FsOptions::dirty_age_ms`]: closes and changes of names return before their commits.
+    /// The order stays.
     Fsync,
 }
 
@@ -149,8 +148,8 @@ pub struct FsOptions {
     pub root: InodeNumber,
     /// Whether reading a file moves its atime.
     pub access_times: bool,
-    /// With [`Durability::Fsync`], the longest time for which a call waits for changes that were made before it; `None` means no
-    /// limit. They are committed later all the same.
+    /// The longest time for which a call waits for changes that were made before it; `None` means no limit. They are committed
+    /// later all the same.
     pub call_timeout: Option<Duration>,
 }
 
@@ -185,7 +184,11 @@ pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
     open: OpenFiles<Put<C>>,
     directories: OpenDirectories,
     dirty: DirtyBytes<Put<C>>,
-    changes: ChangeQueue<Put<C>>,
+    takes_leases: bool,
+    leased: Mutex<Leased<C>>,
+    /// Makes the kernel forget what is recalled.
+    edge: OnceLock<Box<dyn LeaseHolder>>,
+    commits: Commits<Put<C>>,
     chunks: ChunkCache,
     page_versions: PageVersions,
     page_cache: OnceLock<Arc<dyn PageCache>>,
@@ -198,15 +201,36 @@ pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
 
 impl<C: Cluster> Filesystem<C> {
     /// Makes a filesystem on `cluster` and starts its background tasks under `tasks`; they end when it is dropped. Must
-    /// be called within a tokio runtime.
+    /// be called within a tokio runtime. It takes no leases, so each call asks the cluster.
     pub fn new(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
+        Filesystem::start(cluster, options, tasks, false)
+    }
+
+    /// Like [`Filesystem::new`], with leases: it answers from memory, and holds changes back.
+    pub fn with_leases(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
+        let filesystem = Filesystem::start(cluster, options, tasks, true);
+        let (cluster, own) = (&filesystem.cluster, &filesystem.own);
+        cluster.take_leases(Box::new(leased::Holder(own.clone())));
+        if !filesystem.options.read_only {
+            cluster.take_writes(Box::new(journal::Holder(
+                own.clone(),
+                filesystem.options.durability,
+            )));
+        }
+        filesystem
+    }
+
+    fn start(cluster: C, options: FsOptions, tasks: &Arc<Tasks>, takes_leases: bool) -> Arc<Filesystem<C>> {
         let filesystem = Arc::new_cyclic(|own| Filesystem {
             own: own.clone(),
             cluster: Arc::new(cluster),
             open: OpenFiles::default(),
             directories: OpenDirectories::default(),
             dirty: DirtyBytes::new(options.dirty_bytes_max),
-            changes: ChangeQueue::default(),
+            takes_leases,
+            leased: Mutex::default(),
+            edge: OnceLock::new(),
+            commits: Commits::default(),
             chunks: ChunkCache::new(options.cache_bytes),
             page_versions: PageVersions::default(),
             page_cache: OnceLock::new(),
@@ -231,24 +255,6 @@ impl<C: Cluster> Filesystem<C> {
             }
         }));
         let weak = Arc::downgrade(&filesystem);
-        if filesystem.options.durability == Durability::Fsync {
-            let weak = weak.clone();
-            filesystem.cluster.on_commit_needed(Box::new(move || {
-                // In a task of its own, because who asks may be interrupted, and dropped.
-                let committing = weak.upgrade().map(|filesystem| {
-                    quorumfs_tasks::spawn(async move {
-                        // What is not decided is tried again later.
-                        let _ = filesystem.drain_changes().await;
-                    })
-                });
-                async move {
-                    if let Some(committing) = committing {
-                        let _ = committing.await;
-                    }
-                }
-                .boxed()
-            }));
-        }
         tasks.supervise_until_done("write-back", weak.clone(), Filesystem::run_write_back);
         tasks.supervise_until_done("release-unlinked", weak, Filesystem::run_release_unlinked);
         filesystem
@@ -284,12 +290,12 @@ impl<C: Cluster> Filesystem<C> {
         let committed = self.commit_all().await;
         self.commit_access_times(true).await;
         self.release_unlinked().await;
-        committed.and(self.take_failure_of_changes())
+        committed.and(self.take_refusal())
     }
 
     /// Commits all changes and written bytes, and returns the first failure. Programs are still told of theirs.
     pub async fn commit_all(&self) -> Result<(), FsError> {
-        let changes = self.drain_changes().await;
+        let journal = self.commit_journal().await;
         let commit = |node| async move { self.commit(&node, Scope::Everything).await }.boxed();
         // Collected, because the compiler cannot show that a stream with this closure may pass between threads.
         let commits: Vec<_> = self.dirty.nodes().into_iter().map(commit).collect();
@@ -297,21 +303,10 @@ impl<C: Cluster> Filesystem<C> {
             .buffer_unordered(CONCURRENT_COMMITS_MAX)
             .collect::<Vec<_>>()
             .await;
-        let names = self.commit_names_before(Instant::now()).await;
-        changes
-            .and(results.into_iter().collect::<Result<(), FsError>>())
-            .and(names)
+        journal.and(results.into_iter().collect())
     }
 
-    /// Commits the names of files that were created before `time`.
-    async fn commit_names_before(&self, time: Instant) -> Result<(), FsError> {
-        match self.cluster.held_names(HeldNames::Before(time)) {
-            none if none.is_empty() => Ok(()),
-            held => self.cluster.commit_names(held).await,
-        }
-    }
-
-    /// Commits files that have been dirty, or without their name, for longer than [`FsOptions::dirty_age_ms`]. Returns when
+    /// Commits entries of the journal and dirty bytes that are older than [`FsOptions::dirty_age_ms`]. Returns when
     /// the filesystem is dropped.
     async fn run_write_back(filesystem: Weak<Filesystem<C>>) {
         let Some(mut ticks) = Ticks::new(filesystem) else {
@@ -326,9 +321,7 @@ impl<C: Cluster> Filesystem<C> {
                 }
             }
             if let Some(old) = Instant::now().checked_sub(dirty_age) {
-                // A name that is refused fails the handles of its file.
-                let _ = filesystem.commit_names_before(old).await;
-                filesystem.commit_old_changes(old).await;
+                filesystem.commit_old_entries(old).await;
             }
             filesystem.commit_access_times(false).await;
         }
@@ -354,12 +347,7 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Queries the cluster; ends early if the caller is interrupted.
-    pub async fn ask<A>(&self, query: TypedQuery<A>) -> Result<A, FsError> {
-        interruptible(self.cluster.ask(query)).await
-    }
-
-    /// Sends a command without content and updates the attributes of open files.
+    /// Makes a change without content: here alone if it can be held back, else in the cluster.
     async fn mutate(&self, operation: Operation) -> Result<Outcome, FsError> {
         if let Some(outcome) = self.hold_back(&operation) {
             return Ok(outcome);
@@ -379,8 +367,8 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Sends `command`, whose chunks `stored` were put before, and updates the attributes of open files.
     async fn mutate_all(&self, command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
-        self.drain_changes().await?;
-        let outcome = interruptible(self.cluster.mutate(command, stored)).await?;
+        self.make_way_for_all(&command.operations).await?;
+        let outcome = interruptible(self.send_command(command, stored, 0)).await?;
         self.update_open_files(&outcome.touched);
         Ok(outcome)
     }

@@ -11,7 +11,7 @@ use quorumfs_proto::{
 };
 
 use super::unlinked::UnlinkedBy;
-use super::{Cluster, Durability, Filesystem, ThreadId};
+use super::{Cluster, Filesystem, ThreadId};
 use crate::handles::Scope;
 
 /// The directories that a rename moved.
@@ -133,10 +133,9 @@ impl<C: Cluster> Filesystem<C> {
             name: Name::new(name.to_vec())?,
             existing: IfExists::Refuse,
         };
-        let outcome = match (self.hold_back_after_writes(inode, &link), self.open.find(inode)) {
-            (Some(outcome), _) => outcome,
-            (None, Some(node)) => self.commit_with(&node, link).await?,
-            (None, None) => self.mutate(link).await?,
+        let outcome = match self.open.find(inode).filter(|node| !self.hold_back_content(node)) {
+            Some(node) => self.commit_with(&node, link).await?,
+            None => self.mutate(link).await?,
         };
         self.recent_lookups.add(inode);
         match outcome.attributes_of(inode) {
@@ -233,13 +232,10 @@ impl<C: Cluster> Filesystem<C> {
         let Ok(attributes) = self.ask(Query::lookup(parent, name)).await else {
             return; // The rename reports the error.
         };
-        let Some(node) = self.open.find(attributes.inode) else {
-            return;
-        };
-        match self.options.durability {
-            Durability::Close => drop(self.commit(&node, Scope::Everything).await),
-            // The rename comes after it.
-            Durability::Fsync => drop(self.queue_content(&node)),
+        if let Some(node) = self.open.find(attributes.inode)
+            && !self.hold_back_content(&node)
+        {
+            let _recorded = self.commit(&node, Scope::Everything).await;
         }
     }
 

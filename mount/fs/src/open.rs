@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorumfs_client::HeldNames;
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
@@ -191,13 +190,6 @@ impl<C: Cluster> Filesystem<C> {
             gid: new.gid,
         };
         let lists = self.inherit_permissions(parent, &mut inode, new.umask).await?;
-        if lists.is_empty()
-            && let Some(attributes) = self.cluster.create_held(parent, &entry_name, &inode)
-        {
-            self.recent_lookups.add(attributes.inode);
-            let opened = self.open_created(&attributes, flags);
-            return Ok((attributes, opened));
-        }
         let create = Operation::Create {
             parent: Target::Inode(parent),
             name: entry_name,
@@ -208,6 +200,11 @@ impl<C: Cluster> Filesystem<C> {
         // Another mount may unlink the file before it is acquired here.
         let _pending = self.unlinked.begin_call();
         let made = loop {
+            if lists.is_empty()
+                && let Some(held) = self.hold_back_until_close(&create)
+            {
+                break Ok(held);
+            }
             match self.mutate_with(create.clone(), &lists).await {
                 Err(FsError::Exists) if !flags.exclusive => {}
                 made => break made,
@@ -244,46 +241,25 @@ impl<C: Cluster> Filesystem<C> {
         self.opened(node, flags, None)
     }
 
-    /// Handles the close of a descriptor: commits the written bytes. With `durability=fsync` their commit is queued, except
-    /// below a quota, and where other mounts would see an empty file until then.
+    /// Handles the close of a descriptor: commits the written bytes, unless the journal takes them.
     ///
     /// # Errors
     /// The failure of an earlier commit, if it has not been reported to this handle.
     pub async fn flush(self: &Arc<Self>, handle: Handle) -> Result<(), FsError> {
         let file = self.file_of_request(handle)?;
+        let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
         if !file.flags.write {
-            return match self.options.durability {
-                Durability::Close => self.cluster.commit_names(vec![file.node.inode]).await,
-                Durability::Fsync => Ok(()),
+            // It may have created the file.
+            return match is_strict && self.follows_journal(node.inode) {
+                true => self.commit_journal().await.and(file.take_failure()),
+                false => Ok(()),
             };
         }
-        // A program must learn that a quota refuses what it wrote.
-        let has_quota = || {
-            let state = file.node.state.lock();
-            state.committed.as_ref().is_some_and(Attributes::has_quota)
+        let committed = match self.hold_back_content(node) {
+            true => Ok(()),
+            false => self.commit(node, Scope::Everything).await,
         };
-        let may_wait = self.options.durability == Durability::Fsync;
-        if may_wait && !has_quota() && !self.shows_empty(&file.node) {
-            self.queue_close(&file.node);
-        } else {
-            // A failure is recorded for all handles, and so for this one.
-            let _recorded = self.commit(&file.node, Scope::Everything).await;
-        }
-        file.take_failure()
-    }
-
-    /// Whether other mounts find the file, and without the content that this one has written to it: its name was told when
-    /// somebody asked for it, or it was truncated.
-    fn shows_empty(&self, node: &OpenInode<C>) -> bool {
-        let is_empty = {
-            let state = node.state.lock();
-            !state.is_clean()
-                && state
-                    .committed
-                    .as_ref()
-                    .is_some_and(|committed| committed.size == 0)
-        };
-        is_empty && !self.cluster.is_held_back(node.inode)
+        file.take_failure().and(committed)
     }
 
     /// Commits all bytes that this mount has written to the file. When this returns, they are on f + 1 disks. There is
@@ -294,9 +270,7 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.file_of_request(handle)?;
         let committed = self.commit(&file.node, Scope::Everything).await;
-        file.take_failure()
-            .and(committed)
-            .and(self.take_failure_of_changes())
+        file.take_failure().and(committed).and(self.take_refusal())
     }
 
     /// Ends a handle, after its last descriptor is closed. Its locks count no more when this function returns, before the
@@ -326,12 +300,9 @@ impl<C: Cluster> Filesystem<C> {
                     .is_some_and(|committed| committed.links == 0),
             )
         };
-        if is_dirty {
-            // Bytes written through a mapping may arrive after the close.
-            match self.options.durability {
-                Durability::Close => self.commit_in_background(&file.node, Scope::Everything),
-                Durability::Fsync => self.queue_close(&file.node),
-            }
+        // Bytes written through a mapping may arrive after the close.
+        if is_dirty && !self.hold_back_content(&file.node) {
+            self.commit_in_background(&file.node, Scope::Everything);
         }
         self.open.release(&file.node);
         if is_unlinked && self.open.use_count(file.node.inode) == 0 {
@@ -340,14 +311,12 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Returns when the names in this directory are durable.
+    /// Returns when the names in this directory are durable, and with `durability=fsync` all other changes.
     ///
     /// # Errors
-    /// Why a file that was created in it did not get its name.
+    /// Why one of them did not take effect.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
-        self.drain_changes().await?;
-        let held = self.cluster.held_names(HeldNames::In(inode));
-        self.cluster.commit_names(held).await?;
-        self.take_failure_of_changes()
+        self.make_way_for(inode).await?;
+        self.take_refusal()
     }
 }

@@ -99,7 +99,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         // The cluster is asked without the lock, which a recall takes.
         let committed = node.state.lock().committed.clone();
-        let is_leased = committed.is_none_or(|committed| !self.cluster.lease_on(&committed).is_zero());
+        let is_leased = committed.is_none_or(|committed| !self.lease_on(&committed).is_zero());
         if is_leased || std::mem::replace(&mut node.state.lock().pages_expire, true) {
             return;
         }

@@ -138,7 +138,7 @@ impl<C: Cluster> Filesystem<C> {
         file.failure()?;
         let node = &file.node;
         let destination = self.make_excess_directories(destination).await?;
-        self.drain_changes().await?;
+        self.commit_journal().await?;
         let outcome = {
             let _lock = lock_after_append(node).await?;
             let last = self.seal(node, Scope::Everything);

@@ -69,21 +69,19 @@ pub struct FuseEdge<C: Cluster> {
     pub(super) payloads: WaitingPayloads,
 }
 
-/// The leases of the filesystem's session. Weak, because the filesystem's cluster knows the edge.
+/// The leases of the filesystem's session. Weak, because the filesystem knows the edge.
 struct Leases<C: Cluster>(Weak<Filesystem<C>>);
 
 impl<C: Cluster> KernelLeases for Leases<C> {
     fn on_attributes(&self, attributes: &Attributes) -> Duration {
         let filesystem = self.0.upgrade();
-        filesystem.map_or(Duration::ZERO, |filesystem| {
-            filesystem.cluster().lease_on(attributes)
-        })
+        filesystem.map_or(Duration::ZERO, |filesystem| filesystem.lease_on(attributes))
     }
 
     fn on_name(&self, parent: InodeNumber, name: &Name, inode: (InodeNumber, FileKind)) -> Duration {
         let filesystem = self.0.upgrade();
         filesystem.map_or(Duration::ZERO, |filesystem| {
-            filesystem.cluster().lease_on_name(parent, name, inode)
+            filesystem.lease_on_name(parent, name, inode)
         })
     }
 }
@@ -114,13 +112,6 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
     fn forget_all(&self) -> BoxFuture<'static, bool> {
         let (caches, places) = (Arc::clone(&self.view.caches), Arc::clone(&self.view.places));
         caches.forget_all(places, Arc::clone(&self.kernel)).boxed()
-    }
-
-    fn commit_all(&self) -> BoxFuture<'static, ()> {
-        let filesystem = self.filesystem.upgrade();
-        // In a task of its own: a commit must not be dropped half way.
-        let committing = quorumfs_tasks::spawn(async move { filesystem?.commit_all().await.ok() });
-        committing.map(drop).boxed()
     }
 }
 
@@ -159,7 +150,7 @@ impl<C: Cluster> FuseEdge<C> {
     /// names and attributes.
     pub(super) fn attach_notices(&self, notices: Notices) {
         let (inodes, notices) = (self.view.inodes, Arc::new(notices));
-        self.filesystem.cluster().take_leases(Box::new(KernelHolder {
+        self.filesystem.share_leases_with(Box::new(KernelHolder {
             filesystem: Arc::downgrade(&self.filesystem),
             view: self.view.clone(),
             kernel: Arc::clone(&notices),

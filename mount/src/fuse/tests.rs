@@ -35,7 +35,7 @@ use quorumfs_tests::environment::HANG;
 use super::{FuseEdge, serve_kernel};
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::{Access, Stacking};
-use quorumfs_fs::{Durability, Filesystem, FsOptions, HoldsNames, Leased};
+use quorumfs_fs::{Durability, Filesystem, FsOptions};
 use quorumfs_memory::{Connection, MemoryCluster};
 
 /// A test that hangs in its own mount could never be ended: after this time the mount is torn down. Enough for thousands
@@ -45,7 +45,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 pub(crate) struct TestMount {
     directory: tempfile::TempDir,
     pub(crate) mounted: Mounted,
-    pub(crate) filesystem: Arc<Filesystem<HoldsNames<Leased<Connection>>>>,
+    pub(crate) filesystem: Arc<Filesystem<Connection>>,
     pub(crate) runtime: tokio::runtime::Runtime,
     /// Resolves when fuser's threads have ended; a test may take it.
     pub(crate) ended: Option<tokio::sync::oneshot::Receiver<io::Result<()>>>,
@@ -99,11 +99,7 @@ fn mount_as(cluster: &Arc<MemoryCluster>, session: u64, flags: MsFlags, options:
     let tasks = Arc::new(Tasks::default());
     let filesystem = {
         let _inside = runtime.enter();
-        Filesystem::new(
-            HoldsNames::new(Leased::new(cluster.connect(session))),
-            options,
-            &tasks,
-        )
+        Filesystem::with_leases(cluster.connect(session), options, &tasks)
     };
     let edge = FuseEdge::new(
         Arc::clone(&filesystem),

@@ -7,10 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt as _, TryFutureExt as _};
-use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder};
-use quorumfs_fs::{
-    Durability, Filesystem, FsOptions, Handle, HoldsNames, Leased, Order, Reader, WantedLock, WritePosition,
-};
+use quorumfs_client::{Client, ClientOptions, LeaseHolder};
+use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, Order, Reader, WantedLock, WritePosition};
 use quorumfs_machines::elapsed;
 use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, RenameMode};
 use quorumfs_proto::lease::RecalledInode;
@@ -22,7 +20,7 @@ use crate::calls::{blocking_call, call, note_commit};
 use crate::content;
 
 pub type Outcome<T = ()> = Result<T, FsError>;
-type Mounted = Filesystem<HoldsNames<Leased<Client>>>;
+type Mounted = Filesystem<Client>;
 
 /// The longest request of the kernel.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -50,13 +48,6 @@ impl LeaseHolder for NoKernel {
     fn forget_all(&self) -> BoxFuture<'static, bool> {
         ready(true).boxed()
     }
-
-    fn commit_all(&self) -> BoxFuture<'static, ()> {
-        let fs = self.0.upgrade();
-        quorumfs_tasks::spawn(async move { fs?.commit_all().await.ok() })
-            .map(drop)
-            .boxed()
-    }
 }
 
 impl Mount {
@@ -74,8 +65,8 @@ impl Mount {
             durability,
             ..FsOptions::default()
         };
-        let fs = Filesystem::new(HoldsNames::new(Leased::new(client.clone())), options, &tasks);
-        fs.cluster().take_leases(Box::new(NoKernel(Arc::downgrade(&fs))));
+        let fs = Filesystem::with_leases(client.clone(), options, &tasks);
+        fs.share_leases_with(Box::new(NoKernel(Arc::downgrade(&fs))));
         Mount {
             number: content::unique(),
             durability,

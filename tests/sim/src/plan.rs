@@ -109,7 +109,7 @@ impl Plan {
         } else {
             [&GENTLE[..], &ROUGH].concat()
         };
-        let durability = |_| one_of(&[Durability::Close, Durability::Close, Durability::Fsync]);
+        let durability = |_| one_of(&[Durability::Close, Durability::Fsync]);
         Plan {
             founders: one_of(&[3, 3, 3, 5]),
             mounts: (0..random_range(2..=3)).map(durability).collect(),

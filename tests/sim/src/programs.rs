@@ -19,7 +19,7 @@ pub type Work<'a> = LocalBoxFuture<'a, Outcome>;
 pub trait Program: Send + Sync {
     /// The file or directory that it works on.
     fn path(&self) -> &'static str;
-    /// Whether it uses what ends with a session: locks, and files that have no name any more, or none yet.
+    /// Whether it uses what ends with a session: locks, and files that have no name any more.
     fn needs_session(&self) -> bool {
         false
     }
@@ -34,11 +34,11 @@ pub trait Program: Send + Sync {
 /// Chooses the programs of a storm.
 pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
     let mut all: Vec<Box<dyn Program>> = vec![
-        Box::new(Register::new(Held::AsOwner)),
-        Box::new(Register::new(Held::InPlace)),
-        Box::new(Register::new(Held::ByName)),
+        Box::new(Register::new(Held::AsOwner, plan.is_gentle)),
+        Box::new(Register::new(Held::InPlace, plan.is_gentle)),
+        Box::new(Register::new(Held::ByName, plan.is_gentle)),
         Box::new(appends::Appends::default()),
-        Box::new(races::Races::default()),
+        Box::new(races::Races::new(plan.is_gentle)),
         Box::new(counter::Counter::default()),
         Box::new(diaries::Diaries::new(
             plan.has(Fault::FullDisks) || plan.has(Fault::MountLongAway),

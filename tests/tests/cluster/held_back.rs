@@ -57,12 +57,14 @@ fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
         file
     };
     let known = make(FILES);
+    directory.sync_all().expect("fsync");
+    // It gets a write lease.
     known.sync_all().expect("fsync");
     let files: Vec<File> = (0..FILES).map(make).collect();
     for slot in &followers {
         cluster.signal(*slot, Signal::SIGSTOP);
     }
-    // The others may be committed by now. This close is not, and needs no lease to be held back.
+    // The others may be committed by now. This close is not.
     known.write_all_at(b"y", 0).expect("write");
     drop(known);
     // The second one begins when all that was under way has been waited for as long as a call may take.

@@ -165,12 +165,6 @@ fn call(random: &mut Random) -> Call {
     }
 }
 
-/// Makes what was written durable, and so visible to other mounts, with `durability=fsync` too.
-fn sync(file: File) -> io::Result<()> {
-    file.sync_all()?;
-    posix::close(file)
-}
-
 /// What a program learns from a call.
 fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
     let path = |at: &str| root.join(at);
@@ -190,12 +184,12 @@ fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
                 false => options.create(true).open(path(at)),
             }?;
             file.write_all_at(bytes, *offset)?;
-            sync(file).map(nothing)
+            posix::close(file).map(nothing)
         }
         Call::Append { at, bytes } => {
             let mut file = OpenOptions::new().append(true).open(path(at))?;
             file.write_all(bytes)?;
-            sync(file).map(nothing)
+            posix::close(file).map(nothing)
         }
         Call::Truncate { at, size } => existing(at)?.set_len(*size).map(nothing),
         Call::Allocate {
@@ -207,7 +201,6 @@ fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
         Call::Read { at } => fs::read(path(at)),
         Call::Copy { from, to } => {
             let bytes = fs::copy(path(from), path(to))?;
-            sync(File::open(path(to))?)?;
             Ok(bytes.to_le_bytes().to_vec())
         }
         Call::MakeDirectory { at } => fs::create_dir(path(at)).map(nothing),

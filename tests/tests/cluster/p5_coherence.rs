@@ -4,7 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
-use quorumfs_tests::together::{Visible, change_and_look, meanwhile};
+use quorumfs_tests::together::{change_and_look, meanwhile};
 use quorumfs_tests::{Cluster, Sandbox};
 
 #[test]
@@ -12,10 +12,7 @@ fn p5_what_one_mount_did_the_other_sees_at_once() {
     let sandbox = Sandbox::light("p5-two-mounts");
     let cluster = Cluster::start(&sandbox);
     let mounts = [cluster.mount(), cluster.mount()];
-    change_and_look(
-        [mounts[0].directory(), mounts[1].directory()],
-        Visible::AfterClose,
-    );
+    change_and_look([mounts[0].directory(), mounts[1].directory()]);
     mounts.into_iter().for_each(|mount| mount.unmount());
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_client::{LeaseHolder, NameHolder};
+use quorumfs_client::{JournalHolder, LeaseHolder};
 use quorumfs_leases::Time;
 use quorumfs_leases::holder::WriteLeases;
 use quorumfs_leases::shown::ShownInodes;
@@ -41,7 +41,7 @@ pub(crate) struct OpenRecall {
 pub(crate) struct Leases {
     table: Mutex<LeaseTable>,
     holders: Mutex<BTreeMap<SessionId, Box<dyn LeaseHolder>>>,
-    name_holders: Mutex<BTreeMap<SessionId, Box<dyn NameHolder>>>,
+    journals: Mutex<BTreeMap<SessionId, Box<dyn JournalHolder>>>,
     writes: Mutex<BTreeMap<SessionId, WriteLeases>>,
     began: Instant,
 }
@@ -59,7 +59,7 @@ impl Default for Leases {
         Leases {
             table: Mutex::new(table),
             holders: Mutex::default(),
-            name_holders: Mutex::default(),
+            journals: Mutex::default(),
             writes: Mutex::default(),
             began: Instant::now(),
         }
@@ -83,38 +83,45 @@ impl Leases {
             .collect()
     }
 
-    pub(crate) fn take_writes(&self, session: SessionId, holder: Box<dyn NameHolder>) {
-        self.name_holders.lock().insert(session, holder);
+    /// Ends the leases of `session` without a recall.
+    pub(crate) fn lapse(&self, session: SessionId) -> BoxFuture<'static, bool> {
+        self.table.lock().close(session, self.began.elapsed());
+        self.writes.lock().entry(session).and_modify(WriteLeases::clear);
+        self.holders.lock()[&session].forget_all()
+    }
+
+    pub(crate) fn take_writes(&self, session: SessionId, holder: Box<dyn JournalHolder>) {
+        self.journals.lock().insert(session, holder);
         self.writes.lock().insert(session, WriteLeases::default());
     }
 
     /// Returns what `session` holds back.
     pub(crate) fn holding(&self, session: SessionId) -> Holding {
-        match self.name_holders.lock().get(&session) {
+        match self.journals.lock().get(&session) {
             None => Holding::Nothing,
             Some(holder) if holder.holds_all_changes() => Holding::AllChanges,
             Some(_) => Holding::NewFiles,
         }
     }
 
-    pub(crate) fn writes(&self, session: SessionId, directory: InodeNumber) -> bool {
+    pub(crate) fn writes(&self, session: SessionId, inode: InodeNumber) -> bool {
         let mut writes = self.writes.lock();
         let own = writes.get_mut(&session);
-        own.is_some_and(|own| own.use_for(LEASE_NUMBER, directory, self.began.elapsed()))
+        own.is_some_and(|own| own.use_for(LEASE_NUMBER, inode, self.began.elapsed()))
     }
 
-    pub(crate) fn grant_write(&self, session: SessionId, directory: InodeNumber, as_of: u64) {
+    pub(crate) fn grant_write(&self, session: SessionId, inode: InodeNumber, as_of: u64) {
         let now = self.began.elapsed();
         // Both locks, so that no recall comes in between.
         let (mut writes, mut table) = (self.writes.lock(), self.table.lock());
         if let Some(own) = writes.get_mut(&session)
-            && table.grant_write(session, directory, as_of, now)
+            && table.grant_write(session, inode, as_of, now)
         {
-            own.granted(LEASE_NUMBER, &[directory.0], table.next_recall(), now);
+            own.granted(LEASE_NUMBER, &[inode.0], table.next_recall(), now);
         }
     }
 
-    /// Waits until no other session can hold back names in what a command of `session` needs.
+    /// Waits until no other session can hold back changes of what a command of `session` needs.
     pub(crate) async fn begin_call(&self, session: SessionId, needed: &ShownInodes) {
         self.table.lock().begin_call(session, &listed(needed));
         self.recall_writes(session, needed).await;
@@ -128,7 +135,7 @@ impl Leases {
         self.table.lock().may_lack_names(as_of)
     }
 
-    /// Waits until no other session can hold back names in `shown`. Returns whether there was one.
+    /// Waits until no other session can hold back changes of `shown`. Returns whether there was one.
     pub(crate) async fn recall_writes(&self, session: SessionId, shown: &ShownInodes) -> bool {
         let mut has_waited = false;
         loop {
@@ -140,15 +147,14 @@ impl Leases {
             }
             has_waited = true;
             for (holder, recall) in recalls {
-                let RecallScope::Writes(directories) = &recall.scope else {
+                let RecallScope::Writes(inodes) = &recall.scope else {
                     unreachable!("no other was asked for");
                 };
                 let released = match self.writes.lock().get_mut(&holder) {
-                    Some(own) => own.recalled(recall.number, directories, now),
+                    Some(own) => own.recalled(recall.number, inodes, now),
                     None => Vec::new(),
                 };
-                let given_up = [&directories[..], &released[..]].concat();
-                let committed = self.name_holders.lock()[&holder].commit_names_in(&given_up);
+                let committed = self.journals.lock()[&holder].commit();
                 committed.await;
                 self.table.lock().returned(holder, recall.number, &released);
             }

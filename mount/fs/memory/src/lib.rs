@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_client::{
-    Cluster, Covered, FreshContent, LeaseHolder, LockHandler, NameHolder, UnlinkedHandler,
+    Cluster, Covered, FreshContent, JournalHolder, LeaseHolder, LockHandler, UnlinkedHandler,
 };
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{WantedWrites, directory_of_query};
@@ -351,6 +351,11 @@ impl MemoryCluster {
         }
     }
 
+    /// Lets the leases of a session lapse, as when its mount is stopped for some seconds. It gets new ones afterwards.
+    pub async fn lapse(&self, session: u64) {
+        self.leases.lapse(SessionId(session)).await;
+    }
+
     /// Ends the session, as the leader does when it has not heard of it for long.
     pub fn end_session(&self, session: u64) {
         let mut state = self.state.lock();
@@ -470,7 +475,7 @@ impl Cluster for Connection {
         self.cluster.leases.take(self.session(), holder);
     }
 
-    fn take_writes(&self, holder: Box<dyn NameHolder>) {
+    fn take_writes(&self, holder: Box<dyn JournalHolder>) {
         self.cluster.leases.take_writes(self.session(), holder);
     }
 

@@ -153,14 +153,7 @@ impl LeaseView {
                 let has_none = self.attributes.get(inode)?.xattr_count == 0;
                 has_none.then(|| Ok(Answer::XattrNames(Vec::new())))
             }
-            Query::Resolve { .. }
-            | Query::ReadLink { .. }
-            | Query::Extents { .. }
-            | Query::Locks { .. }
-            | Query::Quotas { .. }
-            | Query::PathLocks { .. }
-            | Query::Past(_)
-            | Query::Space => None,
+            _ => None,
         }
     }
 
@@ -213,19 +206,6 @@ impl LeaseView {
             ),
             _ => {}
         }
-    }
-
-    /// Returns the attributes of `directory` if it is certain under `lease` that `name` does not exist in it.
-    pub fn free_name(
-        &mut self,
-        lease: LeaseNumber,
-        directory: InodeNumber,
-        name: &Name,
-    ) -> Option<Attributes> {
-        let is_free =
-            self.switch_to(lease) && self.directories.get_mut(&directory)?.get(name) == NameState::Absent;
-        let attributes = self.attributes.get(&directory).filter(|_| is_free)?;
-        (attributes.links > 0).then(|| attributes.clone())
     }
 
     fn page(
@@ -332,6 +312,11 @@ impl LeaseView {
             NameState::Present(inode, _) => Some(inode),
             NameState::Absent | NameState::Unknown => None,
         }
+    }
+
+    /// Forgets the attributes of an inode, and keeps the names in it.
+    pub fn forget_attributes(&mut self, inode: InodeNumber) {
+        self.attributes.remove(&inode);
     }
 
     /// Forgets everything about an inode.

@@ -34,8 +34,8 @@ pub enum NameChange {
 }
 
 impl Effects {
-    /// Returns the effects of `command`; without those of its operations that were held back, if they are in the cache.
-    pub fn of(command: &Command, has_held: bool) -> Effects {
+    /// Returns the effects of `command`, without those of changes that were held back: they are in the cache.
+    pub fn of(command: &Command) -> Effects {
         let mut effects = Effects {
             names: Vec::new(),
             inodes: Vec::new(),
@@ -43,13 +43,11 @@ impl Effects {
             held: Vec::new(),
             in_created: false,
         };
-        let mut is_held = false;
-        for (at, operation) in command.operations.iter().enumerate() {
-            match is_held {
+        for (at, (held, operation)) in command.with_held_back().enumerate() {
+            match held.is_some() && operation.written_file().is_none() {
                 true => effects.held.push(at),
                 false => effects.add(at, operation),
             }
-            is_held = has_held && matches!(operation, Operation::HeldBack { .. });
         }
         effects
     }

@@ -95,16 +95,15 @@ async fn a_commit_that_makes_room_does_not_split_an_append() {
 }
 
 #[tokio::test]
-async fn a_queued_close_does_not_split_an_append() {
+async fn a_close_of_another_program_does_not_split_an_append() {
     let options = FsOptions {
         durability: Durability::Fsync,
         ..without_commits_by_age()
     };
     // As for a write(2), whose length the mount sees.
     in_two_parts(options, Some(SECOND_PART_BYTES), async |fs, log| {
-        // Another program closes the same file.
-        let closing = append_to(fs, log).await;
-        fs.flush(closing).await.unwrap();
+        let (closing, fs) = (append_to(fs, log).await, Arc::clone(fs));
+        tokio::spawn(async move { fs.flush(closing).await.unwrap() });
     })
     .await;
 }
@@ -126,7 +125,6 @@ async fn a_second_part_waits_for_queued_closes_and_is_not_split_by_them() {
     write(&fs, own, 0, first).await;
     let slow = cluster.put_gate.write().await;
     fs.flush(data).await.unwrap();
-    fs.flush(own).await.unwrap();
     let appending = tokio::spawn({
         let (fs, second) = (Arc::clone(&fs), second.to_vec());
         async move { write(&fs, own, 0, &second).await }

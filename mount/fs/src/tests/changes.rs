@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use quorumfs_client::Cluster as _;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, RenameMode, SetTime};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SymlinkTarget, Timestamp};
@@ -67,15 +66,15 @@ async fn a_tree_is_made_and_removed_in_a_few_commands() {
             renamed.await.unwrap();
         }
         made.push((name, directory));
-        // Inodes are made in advance by a task.
+        // Numbers are reserved by a task.
         for _ in 0..20 {
             tokio::task::yield_now().await;
         }
     }
     fs.fsync_directory(top).await.unwrap();
     let for_making = commands() - before;
-    // 930 changes; one command for 120 of them, one for 256 inodes, and a few for what comes before there are enough.
-    assert!(for_making < 60, "{for_making} commands");
+    // 930 changes; one command for 120 of them, and a few for what comes before there are enough.
+    assert!(for_making < 30, "{for_making} commands");
 
     let before = commands();
     for (name, directory) in made {
@@ -120,6 +119,7 @@ struct Place {
 enum Change {
     MakeDirectory,
     Create { bytes: usize },
+    Overwrite { bytes: usize },
     Symlink,
     Link { to: Place },
     Rename { to: Place, mode: RenameMode },
@@ -143,6 +143,7 @@ fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
         3 => Just(Change::MakeDirectory),
         6 => (0..300_usize).prop_map(|bytes| Change::Create { bytes }),
+        4 => (1..600_usize).prop_map(|bytes| Change::Overwrite { bytes }),
         1 => Just(Change::Symlink),
         2 => place().prop_map(|to| Change::Link { to }),
         5 => (place(), mode).prop_map(|(to, mode)| Change::Rename { to, mode }),
@@ -196,6 +197,11 @@ async fn make(fs: &Mount, at: Place, change: &Change) -> Result<(), FsError> {
                 write(fs, opened.handle, &pattern(*bytes, 3)).await;
             }
             close(fs, opened.handle).await
+        }
+        Change::Overwrite { bytes } => {
+            let handle = fs.open(found?.inode, read_write()).await?.handle;
+            write(fs, handle, &pattern(*bytes, 3)).await;
+            close(fs, handle).await
         }
         Change::Link { to } => {
             let to_parent = directory(fs, to.directory).await?;
@@ -308,7 +314,7 @@ async fn is_like_strict(steps: Vec<(usize, Place, Change, bool)>) {
     }
     for fs in &mounts {
         fs.flush_all().await.unwrap();
-        assert!(!fs.cluster().must_commit_for(&quorumfs_proto::Query::Space));
+        assert!(fs.leased.lock().journal.is_empty());
         assert_eq!(tree(fs).await, expected, "after everything is committed");
     }
 }

@@ -2,7 +2,9 @@
 
 use quorumfs_proto::FsError;
 
-use super::support::{close, create, mount_with, pattern, read_write, without_commits_by_age, write};
+use super::support::{
+    close, create, create_with, mount_with, pattern, read_write, without_commits_by_age, write,
+};
 use crate::{Durability, FsOptions};
 use quorumfs_memory::MemoryCluster;
 
@@ -48,11 +50,8 @@ async fn a_sync_tells_what_earlier_closes_of_other_files_have_lost() {
         ..without_commits_by_age()
     };
     let fs = mount_with(&cluster, 1, options);
-    let (_, lost) = create(&fs, "lost").await;
+    let (_, lost) = create_with(&fs, "lost", b"old").await;
     let (_, other) = create(&fs, "other").await;
-    // Others would see an empty file, so its first close waits.
-    write(&fs, lost, 0, b"old").await;
-    assert_eq!(fs.fsync(lost).await, Ok(()));
     write(&fs, lost, 0, &pattern(100_000, 1)).await;
     *cluster.put_fault.lock() = Some(FsError::QuotaExceeded);
     // The close does not wait for the cluster, so it cannot tell.

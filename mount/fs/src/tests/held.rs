@@ -1,32 +1,27 @@
 //! New files whose names are held back: what they cost, and that nobody can tell.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
-use quorumfs_client::{Cluster as _, HeldNames};
 use quorumfs_memory::{Connection, MemoryCluster};
 use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, SetTime};
 use quorumfs_proto::{FsError, InodeNumber, Timestamp};
 
 use super::support::{ROOT, pattern, read_write, without_commits_by_age};
-use crate::{
-    Durability, Filesystem, FsOptions, Handle, HoldsNames, Leased, OpenFlags, Order, Reader, WritePosition,
-};
+use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, Order, Reader, WritePosition};
 
-pub(super) type Mount = Arc<Filesystem<HoldsNames<Leased<Connection>>>>;
+pub(super) type Mount = Arc<Filesystem<Connection>>;
 
 fn mount(cluster: &Arc<MemoryCluster>, session: u64) -> Mount {
     mount_with(cluster, session, Durability::Close)
 }
 
 pub(super) fn mount_with(cluster: &Arc<MemoryCluster>, session: u64, durability: Durability) -> Mount {
-    let leased = HoldsNames::new(Leased::new(cluster.connect(session)));
     let options = FsOptions {
         durability,
         ..without_commits_by_age()
     };
-    Filesystem::new(leased, options, &Arc::default())
+    Filesystem::with_leases(cluster.connect(session), options, &Arc::default())
 }
 
 pub(super) async fn create(mount: &Mount, parent: InodeNumber, name: &str) -> (InodeNumber, Handle) {
@@ -62,9 +57,9 @@ pub(super) async fn close(mount: &Mount, handle: Handle) -> Result<(), FsError> 
     flushed
 }
 
-/// Returns the files whose names are held back.
-fn held(mount: &Mount) -> Vec<InodeNumber> {
-    mount.cluster().held_names(HeldNames::Before(Instant::now()))
+/// Whether the creation of `inode` is held back.
+fn is_held(mount: &Mount, inode: InodeNumber) -> bool {
+    mount.leased.lock().journal.is_private(inode)
 }
 
 /// Makes a directory and creates files in it until their names are held back.
@@ -81,7 +76,7 @@ pub(super) async fn directory_of(mount: &Mount, name: &str) -> InodeNumber {
         .unwrap();
     for number in 0.. {
         let (inode, handle) = create(mount, made.inode, &format!("first-{number}")).await;
-        let is_held = held(mount).contains(&inode) || mount.cluster().is_held_back(inode);
+        let is_held = is_held(mount, inode);
         close(mount, handle).await.unwrap();
         if is_held {
             return made.inode;
@@ -125,7 +120,7 @@ async fn an_extracted_file_takes_one_command() {
     let commands = cluster.commands.lock().len() - before;
     assert!(
         commands <= 21,
-        "{commands} commands for 20 files, and one that makes inodes"
+        "{commands} commands for 20 files, and one that reserves numbers"
     );
 
     let other = mount(&cluster, 2);
@@ -218,9 +213,9 @@ async fn a_synced_directory_has_all_names() {
     let fs = mount(&cluster, 1);
     let directory = directory_of(&fs, "d").await;
     let (inode, handle) = create(&fs, directory, "a").await;
-    assert_eq!(held(&fs), [inode]);
+    assert!(is_held(&fs, inode));
     fs.fsync_directory(directory).await.unwrap();
-    assert_eq!(held(&fs), []);
+    assert!(!is_held(&fs, inode));
     close(&fs, handle).await.unwrap();
 }
 

@@ -12,7 +12,8 @@ use quorumfs_proto::command::{AttributeChanges, Held, IfExists, NewInode, NewKin
 use quorumfs_proto::query::{Answer, EntryDetail};
 use quorumfs_proto::{ChunkId, Command, FsError, InodeNumber, Name, Operation, Outcome, Query, SessionId};
 
-use crate::Leased;
+use super::support::without_commits_by_age;
+use crate::Filesystem;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -76,6 +77,10 @@ impl Cluster for TimingOut {
     }
 }
 
+fn with_leases<C: Cluster>(cluster: C) -> Arc<Filesystem<C>> {
+    Filesystem::with_leases(cluster, without_commits_by_age(), &Arc::default())
+}
+
 fn chmod(inode: InodeNumber, mode: u16) -> Command {
     Command::single(Operation::SetAttributes {
         inode: Target::Inode(inode),
@@ -88,7 +93,7 @@ fn chmod(inode: InodeNumber, mode: u16) -> Command {
 
 /// Returns the answer and the number of queries that it took.
 async fn counted<C: Cluster>(
-    leased: &Leased<C>,
+    leased: &Filesystem<C>,
     cluster: &MemoryCluster,
     query: Query,
 ) -> (Result<Answer, FsError>, u64) {
@@ -98,7 +103,7 @@ async fn counted<C: Cluster>(
 }
 
 /// Returns the root's mode and the number of queries that it took.
-async fn mode<C: Cluster>(leased: &Leased<C>, cluster: &MemoryCluster) -> (u16, u64) {
+async fn mode<C: Cluster>(leased: &Filesystem<C>, cluster: &MemoryCluster) -> (u16, u64) {
     match counted(leased, cluster, Query::Attributes { inode: ROOT }).await {
         (Ok(Answer::Attributes(attributes)), queries) => (attributes.mode, queries),
         other => panic!("{other:?}"),
@@ -113,13 +118,13 @@ async fn nothing_is_cached_from_a_timed_out_change_until_it_is_settled() {
         times_out: Arc::default(),
         unsettled: Arc::default(),
     };
-    let leased = Leased::new(timing_out.clone());
+    let leased = with_leases(timing_out.clone());
     assert_eq!(mode(&leased, &cluster).await, (0o755, 1));
     assert_eq!(mode(&leased, &cluster).await, (0o755, 0));
 
     timing_out.times_out.store(true, Ordering::SeqCst);
     assert_eq!(
-        leased.mutate(chmod(ROOT, 0o700), &[]).await,
+        leased.mutate_all(chmod(ROOT, 0o700), &[]).await,
         Err(FsError::TimedOut)
     );
     for _ in 0..3 {
@@ -179,9 +184,11 @@ fn create(parent: InodeNumber, text: &str, kind: NewKind) -> Command {
 #[tokio::test]
 async fn a_listing_answers_its_files_and_absent_names() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (Leased::new(cluster.connect(1)), Leased::new(cluster.connect(2)));
+    let (one, other) = (with_leases(cluster.connect(1)), with_leases(cluster.connect(2)));
     for text in ["a", "b", "c"] {
-        one.mutate(create(ROOT, text, NewKind::File), &[]).await.unwrap();
+        one.mutate_all(create(ROOT, text, NewKind::File), &[])
+            .await
+            .unwrap();
     }
     let (listed, queries) = counted(&other, &cluster, list(ROOT)).await;
     let Ok(Answer::Entries(page)) = &listed else {
@@ -200,14 +207,16 @@ async fn a_listing_answers_its_files_and_absent_names() {
     let absent = (Err(FsError::NotFound), 0);
     assert_eq!(counted(&other, &cluster, lookup(ROOT, "d")).await, absent);
 
-    one.mutate(create(ROOT, "d", NewKind::File), &[]).await.unwrap();
+    one.mutate_all(create(ROOT, "d", NewKind::File), &[])
+        .await
+        .unwrap();
     let (found, queries) = counted(&other, &cluster, lookup(ROOT, "d")).await;
     assert!(found.is_ok() && queries == 1, "{found:?}");
     assert_eq!(counted(&other, &cluster, lookup(ROOT, "e")).await, absent);
 }
 
 /// Answers a query; a listing to its end, because a page may have any number of entries.
-async fn whole_answer<C: Cluster>(cluster: &C, query: &Query) -> Result<Answer, FsError> {
+async fn whole_answer<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Result<Answer, FsError> {
     let mut answer = cluster.query(query.clone()).await?;
     while let (Query::ReadDirectory { inode, .. }, Answer::Entries(page)) = (query, &mut answer) {
         let Some(last) = page.entries.last().filter(|_| !page.end) else {
@@ -239,10 +248,10 @@ async fn what_one_session_changes_the_others_see_at_once() {
     const NAMES: u64 = 6;
     for seed in 1..=30u64 {
         let cluster = MemoryCluster::new();
-        let truth = cluster.connect(9);
-        let leased = [1, 2].map(|session| Leased::new(cluster.connect(session)));
+        let truth = super::support::mount(&cluster, 9);
+        let leased = [1, 2].map(|session| with_leases(cluster.connect(session)));
         let made = leased[0]
-            .mutate(create(ROOT, "directory", NewKind::Directory), &[])
+            .mutate_all(create(ROOT, "directory", NewKind::Directory), &[])
             .await;
         let directories = [ROOT, made.unwrap().touched.last().unwrap().inode];
         let mut state = seed;
@@ -280,7 +289,7 @@ async fn what_one_session_changes_the_others_see_at_once() {
             };
             if let Some(change) = change {
                 // A refusal changes nothing.
-                let _ = who.mutate(change, &[]).await;
+                let _ = who.mutate_all(change, &[]).await;
             }
             let query = match random(3) {
                 0 => list(parent),

@@ -2,6 +2,7 @@
 
 mod appends;
 mod changes;
+mod closes;
 mod create_race;
 mod failures;
 mod held;

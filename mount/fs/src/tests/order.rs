@@ -23,6 +23,7 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
     let fs = mount_with(&cluster, 1, options);
     let (data, data_handle) = create_with(&fs, "data", b"old").await;
     let (done, done_handle) = create_with(&fs, "done", b"old").await;
+    let before = cluster.commands.lock().len();
     let slow = cluster.put_gate.write().await;
     write(&fs, data_handle, 0, &pattern(3 * MIB as usize, 1)).await;
     close(&fs, data_handle).await;
@@ -41,21 +42,26 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
                 uid: 0,
                 gid: 0,
             };
+            // Its name was not looked up, so it is not held back.
             fs.make_node(ROOT, b"directory", inode, 0).await
         }
     });
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!directory.is_finished(), "it overtakes earlier closes");
-    let other = mount(&cluster, 2);
-    assert_eq!(other.lookup(ROOT, b"done").await.unwrap().size, 3);
+    assert_eq!(
+        cluster.commands.lock().len(),
+        before,
+        "nothing overtakes the first close"
+    );
     drop(slow);
     directory.await.unwrap().unwrap();
     let order: Vec<&str> = cluster
         .commands
         .lock()
         .iter()
-        .skip(4)
+        .skip(before)
         .flat_map(|command| &command.operations)
+        .filter(|operation| !matches!(operation, Operation::HeldBackWrite { .. }))
         .map(|operation| match operation {
             Operation::Write { inode, .. } if *inode == Target::Inode(done) => "done",
             Operation::Write { .. } => "data",
@@ -64,6 +70,7 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
         })
         .collect();
     assert_eq!(order, ["data", "done", "data", "directory"]);
+    let other = mount(&cluster, 2);
     assert_eq!(contents(&other, "done").await, b"done");
     assert!(contents(&other, "data").await.starts_with(b"again"));
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorumfs_proto::command::Privileges;
 use quorumfs_proto::{InodeNumber, Operation};
 
-use crate::{Filesystem, FsOptions, Handle, OpenFlags, Order, Reader, WritePosition};
+use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, Order, Reader, WritePosition};
 use quorumfs_memory::{Connection, MemoryCluster};
 
 pub(crate) const ROOT: InodeNumber = InodeNumber::ROOT;
@@ -66,7 +66,11 @@ pub(crate) fn mount_with(
     session: u64,
     options: FsOptions,
 ) -> Arc<Filesystem<Connection>> {
-    Filesystem::new(cluster.connect(session), options, &Arc::default())
+    match options.durability {
+        Durability::Close => Filesystem::new(cluster.connect(session), options, &Arc::default()),
+        // Without leases nothing is held back.
+        Durability::Fsync => Filesystem::with_leases(cluster.connect(session), options, &Arc::default()),
+    }
 }
 
 /// Options without commits by age.
@@ -90,13 +94,14 @@ pub(crate) async fn create(fs: &Arc<Filesystem<Connection>>, name: &str) -> (Ino
     (attributes.inode, opened.handle)
 }
 
-/// Creates a file that every mount sees with `content`, so that with `durability=fsync` its closes do not wait.
+/// Creates a file with `content` and a write lease, so that with `durability=fsync` its closes do not wait.
 pub(crate) async fn create_with(
     fs: &Arc<Filesystem<Connection>>,
     name: &str,
     content: &[u8],
 ) -> (InodeNumber, Handle) {
     let (inode, handle) = create(fs, name).await;
+    fs.fsync(handle).await.unwrap();
     write(fs, handle, 0, content).await;
     fs.fsync(handle).await.unwrap();
     (inode, handle)

@@ -16,9 +16,9 @@ const ROOT: InodeNumber = InodeNumber::ROOT;
 /// while `calls` runs.
 fn meanwhile<Running: Future<Output = ()> + Send>(
     cluster: &Arc<MemoryCluster>,
-    other: &Arc<Filesystem<HoldsNames<Leased<Connection>>>>,
+    other: &Arc<Filesystem<Connection>>,
     runtime: &tokio::runtime::Runtime,
-    change: impl Fn(Arc<Filesystem<HoldsNames<Leased<Connection>>>>, u64) -> Running + Sync,
+    change: impl Fn(Arc<Filesystem<Connection>>, u64) -> Running + Sync,
     calls: impl FnOnce(),
 ) {
     let stopped = AtomicBool::new(false);
@@ -40,7 +40,7 @@ fn meanwhile<Running: Future<Output = ()> + Send>(
 }
 
 /// Makes `name` a file with `bytes`.
-async fn put(fs: &Arc<Filesystem<HoldsNames<Leased<Connection>>>>, name: &[u8], bytes: &[u8]) {
+async fn put(fs: &Arc<Filesystem<Connection>>, name: &[u8], bytes: &[u8]) {
     let flags = OpenFlags::from(libc::O_RDWR);
     let Ok((_, opened)) = fs.create(ROOT, name, 0o644, 0, 0, flags).await else {
         return; // It exists.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use nix::fcntl::{FallocateFlags, fallocate};
 use quorumfs_memory::MemoryCluster;
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_tests::together::{Visible, change_and_look};
+use quorumfs_tests::together::change_and_look;
 use quorumfs_tests::{Stopwatch, posix, process};
 
 use super::Mounting as _;
@@ -22,7 +22,7 @@ use super::Mounting as _;
 fn p5_what_one_mount_holds_back_the_other_sees_at_once() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount_holding_back(), cluster.mount_holding_back());
-    change_and_look([here.directory(), there.directory()], Visible::AfterFsync);
+    change_and_look([here.directory(), there.directory()]);
     here.unmount();
     there.unmount();
 }

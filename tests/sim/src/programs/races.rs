@@ -20,8 +20,18 @@ struct Round {
     winner: Option<u32>,
 }
 
-#[derive(Default)]
-pub struct Races(Mutex<BTreeMap<u64, Round>>);
+pub struct Races {
+    rounds: Mutex<BTreeMap<u64, Round>>,
+    /// Whether no mount is cut off or killed: then nobody can tell what it holds back.
+    keeps_leases: bool,
+}
+
+impl Races {
+    pub fn new(keeps_leases: bool) -> Races {
+        let rounds = Mutex::default();
+        Races { rounds, keeps_leases }
+    }
+}
 
 fn is_for_file(round: u64) -> bool {
     !round.is_multiple_of(3)
@@ -32,10 +42,6 @@ impl Program for Races {
         PATH
     }
 
-    fn needs_session(&self) -> bool {
-        true
-    }
-
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(mount.mkdir(PATH))
     }
@@ -43,13 +49,13 @@ impl Program for Races {
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             // What it holds back may be refused after it has returned.
-            if !mount.is_strict() {
+            if !mount.is_strict() && !self.keeps_leases {
                 return mount.list(PATH).await.map(drop);
             }
             let now_ms = elapsed().as_millis() as u64;
             let number = now_ms / ROUND_MS + 1;
             sleep_ms(number * ROUND_MS - now_ms).await;
-            self.0
+            self.rounds
                 .lock()
                 .entry(number)
                 .or_default()
@@ -60,14 +66,14 @@ impl Program for Races {
                 true => mount.create(&path, mount.number, 100).await,
                 false => mount.mkdir(&path).await,
             };
-            let mut rounds = self.0.lock();
+            let mut rounds = self.rounds.lock();
             let round = rounds.entry(number).or_default();
             match made {
                 Ok(()) => assert!(
                     round.winner.replace(mount.number).is_none(),
                     "P5: two mounts have made {path}"
                 ),
-                // The name was taken while this mount was away with it, or its session has ended.
+                // The name was taken while this mount was away with it.
                 Err(FsError::Io) if is_for_file(number) && round.runners.len() > 1 => {}
                 Err(FsError::Exists) => {
                     let at = round.runners.iter().position(|runner| *runner == mount.number);
@@ -85,7 +91,7 @@ impl Program for Races {
 
     fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            let (names, rounds) = (mount.list(PATH).await?, self.0.lock().clone());
+            let (names, rounds) = (mount.list(PATH).await?, self.rounds.lock().clone());
             for (number, round) in rounds {
                 let (Some(winner), path) = (round.winner, format!("{PATH}/{number}")) else {
                     continue;

@@ -31,15 +31,18 @@ pub struct Register {
     held: Held,
     length: usize,
     makes_snapshots: bool,
+    /// Whether no mount is cut off or killed: then nobody can tell what it holds back.
+    keeps_leases: bool,
     history: Mutex<History>,
 }
 
 impl Register {
-    pub fn new(held: Held) -> Register {
+    pub fn new(held: Held, keeps_leases: bool) -> Register {
         Register {
             held,
             length: some_length(),
             makes_snapshots: random_bool(0.3),
+            keeps_leases,
             history: Mutex::default(),
         }
     }
@@ -63,7 +66,7 @@ impl Register {
                 mount
                     .with_file(path, libc::O_WRONLY, async |file| {
                         file.write(value, self.length).await?;
-                        if mount.is_strict() {
+                        if mount.is_strict() || self.keeps_leases {
                             Ok(())
                         } else {
                             file.fsync().await
@@ -146,7 +149,7 @@ impl Program for Register {
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         // A rename that is held back may be refused after it has returned.
-        if random_bool(0.35) && (mount.is_strict() || self.held != Held::ByName) {
+        if random_bool(0.35) && (mount.is_strict() || self.keeps_leases || self.held != Held::ByName) {
             Box::pin(self.judged(self.write(mount)))
         } else if self.makes_snapshots && random_bool(0.1) {
             Box::pin(self.judged(self.read_in_snapshot(mount)))

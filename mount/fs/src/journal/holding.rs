@@ -1,0 +1,212 @@
+//! Which calls return before their commit, and which wait for the journal.
+//!
+//! With [`Durability::Fsync`] all that can be predicted is held back, and any other change waits for the whole journal. With
+//! [`Durability::Close`] the journal has only new files that are not closed yet, so that name, attributes and content are one command;
+//! other changes go out at once, unless they depend on it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorumfs_proto::command::Target;
+use quorumfs_proto::limits::RESERVED_INODES_MAX;
+use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
+
+use super::Entry;
+use super::prediction::{Known, predict};
+use crate::handles::{Closed, Scope};
+use crate::leased::Leased;
+use crate::{Cluster, Durability, Filesystem, OpenInode};
+
+/// As many entries as one command has room for: they are committed without waiting for more.
+const ENOUGH: u64 = 120;
+/// How long nothing is held back after an unmount was announced. It may fail, and then the mount goes on.
+const LEAVING_TIME: Duration = Duration::from_secs(5);
+
+/// Who waits for content in the journal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Waiting {
+    /// Nobody: its call returns.
+    Nobody,
+    /// Its call does.
+    Caller,
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Lets `operation` take effect here and appends it, if its call may return before the commit, and nobody else can tell.
+    pub(crate) fn hold_back(&self, operation: &Operation) -> Option<Outcome> {
+        let may_return = match (self.options.durability, operation) {
+            (Durability::Fsync, _) => true,
+            (Durability::Close, Operation::SetAttributes { inode, .. }) => {
+                self.leased.lock().journal.is_private(inode.number()?)
+            }
+            (Durability::Close, _) => false,
+        };
+        may_return.then(|| self.hold_back_until_close(operation))?
+    }
+
+    /// Like [`Filesystem::hold_back`], for the creation of a file that its caller has open from then on.
+    pub(crate) fn hold_back_until_close(&self, operation: &Operation) -> Option<Outcome> {
+        let (lease, now) = (self.lease_number()?, self.cluster.now());
+        let mut leased = self.leased.lock();
+        let Leased {
+            view,
+            changing,
+            journal,
+            numbers,
+            ..
+        } = &mut *leased;
+        let creates = matches!(operation, Operation::Create { .. });
+        if creates && numbers.begin_reserving() {
+            self.reserve_numbers();
+        }
+        if !journal.accepts(view, 0) {
+            return None;
+        }
+        let now = now.max(journal.last_at.plus_nanoseconds(1));
+        let known = Known {
+            view,
+            lease,
+            // Under the lock: a recall comes before, or finds the entry.
+            is_own: &|inode| journal.is_private(inode) || self.cluster.writes(inode),
+            is_changing: &|inode| changing.inodes.contains(&inode),
+            number: numbers.next().filter(|_| creates),
+            now,
+        };
+        let (outcome, change) = predict(known, operation)?;
+        if change.created.is_some() {
+            numbers.used();
+        }
+        journal.last_at = now;
+        journal.append(view, Entry::Change(Arc::new(change)));
+        let last = journal.last();
+        drop(leased);
+        if last.is_multiple_of(ENOUGH) && self.options.durability == Durability::Fsync {
+            drop(self.start_commits(last));
+        }
+        self.update_open_files(&outcome.touched);
+        Some(outcome)
+    }
+
+    fn reserve_numbers(&self) {
+        let Some(filesystem) = self.own.upgrade() else {
+            return;
+        };
+        quorumfs_tasks::spawn(async move {
+            let count = RESERVED_INODES_MAX;
+            let reserve = Command::single(Operation::ReserveInodes { count });
+            let outcome = filesystem.cluster.mutate(reserve, &[]).await;
+            let first = match outcome.as_ref().map(|outcome| &outcome.results[..]) {
+                Ok([OperationResult::Reserved { first }]) => Some(*first),
+                refused => {
+                    tracing::debug!(
+                        ?refused,
+                        "cannot reserve inode numbers; each creation waits for the cluster"
+                    );
+                    None
+                }
+            };
+            filesystem.leased.lock().numbers.reserved(first);
+        });
+    }
+
+    /// Holds back the bytes written to `node`, if its close may return before their commit. Returns false if they must be committed.
+    pub(crate) fn hold_back_content(&self, node: &OpenInode<C>) -> bool {
+        self.options.durability == Durability::Fsync && self.append_content(node, Waiting::Nobody)
+    }
+
+    /// Appends the bytes written to `node`, if there are any; returns false if the journal does not take them.
+    pub(crate) fn append_content(&self, node: &OpenInode<C>, waiting: Waiting) -> bool {
+        if node.state.lock().is_clean() {
+            return true;
+        }
+        let (last, lease) = (self.seal(node, Scope::Everything), self.lease_number());
+        let mut leased = self.leased.lock();
+        let mut state = node.state.lock();
+        // The end of a handle follows its close.
+        if state.closed.is_some_and(|closed| closed.through >= last) && state.held_append.is_none() {
+            return true;
+        }
+        let Leased { view, journal, .. } = &mut *leased;
+        let Some(known) = lease.and_then(|lease| view.attributes(lease, node.inode)) else {
+            return false;
+        };
+        state.update_attributes(&known);
+        let bytes = state.buffer.bytes();
+        // A program must learn that a quota refuses what it wrote.
+        let has_quota = state.committed.as_ref().is_some_and(Attributes::has_quota);
+        if !(journal.is_private(node.inode) || self.cluster.writes(node.inode))
+            || !journal.accepts(view, bytes)
+            || state.held_append.is_some()
+            || (has_quota && waiting == Waiting::Nobody)
+        {
+            return false;
+        }
+        let file = Arc::clone(node);
+        journal.append(view, Entry::Content { file, last, bytes });
+        if waiting == Waiting::Caller {
+            return true;
+        }
+        let content_version = match (state.closed, &state.committed) {
+            (Some(earlier), _) => earlier.content_version,
+            (None, committed) => committed.as_ref().unwrap_or(&known).content_version,
+        };
+        state.closed = Some(Closed {
+            through: last,
+            content_version,
+        });
+        if journal.last().is_multiple_of(ENOUGH) || !state.puts.is_empty() {
+            drop(self.start_commits(journal.last()));
+        }
+        true
+    }
+
+    /// Whether a change of `inode` that is not held back must wait for the journal.
+    pub(crate) fn follows_journal(&self, inode: InodeNumber) -> bool {
+        let journal = &self.leased.lock().journal;
+        match self.options.durability {
+            Durability::Fsync => !journal.is_empty(),
+            Durability::Close => journal.changes(inode) || journal.decided < journal.overdue,
+        }
+    }
+
+    /// Commits what must precede a change of `inode`. The caller holds no commit lock.
+    ///
+    /// # Errors
+    /// As [`Filesystem::commit_journal`].
+    pub(crate) async fn make_way_for(&self, inode: InodeNumber) -> Result<(), FsError> {
+        match self.follows_journal(inode) {
+            true => self.commit_journal().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Like [`Filesystem::make_way_for`], for all that `operations` may change.
+    pub(crate) async fn make_way_for_all(&self, operations: &[Operation]) -> Result<(), FsError> {
+        let follows = |operation: &Operation| {
+            let mut targets = operation.targets().filter_map(Target::number).peekable();
+            // What it finds by a name, or names otherwise, may be anything.
+            operation.moves_directories()
+                || targets.peek().is_none()
+                || targets.any(|inode| self.follows_journal(inode))
+        };
+        match operations.iter().any(follows) {
+            true => self.commit_journal().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Commits the journal, and holds nothing back for some seconds: the mount is about to be unmounted.
+    ///
+    /// # Errors
+    /// As [`Filesystem::commit_journal`].
+    pub async fn prepare_to_leave(&self) -> Result<(), FsError> {
+        let close = || self.leased.lock().journal.closed_until = Some(Instant::now() + LEAVING_TIME);
+        loop {
+            close();
+            if self.leased.lock().journal.is_empty() {
+                return Ok(());
+            }
+            self.commit_journal().await?;
+        }
+    }
+}

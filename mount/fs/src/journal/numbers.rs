@@ -1,0 +1,56 @@
+//! The inode numbers that this mount has reserved for creations that it holds back. Pure.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use quorumfs_proto::InodeNumber;
+use quorumfs_proto::limits::RESERVED_INODES_MAX;
+
+/// When fewer are left, more are reserved: time for some thirty round trips at the highest rate.
+const NUMBERS_MIN: usize = 512;
+/// Pause after a refusal: nodes of an earlier version reserve none.
+const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Numbers {
+    free: VecDeque<InodeNumber>,
+    is_reserving: bool,
+    refused_at: Option<Instant>,
+}
+
+impl Numbers {
+    /// Whether more must be reserved; true once, until [`Numbers::reserved`].
+    pub(super) fn begin_reserving(&mut self) -> bool {
+        let is_needed = self.free.len() < NUMBERS_MIN
+            && !self.is_reserving
+            && self.refused_at.is_none_or(|at| at.elapsed() > REFUSED_PAUSE);
+        self.is_reserving |= is_needed;
+        is_needed
+    }
+
+    /// Takes the numbers from `first` on; `None` if the cluster gave none.
+    pub(super) fn reserved(&mut self, first: Option<InodeNumber>) {
+        self.is_reserving = false;
+        self.refused_at = first.is_none().then(Instant::now);
+        if let Some(InodeNumber(first)) = first {
+            let numbers = first..first + u64::from(RESERVED_INODES_MAX);
+            self.free.extend(numbers.map(InodeNumber));
+        }
+    }
+
+    /// Returns the number of the next creation.
+    pub(super) fn next(&self) -> Option<InodeNumber> {
+        self.free.front().copied()
+    }
+
+    /// Notes that [`Numbers::next`] is in use.
+    pub(super) fn used(&mut self) {
+        self.free.pop_front();
+    }
+
+    /// Gives all up: a cluster that was recovered by hand may not know that it gave them out.
+    pub(super) fn give_up(&mut self) {
+        self.free.clear();
+    }
+}

@@ -1,0 +1,161 @@
+//! `durability=fsync`: what a close has returned for, other mounts see; and what comes too late does no harm.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorumfs_memory::MemoryCluster;
+use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
+use quorumfs_proto::{FsError, InodeNumber, Name};
+
+use super::held::{Mount, close, create, directory_of, mount_with, write};
+use super::support::{ROOT, pattern, read, read_write};
+use crate::Durability;
+
+fn two_mounts() -> (Arc<MemoryCluster>, Mount, Mount) {
+    let cluster = MemoryCluster::new();
+    let [one, other] = [1, 2].map(|session| mount_with(&cluster, session, Durability::Fsync));
+    (cluster, one, other)
+}
+
+/// Writes at the start of a file, and returns whether the close has left that to the journal.
+async fn overwrite(mount: &Mount, file: InodeNumber, content: &[u8]) -> bool {
+    let handle = mount.open(file, read_write()).await.unwrap().handle;
+    write(mount, handle, content).await;
+    close(mount, handle).await.unwrap();
+    mount.dirty_bytes() > 0
+}
+
+async fn content(mount: &Mount, file: InodeNumber) -> Bytes {
+    let handle = mount.open(file, libc::O_RDONLY.into()).await.unwrap().handle;
+    let content = read(mount, handle, 0, 100).await;
+    close(mount, handle).await.unwrap();
+    content
+}
+
+/// Makes a file that `mount` has a write lease on.
+async fn leased_file(mount: &Mount) -> InodeNumber {
+    let (file, handle) = create(mount, ROOT, "file").await;
+    close(mount, handle).await.unwrap();
+    assert!(!overwrite(mount, file, b"first").await);
+    file
+}
+
+#[tokio::test]
+async fn p5_each_mount_sees_what_the_other_has_closed() {
+    let (_cluster, one, other) = two_mounts();
+    let file = leased_file(&one).await;
+    assert!(overwrite(&one, file, b"second").await, "it has the lease");
+    assert_eq!(content(&other, file).await, "second");
+    assert!(
+        !overwrite(&one, file, b"third!").await,
+        "the other knows the file"
+    );
+    assert!(overwrite(&one, file, b"the fourth").await);
+    assert!(!overwrite(&other, file, b"THE").await);
+    assert_eq!(content(&one, file).await, "THE fourth");
+}
+
+#[tokio::test]
+async fn closes_follow_each_other_and_the_commits_between_them() {
+    let (_cluster, one, other) = two_mounts();
+    let file = leased_file(&one).await;
+    for round in 0..5 {
+        assert!(overwrite(&one, file, b"between").await);
+        assert!(overwrite(&one, file, &[b'0' + round]).await);
+        one.fsync_directory(ROOT).await.unwrap();
+    }
+    assert_eq!(content(&other, file).await, "4etween");
+}
+
+#[tokio::test]
+async fn p1_a_late_close_does_not_undo_what_another_mount_has_written_since() {
+    let (cluster, one, other) = two_mounts();
+    let file = leased_file(&one).await;
+    assert!(overwrite(&one, file, b"older").await);
+    cluster.lapse(1).await;
+    overwrite(&other, file, b"newer").await;
+    other.fsync_directory(ROOT).await.unwrap();
+    assert_eq!(one.fsync_directory(ROOT).await, Err(FsError::Io));
+    assert_eq!(one.fsync_directory(ROOT).await, Ok(()), "it is told once");
+    assert_eq!(content(&one, file).await, "newer");
+    assert_eq!(content(&other, file).await, "newer");
+}
+
+#[tokio::test]
+async fn a_late_close_takes_effect_if_nobody_else_has_written() {
+    let (cluster, one, other) = two_mounts();
+    let file = leased_file(&one).await;
+    assert!(overwrite(&one, file, b"later").await);
+    cluster.lapse(1).await;
+    assert_eq!(content(&other, file).await, "first");
+    one.fsync_directory(ROOT).await.unwrap();
+    assert_eq!(content(&other, file).await, "later");
+}
+
+#[tokio::test]
+async fn a_new_file_whose_name_was_taken_meanwhile_says_eio() {
+    for durability in [Durability::Close, Durability::Fsync] {
+        let cluster = MemoryCluster::new();
+        let [one, other] = [1, 2].map(|session| mount_with(&cluster, session, durability));
+        let directory = directory_of(&one, "d").await;
+        let (_, handle) = create(&one, directory, "name").await;
+        write(&one, handle, b"lost").await;
+        cluster.lapse(1).await;
+        let (kept, second) = create(&other, directory, "name").await;
+        close(&other, second).await.unwrap();
+        assert_eq!(close(&one, handle).await, Err(FsError::Io), "{durability:?}");
+        assert_eq!(one.lookup(directory, b"name").await.unwrap().inode, kept);
+    }
+}
+
+#[tokio::test]
+async fn a_new_file_outlasts_the_session_that_held_it_back() {
+    let (cluster, one, other) = two_mounts();
+    let directory = directory_of(&one, "d").await;
+    let (file, handle) = create(&one, directory, "new").await;
+    write(&one, handle, b"kept").await;
+    close(&one, handle).await.unwrap();
+    assert!(one.dirty_bytes() > 0, "it is held back");
+    cluster.lapse(1).await;
+    cluster.end_session(1);
+    cluster.reclaim();
+    one.cluster().renew(3);
+    one.fsync_directory(directory).await.unwrap();
+    assert_eq!(other.lookup(directory, b"new").await.unwrap().inode, file);
+    assert_eq!(content(&other, file).await, "kept");
+}
+
+#[tokio::test]
+async fn a_close_waits_if_a_recall_could_not_wait_for_its_bytes() {
+    let (_cluster, one, _) = two_mounts();
+    let file = leased_file(&one).await;
+    assert!(!overwrite(&one, file, &pattern(JOURNAL_BYTES_MAX as usize + 1, 1)).await);
+}
+
+#[tokio::test]
+async fn p9_a_path_recalls_the_directories_that_it_passes_and_no_others() {
+    let (_cluster, one, other) = two_mounts();
+    let directory = directory_of(&one, "d").await;
+    let path = |names: [&'static str; 2]| names.map(|name| Name::new(name).unwrap());
+    other.lookup(ROOT, b"elsewhere").await.unwrap_err();
+    let (file, handle) = create(&one, directory, "new").await;
+    close(&one, handle).await.unwrap();
+    assert_eq!(
+        other.resolve(&path(["elsewhere", "new"])).await,
+        Err(FsError::NotFound)
+    );
+    assert!(!one.leased.lock().journal.is_empty());
+    assert_eq!(other.resolve(&path(["d", "new"])).await.unwrap().inode, file);
+}
+
+#[tokio::test]
+async fn nothing_is_held_back_before_an_unmount() {
+    let (_cluster, one, _) = two_mounts();
+    let file = leased_file(&one).await;
+    assert!(overwrite(&one, file, b"before").await);
+    one.prepare_to_leave().await.unwrap();
+    assert_eq!(one.dirty_bytes(), 0);
+    assert!(!overwrite(&one, file, b"after").await);
+    one.unlink(ROOT, b"file").await.unwrap();
+    assert!(one.leased.lock().journal.is_empty());
+}
