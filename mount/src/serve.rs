@@ -4,7 +4,7 @@
 //! 2. Mount, let fuser's threads serve, report that the mount is ready.
 //! 3. When it is unmounted by a user, or a signal (SIGTERM, SIGINT, SIGHUP) asks for it: flush everything and unmount.
 //!    If the mount is busy, detach it and continue to serve its users, for at most [`STOP_TIMEOUT`] or until a second
-//!    signal.
+//!    signal. After an unmount by a user the process stays until all is committed, or until a signal.
 //!
 //! Invariant: no thread of this process ever waits for its own mount.
 
@@ -14,8 +14,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use nix::mount::MsFlags;
-use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
+use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache, without_time_limit};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_tasks::Tasks;
 use quorumfs_tls::Certificates;
@@ -213,7 +214,7 @@ impl<C: Cluster> Service<C> {
                 self.released(ended);
                 // After `umount -f` the kernel has released the mount, but leaves it in the tree if files are open.
                 self.detach().await;
-                Ok(())
+                self.commit_after_unmount(stop).await
             }
             _ = stop.recv() => {
                 tracing::info!("asked to stop");
@@ -239,6 +240,23 @@ impl<C: Cluster> Service<C> {
             // A flush that took too long has been tried again; failed bytes are lost and not tried twice.
             Ok(()) | Err(FsError::TimedOut) => last,
             Err(error) => Err(error),
+        }
+    }
+
+    /// Commits what programs have left, however long the cluster takes, or until it is asked to `stop`: umount(2) waits for nothing.
+    async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
+        let filesystem = Arc::clone(&self.filesystem);
+        let mut committing =
+            quorumfs_tasks::spawn(without_time_limit(async move { filesystem.commit_all().await }));
+        let mut notice = std::pin::pin!(tokio::time::sleep(FLUSH_TIMEOUT).fuse());
+        loop {
+            tokio::select! {
+                committed = &mut committing => return committed.unwrap_or(Err(FsError::Io)),
+                _ = stop.recv() => return Err(FsError::TimedOut),
+                () = &mut notice => tracing::warn!(
+                    "unmounted, and waiting for the cluster to take what programs wrote; SIGTERM gives it up"
+                ),
+            }
         }
     }
 

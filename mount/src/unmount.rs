@@ -1,11 +1,12 @@
 //! The helper `umount.fuse.quorumfs` of umount(8), which systemd calls, too: the mount is taken away when all that programs wrote
 //! is at the cluster. The kernel lets umount(2) wait for no FUSE filesystem.
 //!
-//! With `-l` and `-f` nothing is waited for; the mount process then commits what it can.
+//! With `-l` and `-f` nothing is waited for; the mount process then stays until it has committed all.
 
-use std::ffi::OsString;
+use std::ffi::{CStr, OsString};
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -16,6 +17,9 @@ use nix::mount::{MntFlags, umount2};
 
 /// The beginning of the name under which the program is called.
 const PREFIX: &[u8] = b"umount.";
+
+/// Who reads this attribute of the root of a mount, announces its unmount: programs that end before it leave nothing behind.
+pub(crate) const LEAVING: &CStr = c"user.quorumfs.leaving";
 
 /// After this time somebody should know what is waited for.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
@@ -64,7 +68,13 @@ impl UnmountRequest {
     pub fn run(&self) -> Result<(), String> {
         let place = self.directory.display();
         if !self.force && !self.lazy {
-            let commit = || -> io::Result<()> { File::open(&self.directory)?.sync_all() };
+            let commit = || -> io::Result<()> {
+                let root = File::open(&self.directory)?;
+                // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
+                // The sync tells what has failed; the process of an earlier version does not know the attribute.
+                unsafe { libc::fgetxattr(root.as_raw_fd(), LEAVING.as_ptr(), std::ptr::null_mut(), 0) };
+                root.sync_all()
+            };
             let (_committing, committed) = mpsc::channel::<()>();
             std::thread::spawn(move || {
                 if committed.recv_timeout(NOTICE_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {

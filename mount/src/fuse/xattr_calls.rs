@@ -1,4 +1,4 @@
-//! Requests about extended attributes, and those of them that are no attributes of files: statistics and quotas.
+//! Requests about extended attributes, and those of them that are no attributes of files: statistics, quotas, and the word of `umount`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -14,6 +14,7 @@ use super::edge::FuseEdge;
 use super::groups::Unprivileged;
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
+use crate::unmount::LEAVING;
 
 /// Checks that the caller may limit what others use.
 fn require_root(request: &Request) -> Result<(), FsError> {
@@ -78,7 +79,15 @@ impl<C: Cluster> FuseEdge<C> {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
             return self.answer_statistics(room_bytes, reply);
         }
+        let is_leaving = inode == INodeNo::ROOT && name.as_bytes() == LEAVING.to_bytes();
         let (call, inode) = ((Verb::GetXattr, request.pid(), reply), self.cluster_inode(inode));
+        if is_leaving {
+            return self.serve(
+                call,
+                |fs| async move { fs.prepare_to_leave().await.map(|()| Bytes::new()) },
+                answer_xattr(room_bytes),
+            );
+        }
         if name == quota_text::ATTRIBUTE {
             return self.serve(
                 call,

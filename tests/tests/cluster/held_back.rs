@@ -5,8 +5,9 @@ use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
+use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
-use quorumfs_tests::environment::wait_for;
+use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Sandbox};
 
@@ -95,4 +96,31 @@ fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
     drop((files, directory));
     other.unmount();
     mount.unmount();
+}
+
+#[test]
+fn p1_a_mount_that_was_taken_away_commits_when_the_cluster_is_back() {
+    let sandbox = Sandbox::light("held-back-unmount");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let mut mount = cluster.mount_with(MountOptions::options("durability=fsync"));
+    let file = File::create(mount.path("file")).expect("create");
+    let followers = cluster.followers();
+    let signal = |signal| followers.iter().for_each(|slot| cluster.signal(*slot, signal));
+    file.write_all_at(b"old", 0)
+        .and_then(|()| file.sync_all())
+        .expect("fsync");
+    signal(Signal::SIGSTOP);
+    file.write_all_at(b"new", 0).expect("write");
+    umount2(mount.directory(), MntFlags::MNT_FORCE | MntFlags::MNT_DETACH).expect("umount -f -l");
+    wait_for("the mount says what it waits for", HANG, || {
+        mount
+            .log()
+            .contains("waiting for the cluster to take what programs wrote")
+    });
+    drop(file);
+    signal(Signal::SIGCONT);
+    assert!(mount.wait_ended(HANG).success(), "{}", mount.log());
+    let other = cluster.mount();
+    assert_eq!(fs::read(other.path("file")).expect("read"), b"new");
+    other.unmount();
 }
