@@ -15,7 +15,7 @@ use quorumfs_tls::{IdentityFiles, TlsFiles};
 mod mount_options;
 mod spec;
 
-pub use mount_options::{Access, DurabilityOption, MountWords, OptionError, Stacking, Unknown};
+pub use mount_options::{Access, MountWords, OptionError, Stacking, Unknown};
 pub use spec::{Spec, SpecError};
 
 /// Most bytes of a cache on a local disk, unless the user says otherwise.
@@ -37,7 +37,7 @@ pub struct MountRequest {
     /// The users who may use it; `None` means all if root mounts, else only the owner.
     pub access: Option<Access>,
     /// When calls are durable.
-    pub durability: DurabilityOption,
+    pub durability: Option<quorumfs_proto::Durability>,
     /// Longest time that a call waits for a quorum; `None` means without limit.
     pub call_timeout: Option<Duration>,
     /// Longest time until the cluster answers.
@@ -135,7 +135,7 @@ struct PlainArguments {
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<String>,
     /// When changes are on disk on a quorum: `close`, when close(2), mkdir(2) and the like return; `fsync`, with fsync(2) or
-    /// within a second, in order
+    /// within a second, in order (default: as `quorumfs durability` says, `fsync` in a new cluster)
     #[arg(long, value_name = "close|fsync")]
     durability: Option<String>,
     /// Certificate authority that signed the nodes' certificates (PEM); turns TLS on
@@ -370,7 +370,7 @@ mod tests {
         let request = parse("quorumfs-mount a:1 /mnt").unwrap();
         assert_eq!(request.process_mode, ProcessMode::Background);
         assert_eq!(request.call_timeout, None, "calls wait (P6)");
-        assert_eq!(request.durability, DurabilityOption::Close);
+        assert_eq!(request.durability, None);
         assert_eq!(request.kernel_cache, Duration::ZERO);
         assert_eq!(request.flags, MsFlags::empty());
         assert_eq!(request.tls, None);

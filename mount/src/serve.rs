@@ -28,7 +28,7 @@ use crate::daemon::{Readiness, Report};
 use crate::fuse::{FuseEdge, serve_kernel};
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
-use crate::options::{Access, DiskCacheOptions, DurabilityOption, MountRequest};
+use crate::options::{Access, DiskCacheOptions, MountRequest};
 use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions};
 
 /// Longest time that a stopping mount serves its users: service managers kill after 90 s, and flushed data is safe.
@@ -349,7 +349,17 @@ async fn start(
     .await
     .map_err(ServeError::Connect)?;
     let root = resolve_root(&client, &request.spec.subdirectory).await?;
-    let filesystem = Filesystem::with_leases(client.clone(), filesystem_options(request, root), &tasks);
+    let durability = match request.durability {
+        Some(chosen) => chosen,
+        // Nodes of an earlier version have no such setting. Without an answer nothing is promised that may not be wanted.
+        None => client.ask(Query::durability()).await.unwrap_or(Durability::Close),
+    };
+    tracing::info!("durability={durability}");
+    let filesystem = Filesystem::with_leases(
+        client.clone(),
+        filesystem_options(request, root, durability),
+        &tasks,
+    );
     let edge = FuseEdge::new(
         Arc::clone(&filesystem),
         root,
@@ -430,13 +440,10 @@ async fn resolve_root(client: &Client, path: &[Name]) -> Result<InodeNumber, Ser
     })
 }
 
-fn filesystem_options(request: &MountRequest, root: InodeNumber) -> FsOptions {
+fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Durability) -> FsOptions {
     FsOptions {
         call_timeout: request.call_timeout,
-        durability: match request.durability {
-            DurabilityOption::Close => Durability::Close,
-            DurabilityOption::Fsync => Durability::Fsync,
-        },
+        durability,
         read_only: request.flags.contains(MsFlags::MS_RDONLY),
         access_times: !request.flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
         root,
@@ -503,7 +510,7 @@ mod tests {
         ] {
             let arguments = ["quorumfs-mount", "a:1", "/mnt", "-o", word].map(std::ffi::OsString::from);
             let request = MountRequest::from_arguments(arguments).unwrap();
-            let options = filesystem_options(&request, InodeNumber::ROOT);
+            let options = filesystem_options(&request, InodeNumber::ROOT, Durability::Close);
             assert_eq!(
                 (options.read_only, options.access_times),
                 (read_only, access_times),

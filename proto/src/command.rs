@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::Timestamp;
 use crate::chunk::{ChunkBody, Extent, NewChunk};
 use crate::codec;
+use crate::durability::Durability;
 use crate::error::FsError;
 use crate::ids::{InodeNumber, SessionId};
 use crate::limits;
@@ -365,6 +366,8 @@ pub enum Operation {
         /// lapsed, the command is refused with [`FsError::Stale`]: the newer content stays.
         content_version: u64,
     },
+    /// Sets the durability of mounts that do not choose one. Answers `Done`.
+    SetDurability(Durability),
 }
 
 impl Operation {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attributes::{Attributes, FileKind};
 use crate::chunk::Extent;
+use crate::durability::Durability;
 use crate::ids::InodeNumber;
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
@@ -93,6 +94,8 @@ pub enum Query {
     },
     /// Asks about the snapshots. No lease covers the answer.
     Past(PastQuery),
+    /// Asks for the durability of mounts that do not choose one: [`Answer::Durability`].
+    Durability,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -149,6 +152,8 @@ pub enum Answer {
     Versions(Vec<Version>),
     /// The names that a directory has lost.
     Deleted(DeletedEntries),
+    /// The durability of mounts that do not choose one.
+    Durability(Durability),
 }
 
 impl Answer {
@@ -229,6 +234,14 @@ impl Query {
             | Query::ListXattrs { inode }
             | Query::Extents { inode, .. } => Some(*inode),
             _ => None,
+        }
+    }
+
+    /// Asks for the durability of mounts that do not choose one.
+    pub fn durability() -> TypedQuery<Durability> {
+        TypedQuery {
+            query: Query::Durability,
+            take: take!(Durability),
         }
     }
 

@@ -463,7 +463,13 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Mounts the cluster in a fresh folder.
+    /// Mounts the cluster in a fresh folder, without any option.
+    #[track_caller]
+    pub fn mount_by_default(&self) -> Mount {
+        self.mount_with(MountOptions::by_default())
+    }
+
+    /// Mounts the cluster in a fresh folder, with `durability=close`.
     #[track_caller]
     pub fn mount(&self) -> Mount {
         self.mount_with(MountOptions::default())

@@ -23,6 +23,8 @@ const UNMOUNT_LIMIT: Duration = Duration::from_secs(60);
 pub struct MountOptions {
     /// The argument of `-o`.
     pub options: Option<String>,
+    /// Otherwise it has `durability=close`, unless `options` say else: most tests judge what a call has made durable.
+    pub has_default_durability: bool,
     /// `/below`: only that directory of the cluster.
     pub subdirectory: Option<String>,
     /// Where; a fresh folder unless given.
@@ -38,6 +40,14 @@ impl MountOptions {
     pub fn options(options: &str) -> MountOptions {
         MountOptions {
             options: Some(options.to_string()),
+            ..MountOptions::default()
+        }
+    }
+
+    /// As a user does who chooses nothing: with the durability of the cluster, which is `fsync` in a new one.
+    pub fn by_default() -> MountOptions {
+        MountOptions {
+            has_default_durability: true,
             ..MountOptions::default()
         }
     }
@@ -79,6 +89,9 @@ impl Mount {
             .env("RUST_BACKTRACE", "1")
             .env("NO_COLOR", "1");
         command.envs(options.variables);
+        if !options.has_default_durability {
+            command.args(["-o", "durability=close"]);
+        }
         if let Some(options) = &options.options {
             command.args(["-o", options]);
         }

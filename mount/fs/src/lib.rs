@@ -93,6 +93,7 @@ pub use crate::handles::Handle;
 pub use crate::open_flags::OpenFlags;
 pub use append::may_be_first_part;
 pub use quorumfs_client::{Cluster, FreshContent};
+pub use quorumfs_proto::Durability;
 
 use self::access_times::AccessTimes;
 use self::directory::OpenDirectories;
@@ -116,21 +117,10 @@ const CONCURRENT_COMMITS_MAX: usize = 16;
 /// Shortest period of the background tasks.
 const TICK_MS_MIN: u64 = 10;
 
-/// When an acknowledged operation is durable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Durability {
-    /// When it returns; writes, when their file is closed.
-    #[default]
-    Close,
-    /// After fsync, or within [`FsOptions::dirty_age_ms`]: closes and changes of names return before their commits.
-    /// The order stays.
-    Fsync,
-}
-
 /// Options of a filesystem.
 #[derive(Clone, Debug)]
 pub struct FsOptions {
-    /// When close returns.
+    /// Which calls wait for their commit.
     pub durability: Durability,
     /// Whether all changes are refused.
     pub read_only: bool,

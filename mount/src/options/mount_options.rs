@@ -8,15 +8,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use nix::mount::MsFlags;
-
-/// When a call is durable (P1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DurabilityOption {
-    /// When `close` returns.
-    Close,
-    /// When `fsync` returns, or a second later.
-    Fsync,
-}
+use quorumfs_proto::Durability;
 
 /// Who may use the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +42,8 @@ pub enum Unknown {
 pub struct MountWords {
     /// Flags for mount(2).
     pub flags: MsFlags,
-    /// `durability=close|fsync`
-    pub durability: DurabilityOption,
+    /// `durability=close|fsync`; without it the cluster decides.
+    pub durability: Option<Durability>,
     /// `timeout=SECONDS`: longest time that a call waits for a quorum; `None` means without limit (P6).
     pub call_timeout: Option<Duration>,
     /// `mount-timeout=SECONDS`: longest time until the cluster answers the mount; as `timeout` if that is set alone.
@@ -83,7 +75,7 @@ impl Default for MountWords {
     fn default() -> MountWords {
         MountWords {
             flags: MsFlags::empty(),
-            durability: DurabilityOption::Close,
+            durability: None,
             call_timeout: None,
             mount_timeout: None,
             access: None,
@@ -181,11 +173,8 @@ impl MountWords {
         };
         match key {
             "durability" => {
-                self.durability = match needed("close")? {
-                    "close" => DurabilityOption::Close,
-                    "fsync" => DurabilityOption::Fsync,
-                    other => return Err(bad(other, "`close` or `fsync`")),
-                }
+                let text = needed("close")?;
+                self.durability = Some(text.parse().map_err(|expected| bad(text, expected))?);
             }
             "timeout" | "mount-timeout" | "mount_timeout" => {
                 let text = needed("SECONDS")?;
@@ -341,7 +330,7 @@ mod tests {
         .unwrap();
         assert_eq!(words.call_timeout, Some(Duration::from_secs(5)));
         assert_eq!(words.mount_timeout, Some(Duration::from_secs(90)));
-        assert_eq!(words.durability, DurabilityOption::Fsync);
+        assert_eq!(words.durability, Some(Durability::Fsync));
         assert_eq!(words.access, Some(Access::Everyone));
         assert_eq!(words.source.as_deref(), Some("x"));
         assert_eq!(words.tls_ca, Some("/a".into()));

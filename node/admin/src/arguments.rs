@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use bytesize::ByteSize;
 use clap::{Parser, Subcommand};
+use quorumfs_proto::Durability;
 
 /// Asks and changes a QuorumFS cluster.
 ///
@@ -84,6 +85,13 @@ pub enum Command {
         /// What to do.
         #[command(subcommand)]
         action: QuotaAction,
+    },
+    /// Show or set when the changes of mounts are durable, unless a mount says otherwise.
+    Durability {
+        /// `close`: when close, mkdir or rename returns. `fsync`: with fsync or within a second, as on a local disk, which is
+        /// several times as fast.
+        #[arg(value_name = "close|fsync", value_parser = |text: &str| text.parse::<Durability>().map_err(|expected| format!("expected {expected}")))]
+        new: Option<Durability>,
     },
     /// Make, show and revoke the tokens of the REST interface.
     Token {

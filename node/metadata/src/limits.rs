@@ -37,8 +37,10 @@ pub mod level {
     /// [`Operation::ReserveInodes`](quorumfs_proto::Operation::ReserveInodes) and
     /// [`Operation::HeldBackWrite`](quorumfs_proto::Operation::HeldBackWrite).
     pub const JOURNALS: u32 = 10;
+    /// [`Operation::SetDurability`](quorumfs_proto::Operation::SetDurability); a cluster that is founded at this level has `fsync`.
+    pub const DURABILITY: u32 = 11;
     /// The highest that this program knows.
-    pub const NEWEST: u32 = JOURNALS;
+    pub const NEWEST: u32 = DURABILITY;
 }
 
 /// Most locks on paths: taking one looks at all, to remove those that have ended.

@@ -36,6 +36,7 @@ impl View {
             | Query::Locks { .. }
             | Query::Quotas { .. }
             | Query::PathLocks { .. }
+            | Query::Durability
             | Query::Space => false,
         }
     }

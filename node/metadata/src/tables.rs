@@ -279,6 +279,13 @@ row_of_meta!(
     ()
 );
 row_of_meta!(
+    /// The durability of mounts that do not choose one. Absent in a cluster that was founded before the setting existed, and has
+    /// not set it: it keeps `close`.
+    DefaultDurability,
+    b"durability",
+    quorumfs_proto::Durability
+);
+row_of_meta!(
     /// Bytes set aside in all files: extents without content. Absent if there never were any.
     SetAside,
     b"set_aside",

@@ -10,8 +10,8 @@ use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::{LockedPath, PathLock};
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage};
 use quorumfs_proto::{
-    Answer, Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, Query, SessionId, SymlinkTarget,
-    Timestamp, XattrName,
+    Answer, Attributes, ChunkId, Durability, FileKind, FsError, InodeNumber, Name, Query, SessionId,
+    SymlinkTarget, Timestamp, XattrName,
 };
 
 use super::fault::{Failure, StorageFault};
@@ -20,8 +20,9 @@ use super::overlay::{Direction, KeyRange, Layers};
 use super::snapshot_directories::is_list;
 use super::summary::{NamedChange, Position, Summary};
 use super::tables::{
-    ChunkRecord, Chunks, DirentKey, DirentRecord, Dirents, InodeRecord, Locks, OpenUntilToken, PathLocks,
-    Pins, Reclaimable, Replicas, Rows as _, SessionRecord, Sessions, Symlinks, Tokens, Xattrs,
+    ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, InodeRecord, Locks,
+    OpenUntilToken, PathLocks, Pins, Reclaimable, Replicas, Rows as _, SessionRecord, Sessions, Symlinks,
+    Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
 
@@ -77,6 +78,7 @@ impl View {
             Query::Quotas { inode } => Ok(Answer::Quotas(self.quotas(*inode)?)),
             Query::PathLocks { path } => Ok(Answer::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.answer_past(query),
+            Query::Durability => Ok(Answer::Durability(self.durability()?)),
         }
     }
 
@@ -406,6 +408,16 @@ impl View {
     pub fn is_open_until_token(&self) -> Result<bool, Failure> {
         let is_from_then = (level::AUDITS..level::TOKENS).contains(&self.summary.feature_level);
         Ok(is_from_then || self.layers.get::<OpenUntilToken>(&())?.is_some())
+    }
+
+    /// Returns the durability of mounts that do not choose one.
+    pub fn durability(&self) -> Result<Durability, Failure> {
+        let unset = match self.summary.feature_level {
+            // A new cluster, which gets its level and the row within moments.
+            level::FIRST => Durability::Fsync,
+            _ => Durability::Close,
+        };
+        Ok(self.layers.get::<DefaultDurability>(&())?.unwrap_or(unset))
     }
 
     /// Returns all tokens of the REST interface.

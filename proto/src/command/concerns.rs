@@ -116,6 +116,7 @@ impl Operation {
             // No mount keeps them.
             | Operation::Require(Condition::Unlocked { .. })
             | Operation::Snapshot(_)
+            | Operation::SetDurability(_)
             | Operation::LockPath { .. } => [None, None],
         };
         let inodes = inodes.into_iter().flatten();

@@ -54,6 +54,7 @@ impl Operation {
                 | Operation::Remove { .. }
                 | Operation::Require(_)
                 | Operation::Snapshot(_)
+                | Operation::SetDurability(_)
         )
     }
 }

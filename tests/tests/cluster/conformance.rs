@@ -97,7 +97,7 @@ fn fsx_finds_nothing() {
     let sandbox = Sandbox::light("conformance-fsx");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let (mount, other) = (cluster.mount_by_default(), cluster.mount_by_default());
     let configuration = sandbox.path("fsx.toml");
     fs::write(&configuration, FSX_CONFIGURATION).expect("write");
     for (round, seed) in [42, 43, random.below(1 << 31)].into_iter().enumerate() {

@@ -9,7 +9,38 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::mount::MountOptions;
-use quorumfs_tests::{Cluster, Sandbox};
+use quorumfs_tests::{Cluster, Sandbox, shell};
+
+#[test]
+fn a_mount_has_the_durability_of_its_cluster_unless_it_chooses_one() {
+    const DIRECTORIES: u64 = 300;
+    let sandbox = Sandbox::light("held-back-default");
+    let cluster = Cluster::start(&sandbox);
+    let commands = || {
+        cluster
+            .slots()
+            .filter_map(|slot| cluster.status(slot).ok()?.applied_index)
+            .max()
+            .expect("an index")
+    };
+    let holds_back = |name: &str, options| {
+        let mount = cluster.mount_with(options);
+        let before = commands();
+        for number in 0..DIRECTORIES {
+            fs::create_dir_all(mount.path(format!("{name}/{number}"))).expect("mkdir");
+        }
+        mount.unmount();
+        commands() - before < DIRECTORIES
+    };
+    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
+    assert!(admin("quorumfs durability").starts_with("fsync: "));
+    assert!(holds_back("new", MountOptions::by_default()));
+    assert!(!holds_back("strict", MountOptions::options("durability=close")));
+    admin("fails '`close` or `fsync`' quorumfs durability never");
+    assert!(admin("quorumfs durability close").starts_with("close: "));
+    assert!(!holds_back("set", MountOptions::by_default()));
+    assert!(holds_back("chosen", MountOptions::options("durability=fsync")));
+}
 
 #[test]
 fn p5_a_new_leader_waits_for_mounts_that_know_what_an_fsync_has_changed() {

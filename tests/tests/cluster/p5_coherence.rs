@@ -11,7 +11,7 @@ use quorumfs_tests::{Cluster, Sandbox};
 fn p5_what_one_mount_did_the_other_sees_at_once() {
     let sandbox = Sandbox::light("p5-two-mounts");
     let cluster = Cluster::start(&sandbox);
-    let mounts = [cluster.mount(), cluster.mount()];
+    let mounts = [cluster.mount_by_default(), cluster.mount()];
     change_and_look([mounts[0].directory(), mounts[1].directory()]);
     mounts.into_iter().for_each(|mount| mount.unmount());
 }
@@ -20,7 +20,7 @@ fn p5_what_one_mount_did_the_other_sees_at_once() {
 fn p5_a_name_can_be_opened_whatever_others_do_with_it() {
     let sandbox = Sandbox::light("p5-names");
     let cluster = Cluster::start(&sandbox);
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let (here, there) = (cluster.mount_by_default(), cluster.mount_by_default());
     let put = |text: &str| {
         cluster.http(1).post("/upload/replaced", text).expect(&[201]);
     };

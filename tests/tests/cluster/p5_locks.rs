@@ -11,7 +11,7 @@ use quorumfs_tests::{Cluster, Mount, Sandbox, shell};
 fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
     let sandbox = Sandbox::light("p5-lock-failover");
     let cluster = Cluster::start_for_faults(&sandbox);
-    let [one, other] = [cluster.mount(), cluster.mount()];
+    let [one, other] = [cluster.mount_by_default(), cluster.mount_by_default()];
     let mut one = one;
     let files =
         ["alone", "shared"].map(|name| (open_to_lock(&one.path(name)), open_to_lock(&other.path(name))));
@@ -47,7 +47,7 @@ fn p5_sqlite_on_two_mounts_loses_no_row_while_leaders_are_killed() {
     const ROWS: usize = 40;
     let sandbox = Sandbox::light("p5-sqlite");
     let cluster = Cluster::start_for_faults(&sandbox);
-    let mounts = [cluster.mount(), cluster.mount()];
+    let mounts = [cluster.mount_by_default(), cluster.mount_by_default()];
     let script = sandbox.path("insert.py");
     fs::write(&script, INSERT).expect("write the script");
     let database = |mount: &Mount| mount.path("rows.db").display().to_string();

@@ -43,7 +43,7 @@ fn p9_what_nobody_changes_is_read_without_a_message() {
     const ROUNDS: u64 = 20;
     let sandbox = Sandbox::light("p9-reading");
     let cluster = Cluster::start(&sandbox);
-    let (one, other) = (cluster.mount(), cluster.mount());
+    let (one, other) = (cluster.mount_by_default(), cluster.mount_by_default());
     fs::create_dir(one.path("read")).expect("mkdir");
     fs::create_dir(other.path("busy")).expect("mkdir");
     for file in 0..FILES {
@@ -82,7 +82,7 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
     const FILES: u64 = 100;
     let sandbox = Sandbox::light("p9-crossing");
     let cluster = Cluster::start(&sandbox);
-    let mounts = [cluster.mount(), cluster.mount()];
+    let mounts = [cluster.mount_by_default(), cluster.mount_by_default()];
     for file in 0..2 * FILES {
         fs::write(mounts[0].path(format!("{file}")), "x").expect("write");
     }
@@ -118,7 +118,7 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
 fn p5_a_mount_that_was_stopped_sees_what_changed_meanwhile() {
     let sandbox = Sandbox::light("p5-stopped");
     let cluster = Cluster::start(&sandbox);
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let (here, there) = (cluster.mount_by_default(), cluster.mount_by_default());
     let mut least = Duration::MAX;
     for round in 0..3 {
         let [changed, removed, made] = ["changed", "removed", "made"].map(|name| format!("{name}-{round}"));

@@ -14,7 +14,7 @@ fn an_upload_that_replaces_a_file_keeps_who_may_use_it() {
     }
     let sandbox = Sandbox::light("acl");
     let cluster = Cluster::start(&sandbox);
-    let mount = cluster.mount();
+    let mount = cluster.mount_by_default();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
     // The file's list is not the one that a new file would inherit.
     run("umask 077; mkdir team; echo secret >team/old
@@ -48,7 +48,7 @@ fn postgresql_does_not_notice_that_the_leader_dies() {
         .expect("PostgreSQL is missing: scripts/test.sh installs it");
     let sandbox = Sandbox::heavy("pg");
     let cluster = Cluster::start_for_faults(&sandbox);
-    let mount = cluster.mount();
+    let mount = cluster.mount_by_default();
     let (data, socket) = (mount.path("data"), sandbox.make_folder("s"));
     shell(&format!(
         "mkdir '{0}'; chown postgres '{0}' '{1}'; chmod 700 '{0}'",

@@ -10,6 +10,7 @@ use quorumfs_tests::environment::{Finally, HANG, earlier_binary, wait_for};
 use quorumfs_tests::healing::assert_same_metadata;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::shell::shell_fails;
+use quorumfs_tests::together::change_and_look;
 use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, shell};
 
@@ -71,7 +72,8 @@ fn upgrade_all_at_once(release: &str, name: &str, end: fn(&Cluster<'_>)) {
     end(&cluster);
     cluster.start_all();
     cluster.wait_ready();
-    let new = cluster.mount();
+    let new = cluster.mount_by_default();
+    assert!(new.log().contains("durability=close"), "{}", new.log());
     tree::assert_equal(&original, &new.path("tree"));
     // The old mount was never unmounted.
     fs::write(old.path("after"), "old").expect("write");
@@ -118,7 +120,10 @@ fn killed_nodes_of_the_second_format_are_upgraded() {
 fn nodes_are_upgraded_one_after_the_other_under_load() {
     let sandbox = Sandbox::heavy("upgrade-rolling");
     let cluster = start_old(&sandbox, ROLLING);
-    let mounts = [mount_old(&cluster, ROLLING), cluster.mount()];
+    let mounts = [
+        mount_old(&cluster, ROLLING),
+        cluster.mount_with(MountOptions::options("durability=fsync")),
+    ];
     let original = fill(&sandbox, &mounts[0]);
     let before = incarnations(&cluster);
     let held = fs::File::create(mounts[1].path("locked")).expect("create");
@@ -191,6 +196,22 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
     assert!(is_locked());
     assert_same_metadata(&cluster);
     assert_eq!(incarnations(&cluster), before);
+}
+
+#[test]
+fn p5_an_earlier_mount_works_beside_one_that_holds_all_back() {
+    let sandbox = Sandbox::light("upgrade-beside");
+    let cluster = Cluster::start(&sandbox);
+    let (old, new) = (mount_old(&cluster, ROLLING), cluster.mount_by_default());
+    assert!(new.log().contains("durability=fsync"), "{}", new.log());
+    change_and_look([old.directory(), new.directory()]);
+    let original = fill(&sandbox, &old);
+    tree::assert_equal(&original, &new.path("tree"));
+    shell(&format!(
+        "cd '{}' && mv tree old && cp -a old tree",
+        new.directory().display()
+    ));
+    tree::assert_equal(&original, &old.path("tree"));
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn with_client(name: &str, programs: &[&str], script: &str) {
     }
     let sandbox = Sandbox::light(&format!("webdav-{name}"));
     let cluster = Cluster::start(&sandbox);
-    let mount = cluster.mount();
+    let mount = cluster.mount_by_default();
     let address = cluster.http(1).address().to_string();
     let mnt = mount.path("");
     let folder = sandbox.make_folder("client");
@@ -128,7 +128,7 @@ fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
     const SAVES: usize = 1000;
     let sandbox = Sandbox::light("webdav-editor");
     let cluster = Cluster::start(&sandbox);
-    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let (mount, http) = (cluster.mount_by_default(), cluster.http(1));
     let version = |number: usize| number.to_string().repeat(5000);
     fs::write(mount.path("document"), version(0)).expect("write");
     let lock = "<D:lockinfo xmlns:D='DAV:'><D:lockscope><D:exclusive/></D:lockscope><D:locktype><D:write/></D:locktype></D:lockinfo>";

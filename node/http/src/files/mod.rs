@@ -42,6 +42,7 @@ mod copying;
 pub mod dav;
 mod delete;
 mod download;
+mod durability;
 pub mod error;
 mod guard;
 mod idempotency;
@@ -180,6 +181,9 @@ pub fn router(state: RestState) -> Router {
         .put(upload::upload)
         .delete(delete::delete);
     let read_only = get(download::download);
+    let durability = get(durability::show)
+        .put(durability::set)
+        .layer(DefaultBodyLimit::max(JSON_BYTES_MAX));
     let quota = get(quota::show)
         .put(quota::set)
         .delete(quota::remove)
@@ -201,6 +205,7 @@ pub fn router(state: RestState) -> Router {
         .route("/copies/", get(copies))
         .route("/copies/{*path}", get(copies))
         .route("/files", get(list::list))
+        .route("/durability", durability)
         .route("/quota", quota.clone())
         .route("/quota/", quota.clone())
         .route("/quota/{*path}", quota)

@@ -11,6 +11,8 @@ use utoipa::OpenApi;
     super::list::list,
     super::archive::archive,
     super::copies,
+    super::durability::show,
+    super::durability::set,
     super::quota::show,
     super::quota::set,
     super::quota::remove,

@@ -27,12 +27,12 @@ mod unlinked;
 mod writer;
 
 use quorumfs_proto::limits::LANES_MAX;
-use quorumfs_proto::{FsError, Outcome, RequestId};
+use quorumfs_proto::{Durability, FsError, Outcome, RequestId};
 
 use super::command::{Applied, ApplyResult, Crowded, Effects, LogBody, LogCommand};
 use super::fault::{Failure, StorageFault};
 use super::limits::{check_feature_level, level};
-use super::tables::{LaneRecord, Lanes, OpenUntilToken, Replicas, Sessions};
+use super::tables::{DefaultDurability, LaneRecord, Lanes, OpenUntilToken, Replicas, Sessions};
 use rewrite::Replaced;
 use saving::Saving;
 use transaction::Transaction;
@@ -113,6 +113,9 @@ impl RowWriter {
                 // Programs of then knew no tokens, and must go on working. (A new cluster begins at level 1.)
                 if (level::AUDITS..level::TOKENS).contains(&before) && *level >= level::CONDITIONS {
                     self.put::<OpenUntilToken>(&(), &());
+                }
+                if before == level::FIRST && *level >= level::DURABILITY {
+                    self.put::<DefaultDurability>(&(), &Durability::Fsync);
                 }
                 if before < level::AUDITS && *level >= level::AUDITS {
                     self.give_root_its_times(now)?;

@@ -19,7 +19,9 @@ use super::super::command::{Crowded, Effects, InlineChunk};
 use super::super::fault::{Failure, StorageFault};
 use super::super::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use super::super::quotas::Counted;
-use super::super::tables::{ChunkRecord, Chunks, ExtentRecord, InodeRecord, Inodes, SetAside};
+use super::super::tables::{
+    ChunkRecord, Chunks, DefaultDurability, ExtentRecord, InodeRecord, Inodes, SetAside,
+};
 use super::writer::RowWriter;
 
 /// Most directories that one command walks on the way to the root: far more than a path of PATH_MAX bytes has names.
@@ -274,6 +276,11 @@ impl<'w> Transaction<'w> {
             Operation::Require(condition) => self.require(condition),
             Operation::LockPath { path, action } => self.change_path_locks(path, action),
             Operation::Snapshot(action) => self.writer.change_snapshots(self.now, action),
+            Operation::SetDurability(durability) => {
+                self.require_level(level::DURABILITY)?;
+                self.writer.put::<DefaultDurability>(&(), durability);
+                Ok(OperationResult::Done)
+            }
             _ => Err(StorageFault::inconsistent("an operation has no rule").into()),
         }
     }

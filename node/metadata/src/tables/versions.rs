@@ -57,6 +57,7 @@ records_in_their_first_version!(
     OrphanRecord,
     QuotaRecord,
     Option<Bytes>,
+    quorumfs_proto::Durability,
     Schedule,
     Snapshot,
     SnapshotCounter,

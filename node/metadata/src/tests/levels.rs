@@ -42,6 +42,27 @@ fn below_its_level_nothing_new_takes_effect() {
 }
 
 #[test]
+fn a_new_cluster_has_fsync_and_an_upgraded_one_keeps_close() {
+    let durability = |node: &Node| node.view().durability().unwrap();
+    let set = |node: &mut Node, new| node.operate(Operation::SetDurability(new)).map(drop);
+    let mut new = Node::with_sessions(1);
+    assert_eq!(durability(&new), Durability::Fsync, "before it has its level");
+    new.apply(LogBody::RaiseFeatureLevel { level: level::NEWEST });
+    assert_eq!(durability(&new), Durability::Fsync);
+    set(&mut new, Durability::Close).unwrap();
+    assert_eq!(durability(&new), Durability::Close);
+    for level in level::AUDITS..level::DURABILITY {
+        let mut old = Node::with_sessions(1);
+        old.apply(LogBody::RaiseFeatureLevel { level });
+        assert_eq!(set(&mut old, Durability::Fsync), Err(FsError::NotSupported));
+        old.apply(LogBody::RaiseFeatureLevel { level: level::NEWEST });
+        assert_eq!(durability(&old), Durability::Close, "from level {level}");
+        set(&mut old, Durability::Fsync).unwrap();
+        assert_eq!(durability(&old), Durability::Fsync);
+    }
+}
+
+#[test]
 fn a_write_from_a_clock_that_is_ahead_is_stamped_with_its_command() {
     let mut node = Node::with_sessions(1);
     let file = node.entry(create(ROOT, "file", NewKind::File));

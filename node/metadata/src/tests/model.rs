@@ -252,6 +252,7 @@ impl Model {
             Operation::HeldBack { .. }
             | Operation::HeldBackWrite { .. }
             | Operation::ReserveInodes { .. } => unreachable!("`tests::held_back` has them"),
+            Operation::SetDurability(_) => unreachable!("`tests::levels` has it"),
             Operation::SetQuota { .. } => unreachable!("`tests::quotas` has them"),
             Operation::Remove { .. }
             | Operation::CreateApart { .. }

@@ -49,6 +49,7 @@ fn level_of(operation: &Operation) -> u32 {
         | Operation::LockPath { .. } => level::CONDITIONS,
         Operation::Snapshot(_) => level::SNAPSHOTS,
         Operation::ReserveInodes { .. } | Operation::HeldBackWrite { .. } => level::JOURNALS,
+        Operation::SetDurability(_) => level::DURABILITY,
         _ => 0,
     }
 }

@@ -105,6 +105,7 @@ kinds! {
         SetQuota "setquota" "quotas of directories set and removed",
         Snapshot "snapshot" "snapshots made and deleted on request, and schedules set",
         Versions "versions" "lists of snapshots, of earlier versions and of deleted names",
+        Setting "setting" "the durability of mounts asked for, and set",
         Read "read" "ranges of chunks read; bytes: what was sent",
         PutChunk "put_chunk" "chunks received; bytes: their payload, each once",
         Session "session" "sessions opened, kept alive, closed",
@@ -173,6 +174,7 @@ impl OperationKind {
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::Remove { .. } => OperationKind::Delete,
             Operation::CreateApart { .. } => OperationKind::Mkdir,
+            Operation::SetDurability(_) => OperationKind::Setting,
             Operation::Snapshot(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,
             Operation::HeldBack { .. } | Operation::HeldBackWrite { .. } | Operation::Require(_) => {
@@ -191,6 +193,7 @@ impl OperationKind {
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,
             Query::Extents { .. } => OperationKind::Extents,
+            Query::Durability => OperationKind::Setting,
             Query::Past(_) => OperationKind::Versions,
             Query::Space | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } => OperationKind::GetLocks,

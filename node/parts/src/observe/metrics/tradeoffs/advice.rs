@@ -70,10 +70,10 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
     }
     advice.push(Advice {
         wish: "programs that wait less for writes".to_string(),
-        change: "mount with -o durability=fsync".to_string(),
+        change: "durability=fsync, where mounts still have close: `quorumfs durability fsync`, and mount again".to_string(),
         gain: "close and namespace calls return once they are ordered; fsync still waits until a quorum has flushed"
             .to_string(),
-        cost: "a loss of power can take the last second of what was not fsynced, as with a local filesystem".to_string(),
+        cost: "a crash of the mounting machine can take the last second of what was not fsynced, as with a local filesystem".to_string(),
     });
     advice.push(Advice {
         wish: "more reads at once".to_string(),
