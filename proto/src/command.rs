@@ -20,6 +20,7 @@ mod concerns;
 mod conditions;
 mod new_inode;
 mod space;
+mod text;
 
 pub use conditions::{Condition, SeenInode};
 pub use new_inode::{NewInode, NewKind};

@@ -70,3 +70,10 @@ pub struct RequestId {
     /// Starts at 1 and grows by one with each new mutation of the lane.
     pub sequence: u64,
 }
+
+/// As the logs of mounts and nodes have it.
+impl fmt::Display for RequestId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.session, self.lane.0, self.sequence)
+    }
+}

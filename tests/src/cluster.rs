@@ -140,6 +140,8 @@ impl<'a> Cluster<'a> {
         let node = self.node(slot);
         let founders = self.members[..self.founders].join(",");
         let mut command = Command::new(program);
+        let own = node.environment.iter().find(|(name, _)| name == "QUORUMFS_LOG");
+        let filter = own.map_or_else(log_level, |(_, filter)| filter.clone());
         command
             .args(["--slot", &slot.to_string()])
             .args(match slot <= self.founders {
@@ -149,7 +151,7 @@ impl<'a> Cluster<'a> {
             .args(["--http", node.http.address()])
             .arg("--data")
             .arg(&node.data)
-            .args(["--log", &log_level()])
+            .args(["--log", &filter])
             .args(&node.arguments)
             // Weaker than an argument: a test that wants NTP says `--ntp`.
             .env("QUORUMFS_NTP", "none")

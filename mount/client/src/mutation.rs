@@ -24,6 +24,7 @@ use quorumfs_proto::{
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument as _, debug, debug_span};
 
 use crate::calls::{Calls, describe_reply, invalid_call};
 use crate::chunk::{Claim, FreshChunk};
@@ -130,9 +131,11 @@ impl Mutator {
                 continue;
             }
             let given_up = CancellationToken::new();
+            let span = debug_span!(target: "requests", "request", id = %lane.request());
+            debug!(target: "requests", parent: &span, "sent: {command}");
             let pending = PendingMutation::new(self.clone(), epoch, lane, command.clone(), stored.to_vec());
             let settled = RunToCompletion {
-                work: Some(Box::pin(pending.run(given_up.clone()))),
+                work: Some(Box::pin(pending.run(given_up.clone()).instrument(span))),
                 given_up,
                 runtime: self.runtime.clone(),
                 abandoned: self.abandoned.clone(),
@@ -222,6 +225,7 @@ impl PendingMutation {
                 // recorded.
                 (ClientResponse::Outcome(Err(FsError::NoSpace)), None) => FsError::NoSpace,
                 (ClientResponse::Outcome(verdict), given_up) => {
+                    debug!(target: "requests", sends, refusal = verdict.as_ref().err().map(display), "answered");
                     self.lane.decided();
                     let value = match given_up {
                         Some(error) if is_void(&verdict) => Err(error),

@@ -537,6 +537,7 @@ where
             sized.push((Arc::new(entry), bytes));
         }
         self.room().await?;
+        crate::types::tell_of_requests(sized.iter().map(|(entry, _)| &**entry), "in the log");
         let bytes = sized.iter().map(|(_, bytes)| u64::from(*bytes)).sum();
         let operation = Operation::Append {
             entries: sized.iter().map(|(entry, _)| entry.clone()).collect(),

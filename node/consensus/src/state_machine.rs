@@ -174,6 +174,7 @@ impl StateMachine {
                             .map_err(|bad| self.fatal.raise("read the content of a command", bad))?;
                         self.flusher.store(log_id.index, &chunk)?;
                     }
+                    crate::types::tell_of_requests([&entry], "applied");
                     consequences.named.extend(applied.effects.named);
                     consequences.dead.extend(applied.effects.dead);
                     self.outlets

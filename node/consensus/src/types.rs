@@ -8,6 +8,7 @@
 
 use std::fmt;
 
+use quorumfs_proto::call::Mutation;
 use quorumfs_proto::{Addresses, Member, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +64,21 @@ pub fn member(id: VoterId, addresses: &Addresses) -> Member {
     Member {
         id: id.0,
         addresses: addresses.clone(),
+    }
+}
+
+/// Tells who follows requests (`requests=debug`) that the commands of sessions among `entries` have made a `step` on this node.
+pub fn tell_of_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &str) {
+    if !tracing::enabled!(target: "requests", tracing::Level::DEBUG) {
+        return;
+    }
+    for entry in entries {
+        if let openraft::EntryPayload::Normal(LogCommand { body, .. }) = &entry.payload
+            && let LogBody::Call(Mutation { request, .. }) | LogBody::Refuse { request, .. } = body
+        {
+            let _request = tracing::debug_span!(target: "requests", parent: None, "request", id = %request).entered();
+            tracing::debug!(target: "requests", index = entry.log_id.index, "{step}");
+        }
     }
 }
 

@@ -248,11 +248,7 @@ impl fmt::Display for LogCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.body {
             LogBody::Call(Mutation { request, .. }) | LogBody::Refuse { request, .. } => {
-                write!(
-                    f,
-                    "call {}/{}/{}",
-                    request.session, request.lane.0, request.sequence
-                )
+                write!(f, "call {request}")
             }
             LogBody::OpenSession { session, .. }
             | LogBody::OpenSessionWithKey { session, .. }

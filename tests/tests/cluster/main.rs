@@ -35,6 +35,7 @@ mod programs;
 mod quotas;
 mod recovery;
 mod released;
+mod requests;
 mod rest;
 mod sessions;
 mod snapshots;

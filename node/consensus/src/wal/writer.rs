@@ -470,7 +470,10 @@ impl WalWriter {
         }
         for queued in operations {
             match queued.operation {
-                Operation::Append { flushed, .. } => flushed.io_completed(Ok(())),
+                Operation::Append { flushed, entries } => {
+                    crate::types::tell_of_requests(entries.iter().map(|entry| &**entry), "on the disk");
+                    flushed.io_completed(Ok(()));
+                }
                 Operation::Vote { flushed, .. } => {
                     // The receiver may be gone; the vote is stored in any case.
                     let _ = flushed.send(Ok(()));

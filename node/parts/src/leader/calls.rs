@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites, directory_of_query};
 use quorumfs_metadata::level;
@@ -14,6 +15,7 @@ use quorumfs_proto::{
     Answer, ClientResponse, FileKind, InodeNumber, Name, Operation, Query, Refusal, SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
+use tracing::{debug, instrument};
 
 use super::leases::{LeaseCall, Leases};
 use super::names::NamesInUse;
@@ -57,8 +59,10 @@ impl LeaderCalls {
     }
 
     /// Decides a mutation; returns when others cannot see the state before it any more.
+    #[instrument(target = "requests", level = "debug", name = "request", skip_all, fields(id = %mutation.request))]
     pub async fn mutate(&self, mutation: Mutation, call: Option<LeaseCall>, holding: Holding) -> Granted {
         let (command, leases) = (&mutation.command, &self.leases);
+        debug!(target: "requests", "arrived: {command}");
         let operations = &command.operations;
         if let [Operation::Snapshot(SnapshotAction::Create(..))] = operations[..] {
             leases.have_all_commit().await;
@@ -82,17 +86,22 @@ impl LeaderCalls {
             false => Some(leases.admit(session, &named, moved).await),
         };
         let wanted = WantedWrites::by(command, holding);
+        debug!(target: "requests", "proposed: no other session holds back what it needs");
         let reply = self.rewriter.mutate(mutation).await;
         let (shown, as_of) = match &reply {
             ClientResponse::Outcome(Ok(outcome)) => (ShownInodes::by_outcome(outcome), outcome.index),
             // A refusal shows a state up to now.
             ClientResponse::Outcome(Err(_)) => (named, self.read_path.metadata.position().index),
-            _ => return (reply, None),
+            _ => {
+ debug!(target: "requests", ?reply, "not decided");
+ return (reply, None);
+ }
         };
         // What only its sender knows waits for nobody, so that the changes after it are committed in time.
         if !(comes_first && shown.are_among(&held_back)) {
             leases.settle(session, &shown, as_of).await;
         }
+        debug!(target: "requests", "answered: no other session knows the state before it");
         let written = match &reply {
             ClientResponse::Outcome(Ok(outcome)) => self.without_quotas(wanted.inodes(outcome), holding),
             _ => Vec::new(),
@@ -126,7 +135,7 @@ impl LeaderCalls {
             && let Some(decider) = file.decider.filter(|_| !file.queue.is_empty())
         {
             // Whoever asks waits for it, so it has not heard, or not answered yet.
-            quorumfs_consensus::Observer::locks_changed(&*self.leases, &[(decider, *inode)]);
+            self.leases.locks_changed(&[(decider, *inode)]);
         }
         let written = self.without_quotas(Vec::from_iter(directory_of_query(query, holding)), holding);
         let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, &written));

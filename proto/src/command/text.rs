@@ -1,0 +1,32 @@
+//! A command in a line of the log: what it does to which names and inodes. It has no content, no values and no tokens.
+
+use std::fmt;
+
+use super::{Command, Operation, Target};
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_told = |operation: &&Operation| {
+            !matches!(operation, Operation::HeldBack { .. } | Operation::HeldBackWrite { .. })
+        };
+        for (at, operation) in self.operations.iter().filter(is_told).enumerate() {
+            let all = format!("{operation:?}");
+            let verb = all.split(|letter: char| !letter.is_alphabetic()).next();
+            write!(f, "{}{}", if at == 0 { "" } else { "; " }, verb.unwrap_or_default())?;
+            let mut names = operation.names();
+            for target in operation.targets() {
+                match target {
+                    Target::Inode(inode) => write!(f, " #{inode}")?,
+                    Target::Created(_) => f.write_str(" new")?,
+                }
+                if let Some((_, name)) = names.next() {
+                    write!(f, "/{}", name.as_bytes().escape_ascii())?;
+                }
+            }
+            for extent in operation.extents().chunk_by(|one, next| one.chunk == next.chunk) {
+                write!(f, " chunk={}", extent[0].chunk)?;
+            }
+        }
+        Ok(())
+    }
+}
