@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{ClusterId, InodeNumber, NodeId, SessionId};
 
 use super::wal::{Place, WalOptions};
-use quorumfs_metadata::{ApplyResult, LogCommand, Position};
+use quorumfs_metadata::Position;
 use quorumfs_tasks::Tasks;
 
 /// Entries in one message to a follower; its bytes are bounded by the log reader.
@@ -42,11 +43,8 @@ impl Default for Timings {
 
 /// Is told what was applied. Must not block.
 pub trait Observer: fmt::Debug + Send + Sync {
-    /// An entry was applied, and its effect is not visible to readers yet.
-    fn applied(&self, index: u64, command: &LogCommand, result: &ApplyResult);
-
-    /// The entry made the cluster change attributes of these files by itself.
-    fn adjusted(&self, index: u64, files: &[InodeNumber]);
+    /// An entry has changed these inodes, and its effect is not visible to readers yet. The session `by` learns of that from its outcome.
+    fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode]);
 
     /// These sessions must look at the locks on a file, which have changed.
     fn locks_changed(&self, news: &[(SessionId, InodeNumber)]);
@@ -57,9 +55,7 @@ pub trait Observer: fmt::Debug + Send + Sync {
 pub struct NoObserver;
 
 impl Observer for NoObserver {
-    fn applied(&self, _index: u64, _command: &LogCommand, _result: &ApplyResult) {}
-
-    fn adjusted(&self, _index: u64, _files: &[InodeNumber]) {}
+    fn changed(&self, _index: u64, _by: Option<SessionId>, _inodes: &[ChangedInode]) {}
 
     fn locks_changed(&self, _news: &[(SessionId, InodeNumber)]) {}
 }

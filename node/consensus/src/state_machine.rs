@@ -177,12 +177,9 @@ impl StateMachine {
                     crate::types::tell_of_requests([&entry], "applied");
                     consequences.named.extend(applied.effects.named);
                     consequences.dead.extend(applied.effects.dead);
-                    self.outlets
-                        .observer
-                        .applied(log_id.index, command, &applied.result);
-                    if !applied.effects.adjusted.is_empty() {
-                        let observer = &self.outlets.observer;
-                        observer.adjusted(log_id.index, &applied.effects.adjusted);
+                    let (by, changed) = (applied.effects.changed_by, &applied.effects.changed);
+                    if !changed.is_empty() {
+                        self.outlets.observer.changed(log_id.index, by, changed);
                     }
                     applied.result
                 }

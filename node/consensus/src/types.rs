@@ -76,7 +76,8 @@ pub fn tell_of_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: 
         if let openraft::EntryPayload::Normal(LogCommand { body, .. }) = &entry.payload
             && let LogBody::Call(Mutation { request, .. }) | LogBody::Refuse { request, .. } = body
         {
-            let _request = tracing::debug_span!(target: "requests", parent: None, "request", id = %request).entered();
+            let _request =
+                tracing::debug_span!(target: "requests", parent: None, "request", id = %request).entered();
             tracing::debug!(target: "requests", index = entry.log_id.index, "{step}");
         }
     }

@@ -7,6 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
     ChunkId, FsError, InodeNumber, NewChunk, Outcome, RequestId, SessionId, Sha256, Timestamp,
@@ -213,8 +214,10 @@ pub struct Effects {
     pub named: Vec<ChunkId>,
     /// Chunks that no file refers to any more, and never will again.
     pub dead: Vec<ChunkId>,
-    /// Files whose attributes the cluster changed by itself: their space, or whether a quota counts them.
-    pub adjusted: Vec<InodeNumber>,
+    /// The inodes that it has written, as far as sessions can see that: the leases on them are recalled.
+    pub changed: Vec<ChangedInode>,
+    /// The session that learns of these changes from its outcome.
+    pub changed_by: Option<SessionId>,
 }
 
 impl Effects {

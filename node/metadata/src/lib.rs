@@ -27,7 +27,6 @@
 //! This crate does not know consensus, content (it refers to chunks, it never has their bytes), the network or async.
 
 mod apply;
-mod changes;
 mod check;
 mod command;
 mod database;
@@ -61,7 +60,6 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-pub use changes::changes_of;
 pub use check::{CheckCursor, Checked};
 pub use command::{
     Applied, ApplyResult, Crowded, Effects, InlineChunk, LogBody, LogCommand, SessionKey, UnlinkedAnswer,

@@ -7,12 +7,20 @@ use super::{Command, Operation, Target};
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_told = |operation: &&Operation| {
-            !matches!(operation, Operation::HeldBack { .. } | Operation::HeldBackWrite { .. })
+            !matches!(
+                operation,
+                Operation::HeldBack { .. } | Operation::HeldBackWrite { .. }
+            )
         };
         for (at, operation) in self.operations.iter().filter(is_told).enumerate() {
             let all = format!("{operation:?}");
             let verb = all.split(|letter: char| !letter.is_alphabetic()).next();
-            write!(f, "{}{}", if at == 0 { "" } else { "; " }, verb.unwrap_or_default())?;
+            write!(
+                f,
+                "{}{}",
+                if at == 0 { "" } else { "; " },
+                verb.unwrap_or_default()
+            )?;
             let mut names = operation.names();
             for target in operation.targets() {
                 match target {

@@ -11,7 +11,7 @@ use quorumfs_leases::holder::WriteLeases;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::table::{ANY_DIRECTORY, LeaseOptions, LeaseTable};
 use quorumfs_leases::wanted::Holding;
-use quorumfs_metadata::{ApplyResult, LogCommand, changes_of};
+use quorumfs_metadata::Effects;
 use quorumfs_proto::lease::{Recall, RecallScope};
 use quorumfs_proto::{InodeNumber, SessionId};
 
@@ -163,14 +163,12 @@ impl Leases {
     }
 
     /// Recalls what an entry makes outdated, before its effect is visible.
-    pub(crate) fn applied(&self, index: u64, command: &LogCommand, result: &ApplyResult) -> Vec<OpenRecall> {
-        let Some((by, changes)) = changes_of(index, command, result) else {
-            return Vec::new();
-        };
+    pub(crate) fn applied(&self, index: u64, effects: &Effects) -> Vec<OpenRecall> {
+        let by = effects.changed_by.unwrap_or(SessionId(0));
         let recalls = self
             .table
             .lock()
-            .changed(index, by, &changes, self.began.elapsed());
+            .changed(index, by, &effects.changed, self.began.elapsed());
         let holders = self.holders.lock();
         let send = |(session, recall): (SessionId, Recall)| {
             let RecallScope::Inodes(recalled) = &recall.scope else {

@@ -18,8 +18,8 @@ use quorumfs_client::{
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{WantedWrites, directory_of_query};
 use quorumfs_metadata::{
-    Applied, ApplyResult, Failure, LogBody, LogCommand, MetadataOptions, MetadataStore, Position, SessionKey,
-    UnlinkedAnswer, View, level,
+    Applied, ApplyResult, Effects, Failure, LogBody, LogCommand, MetadataOptions, MetadataStore, Position,
+    SessionKey, UnlinkedAnswer, View, level,
 };
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{Extent, FilePlace};
@@ -118,11 +118,11 @@ impl MemoryChunk {
 
 impl State {
     fn apply(&mut self, body: LogBody) -> Applied {
-        self.apply_and(body, |_, _, _| ())
+        self.apply_and(body, |_, _| ())
     }
 
     /// Applies an entry and calls `observe` before its effect is visible.
-    fn apply_and(&mut self, body: LogBody, observe: impl FnOnce(u64, &LogCommand, &ApplyResult)) -> Applied {
+    fn apply_and(&mut self, body: LogBody, observe: impl FnOnce(u64, &Effects)) -> Applied {
         self.index += 1;
         let stamp = Timestamp::from(SystemTime::now());
         let mut batch = self.store.begin();
@@ -130,7 +130,7 @@ impl State {
         let applied = batch
             .apply(self.index, &command)
             .expect("the database is in order");
-        observe(self.index, &command, &applied.result);
+        observe(self.index, &applied.effects);
         self.lock_news.extend(batch.take_lock_news());
         batch.publish(Position {
             index: self.index,
@@ -320,8 +320,8 @@ impl MemoryCluster {
             command,
         });
         let mut recalls = Vec::new();
-        let applied = state.apply_and(body, |index, command, result| {
-            recalls = self.leases.applied(index, command, result);
+        let applied = state.apply_and(body, |index, effects| {
+            recalls = self.leases.applied(index, effects);
         });
         self.remove_dead_chunks(&applied);
         self.tell_of_locks(state);

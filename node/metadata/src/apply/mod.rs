@@ -26,6 +26,7 @@ mod trees;
 mod unlinked;
 mod writer;
 
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{Durability, FsError, Outcome, RequestId};
 
@@ -53,7 +54,18 @@ impl RowWriter {
     /// must stop.
     pub(super) fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
         self.saving = Saving::default();
-        let applied = self.apply_body(index, entry);
+        let mut applied = self.apply_body(index, entry);
+        if let Ok(Applied {
+            result: ApplyResult::Outcome(Ok(outcome)),
+            effects,
+        }) = &mut applied
+        {
+            // The leases on snapshots end for their sender, too.
+            for leased in outcome.changed_snapshots() {
+                effects.changed.push(ChangedInode::without_names(leased));
+                effects.changed_by = None;
+            }
+        }
         self.saving.fault.take().map_or(applied, Err)
     }
 

@@ -32,6 +32,11 @@ impl Rows for Transaction<'_> {
     }
 
     fn set_entry(&mut self, directory: InodeNumber, name: &Name, entry: Option<Entry>) {
+        let written = self.names.entry(directory).or_default();
+        // A name that is replaced is removed and set.
+        if !written.iter().rev().take(2).any(|before| before == name) {
+            written.push(name.clone());
+        }
         let key = DirentKey::new(directory, name);
         match entry {
             Some(entry) => self.writer.put::<Dirents>(&key, &entry),

@@ -5,14 +5,15 @@
 //! dead in between. All other rows are written at once and rolled back with the writer's journal if the mutation is
 //! refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{ChunkBody, NewChunk};
 use quorumfs_proto::command::{Operation, Target};
+use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
 use quorumfs_proto::{
-    Attributes, ChunkId, FileKind, FsError, InodeNumber, OperationResult, Outcome, SessionId, Timestamp,
+    Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, SessionId, Timestamp,
 };
 
 use super::super::command::{Crowded, Effects, InlineChunk};
@@ -33,6 +34,8 @@ pub(super) struct Loaded {
     state: LoadedState,
     /// Its ctime before the mutation.
     ctime_before: Timestamp,
+    /// The version of its content before the mutation.
+    version_before: u64,
     /// What it counted for before the mutation.
     pub(super) counted_before: Option<Counted>,
 }
@@ -44,6 +47,25 @@ impl Loaded {
             LoadedState::Gone => None,
             LoadedState::AsStored | LoadedState::Changed => Counted::of(&self.record),
         }
+    }
+
+    /// Returns what has changed of the inode, in which the entries of `names` were written.
+    fn change(&self, names: Vec<Name>) -> Option<ChangedInode> {
+        let attributes = &self.record.attributes;
+        let has_new_content =
+            attributes.kind == FileKind::File && attributes.content_version != self.version_before;
+        (self.state != LoadedState::AsStored).then_some(ChangedInode {
+            inode: attributes.inode,
+            names,
+            other_names: match (attributes.kind, attributes.links, self.state) {
+                (FileKind::Directory, 1.., LoadedState::Changed) => OtherNames::Kept,
+                _ => OtherNames::Gone,
+            },
+            content: match has_new_content {
+                true => ContentChange::Changed,
+                false => ContentChange::Same,
+            },
+        })
     }
 }
 
@@ -69,6 +91,8 @@ pub(super) struct Transaction<'w> {
     pub(super) session: Option<SessionId>,
     pub(super) now: Timestamp,
     pub(super) inodes: BTreeMap<InodeNumber, Loaded>,
+    /// The names whose entries it has written, by directory.
+    pub(super) names: BTreeMap<InodeNumber, Vec<Name>>,
     /// For each chunk, the change of the number of extents that refer to it.
     references: BTreeMap<ChunkId, i64>,
     /// Change of the bytes that are set aside.
@@ -134,6 +158,7 @@ impl<'w> Transaction<'w> {
             session: None,
             now,
             inodes: BTreeMap::new(),
+            names: BTreeMap::new(),
             references: BTreeMap::new(),
             set_aside_change: 0,
             fresh: BTreeMap::new(),
@@ -162,7 +187,14 @@ impl<'w> Transaction<'w> {
     pub(super) fn finish(mut self, index: u64) -> Result<(Outcome, Effects), Failure> {
         self.count_changes()?;
         let mut touched = Vec::with_capacity(self.inodes.len());
+        let mut effects = Effects {
+            changed_by: self.session,
+            ..Effects::default()
+        };
         for (inode, loaded) in std::mem::take(&mut self.inodes) {
+            effects
+                .changed
+                .extend(loaded.change(self.names.remove(&inode).unwrap_or_default()));
             match loaded.state {
                 LoadedState::AsStored => {}
                 LoadedState::Changed => {
@@ -187,7 +219,6 @@ impl<'w> Transaction<'w> {
         for saved in std::mem::take(&mut self.writer.saving.extents) {
             self.refer(&saved);
         }
-        let mut effects = Effects::default();
         for (chunk, change) in std::mem::take(&mut self.references) {
             // An extent that has moved to the history changes no count.
             if change != 0 || self.fresh.contains_key(&chunk) {
@@ -210,15 +241,19 @@ impl<'w> Transaction<'w> {
         index: u64,
         name: impl Display,
     ) -> Result<Effects, StorageFault> {
-        let is_adjusted = |loaded: &Loaded| {
+        // No session sees towards which quota a directory counts, nor can it ask for what is freed.
+        let is_unseen = |loaded: &Loaded| {
             let attributes = &loaded.record.attributes;
-            loaded.state == LoadedState::Changed
-                && (attributes.kind != FileKind::Directory || attributes.links == 0)
+            loaded.state == LoadedState::Gone
+                || (attributes.kind == FileKind::Directory && attributes.links > 0)
         };
-        let adjusted = self.inodes.iter().filter(|(_, loaded)| is_adjusted(loaded));
-        let adjusted = adjusted.map(|(inode, _)| *inode).collect();
+        let unseen = self.inodes.iter().filter(|(_, loaded)| is_unseen(loaded));
+        let unseen = BTreeSet::from_iter(unseen.map(|(inode, _)| *inode));
         match Failure::split(done.and_then(|()| self.finish(index)))? {
-            Ok((_, effects)) => Ok(Effects { adjusted, ..effects }),
+            Ok((_, mut effects)) => {
+                effects.changed.retain(|change| !unseen.contains(&change.inode));
+                Ok(effects)
+            }
             Err(verdict) => Err(StorageFault::inconsistent(format!("{name}: {verdict}"))),
         }
     }
@@ -359,6 +394,7 @@ impl<'w> Transaction<'w> {
             },
             state: LoadedState::Changed,
             ctime_before: Timestamp::default(),
+            version_before: 0,
             counted_before: None,
         };
         self.inodes.insert(inode, loaded);
@@ -398,6 +434,7 @@ impl<'w> Transaction<'w> {
                 let record = self.writer.get::<Inodes>(&inode)?.ok_or(FsError::Stale)?;
                 entry.insert(Loaded {
                     ctime_before: record.attributes.ctime,
+                    version_before: record.attributes.content_version,
                     counted_before: Counted::of(&record),
                     record,
                     state: LoadedState::AsStored,

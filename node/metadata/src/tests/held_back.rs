@@ -4,9 +4,8 @@ use quorumfs_proto::command::{Command, Held, NewKind, Operation, RenameMode, Tar
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Outcome, Timestamp};
 
-use super::super::{LogBody, changes_of};
 use super::support::{Node, create, name, unlink, write_chunks};
-use crate::{Failure, LogCommand};
+use crate::{Failure, LogBody};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -136,14 +135,10 @@ fn a_write_changes_ctime_to_the_time_of_the_program() {
         *mtime = Some(written);
     }
     let body = LogBody::Call(node.mutation(quorumfs_proto::SessionId(1), command));
-    let result = node.apply(body.clone()).result;
+    let changes = node.apply(body).effects.changed;
     let after = node.attributes(file);
     assert_eq!((after.mtime, after.ctime), (written, written));
     assert!(written > before);
     // Those who have a lease on it are told, although its ctime is that of an earlier moment.
-    let stamp = node.view().last_stamp();
-    let changes = changes_of(node.index, &LogCommand { stamp, body }, &result)
-        .unwrap()
-        .1;
     assert!(changes.iter().any(|change| change.inode == file));
 }

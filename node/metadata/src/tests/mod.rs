@@ -18,6 +18,7 @@
 
 mod against_model;
 mod bounded;
+mod changes;
 mod conditions;
 mod damage;
 mod ended;

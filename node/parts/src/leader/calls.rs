@@ -93,9 +93,9 @@ impl LeaderCalls {
             // A refusal shows a state up to now.
             ClientResponse::Outcome(Err(_)) => (named, self.read_path.metadata.position().index),
             _ => {
- debug!(target: "requests", ?reply, "not decided");
- return (reply, None);
- }
+                debug!(target: "requests", ?reply, "not decided");
+                return (reply, None);
+            }
         };
         // What only its sender knows waits for nobody, so that the changes after it are committed in time.
         if !(comes_first && shown.are_among(&held_back)) {

@@ -5,7 +5,7 @@
 //!
 //! 1. [`Leases::admit`] holds a command back, and [`Leases::recall_writes`] an answer, as long as another session may hold
 //!    back changes that it concerns.
-//! 2. [`Observer::applied`] is called for each applied entry before its effect is visible, and sends the recalls.
+//! 2. [`Observer::changed`] is called for each applied entry before its effect is visible, and sends the recalls.
 //! 3. [`Leases::settle`] holds an answer back as long as another session may still answer with an older state.
 //! 4. [`Leases::grant`] gives the session leases on what the answer shows.
 //!
@@ -30,7 +30,6 @@ use tracing::{debug, warn};
 
 use crate::call_stream::{CallStream, Notice};
 use quorumfs_consensus::Observer;
-use quorumfs_metadata::{ApplyResult, LogCommand, changes_of};
 
 /// Bounds of the leases of all sessions.
 const OPTIONS: LeaseOptions = LeaseOptions {
@@ -350,29 +349,18 @@ impl Leases {
             next_recall,
         }
     }
-
-    /// Recalls from other sessions than `by` what the entry at `index` has changed.
-    fn recall_changed(&self, index: u64, by: SessionId, changes: &[ChangedInode]) {
-        let mut state = self.state.lock();
-        let recalls = state.table.changed(index, by, changes, self.now());
-        for (session, recall) in recalls {
-            state.send(session, recall);
-        }
-    }
 }
 
 impl Observer for Leases {
     /// Recalls the leases that an entry makes outdated.
-    fn applied(&self, index: u64, command: &LogCommand, result: &ApplyResult) {
-        let Some((session, changes)) = changes_of(index, command, result) else {
-            return;
-        };
-        self.recall_changed(index, session, &changes);
-    }
-
-    fn adjusted(&self, index: u64, files: &[InodeNumber]) {
-        let changes = files.iter().copied().map(ChangedInode::without_names);
-        self.recall_changed(index, SessionId(0), &changes.collect::<Vec<_>>());
+    fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode]) {
+        let mut state = self.state.lock();
+        let recalls = state
+            .table
+            .changed(index, by.unwrap_or(SessionId(0)), inodes, self.now());
+        for (session, recall) in recalls {
+            state.send(session, recall);
+        }
     }
 
     /// Tells the sessions. What does not arrive they learn when they ask, or when those that wait for them do.
