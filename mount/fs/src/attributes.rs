@@ -39,15 +39,12 @@ impl<C: Cluster> Filesystem<C> {
         }
         let set = Operation::SetAttributes {
             inode: Target::Inode(inode),
-            changes: changes.clone(),
+            changes,
         };
         if let Some(attributes) = self
             .hold_back(&set)
             .and_then(|held| held.attributes_of(inode).cloned())
         {
-            if let Some(node) = self.open.find(inode) {
-                node.state.lock().attributes_set(&changes);
-            }
             return Ok(self.present(attributes).await);
         }
         self.change(inode, set).await

@@ -89,7 +89,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Commits the bytes written before the call.
     pub(super) async fn commit(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         if self.follows_journal(node.inode) {
-            Box::pin(self.commit_with_journal(node, scope)).await?;
+            let committed = Box::pin(self.commit_with_journal(node, scope)).await;
+            committed.inspect_err(|_| node.state.lock().commit_later())?;
         }
         match self
             .own
@@ -104,6 +105,17 @@ impl<C: Cluster> Filesystem<C> {
                 let committed = committing.map(|ended| ended.unwrap_or(Err(FsError::Io)));
                 self.within_call_time(interruptible(committed)).await
             }
+        }
+    }
+
+    /// Commits the bytes that must precede a change which others may see. If they are lost, the handles of the file say so.
+    ///
+    /// # Errors
+    /// If they still wait for their commit: the change must not be made.
+    pub(super) async fn commit_before_change(&self, node: &OpenInode<C>) -> Result<(), FsError> {
+        match self.commit(node, Scope::Everything).await {
+            Err(error) if !node.state.lock().is_clean() => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -132,8 +144,8 @@ impl<C: Cluster> Filesystem<C> {
 
     async fn commit_in_turn(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         let result = {
-            // If the caller is interrupted here, the bytes wait for the next commit.
-            let _lock = self.within_call_time(lock_after_append(node)).await?;
+            let lock = self.within_call_time(lock_after_append(node)).await;
+            let _lock = lock.inspect_err(|_| node.state.lock().commit_later())?;
             self.commit_locked(node, scope).await
         };
         self.open.remove_if_idle(node);
@@ -153,8 +165,9 @@ impl<C: Cluster> Filesystem<C> {
         let (filesystem, node) = (Arc::clone(self), Arc::clone(node));
         let committing = async move {
             if filesystem.make_way_for(node.inode).await.is_err() {
-                // It is tried again later.
-                node.state.lock().queued_commit = None;
+                let mut state = node.state.lock();
+                state.queued_commit = None;
+                state.commit_later();
                 return;
             }
             {

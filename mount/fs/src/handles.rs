@@ -20,6 +20,7 @@ use quorumfs_rules::attributes::without_privileges;
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::DropId;
+use crate::failures::Failures;
 use crate::open_flags::OpenFlags;
 use crate::readahead::Readahead;
 use crate::write_buffer::WriteBuffer;
@@ -150,57 +151,6 @@ impl HeldAppend {
 /// Most closed files with unreported failures. Beyond it the oldest is dropped; it was logged.
 const UNREPORTED_FILES_MAX: usize = 1024;
 
-/// Failed commits of one file, reported like failed write-back in Linux (`errseq_t`): once to each handle that was
-/// open, and, until reported to any handle, to the next handle too.
-#[derive(Clone, Copy, Debug)]
-pub struct Failures {
-    count: u64,
-    last: FsError,
-    reported: bool,
-}
-
-impl Default for Failures {
-    fn default() -> Failures {
-        Failures {
-            count: 0,
-            last: FsError::Io,
-            reported: true,
-        }
-    }
-}
-
-impl Failures {
-    /// Records a failed commit.
-    pub fn record(&mut self, error: FsError) {
-        self.count += 1;
-        self.last = error;
-        self.reported = false;
-    }
-
-    /// Returns the number of failures that a new handle counts as seen.
-    fn seen_by_new_handle(&self) -> u64 {
-        if self.reported { self.count } else { self.count - 1 }
-    }
-
-    /// Reports the last failure to whoever syncs something else, if no handle has reported it.
-    pub fn take_unreported(&mut self) -> Result<(), FsError> {
-        match std::mem::replace(&mut self.reported, true) {
-            true => Ok(()),
-            false => Err(self.last),
-        }
-    }
-
-    /// Reports the last failure to a handle that has `seen` this many, if there are more; updates `seen`.
-    fn report(&mut self, seen: &mut u64) -> Result<(), FsError> {
-        if *seen == self.count {
-            return Ok(());
-        }
-        *seen = self.count;
-        self.reported = true;
-        Err(self.last)
-    }
-}
-
 impl<Put> InodeState<Put> {
     /// Whether the file is open for writing and had no extended attributes when it was last looked at.
     pub fn has_no_attributes_for_writers(&self) -> bool {
@@ -211,6 +161,13 @@ impl<Put> InodeState<Put> {
     /// Whether all written bytes are committed.
     pub fn is_clean(&self) -> bool {
         self.buffer.is_clean() && self.held_append.is_none()
+    }
+
+    /// Notes that a commit was given up before it began: its bytes are committed by their age, even if they are sealed.
+    pub fn commit_later(&mut self) {
+        if !self.is_clean() {
+            self.dirty_since.get_or_insert_with(Instant::now);
+        }
     }
 
     /// Memory of the uncommitted bytes, with overhead.

@@ -35,6 +35,7 @@ mod commit_lock;
 mod counted;
 mod directory;
 mod dirty;
+mod failures;
 pub mod handles;
 pub mod interrupt;
 mod journal;

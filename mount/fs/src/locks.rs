@@ -21,7 +21,6 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use super::{Cluster, Filesystem, Handle, OpenInode};
-use crate::handles::Scope;
 use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
 use crate::lock_table::{Decider, LockState, LockedFile};
 
@@ -123,7 +122,7 @@ impl<C: Cluster> Filesystem<C> {
                     Before::Anywhere => {
                         if self.keeps_locks(&node).is_err() {
                             // Gives up the bytes of the lost lock, which would hide what others have written since.
-                            self.commit_for_others(node.inode).await;
+                            let _still_fenced = self.commit_for_others(node.inode).await;
                         }
                         self.refresh_content(&node).await
                     }
@@ -215,7 +214,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         if self.locks.has_lost(handle, || self.cluster.session()) {
             // What was written is given up as long as it is known that the lock was lost.
-            self.commit_for_others(inode).await;
+            let _still_fenced = self.commit_for_others(inode).await;
         }
         self.locks.closed(handle);
     }
@@ -424,11 +423,13 @@ impl<C: Cluster> Filesystem<C> {
         }
         let told = match state.decider {
             Decider::Mount => Ok(()),
-            Decider::Cluster => {
-                self.commit_for_others(file.inode).await;
-                let released = self.send_locks(file.inode, LockAction::Release { owner, range });
-                released.await.map(drop)
-            }
+            Decider::Cluster => match self.commit_for_others(file.inode).await {
+                Ok(()) => self
+                    .send_locks(file.inode, LockAction::Release { owner, range })
+                    .await
+                    .map(drop),
+                waits => waits,
+            },
             Decider::Unknown => self.state_locks(file, &mut state).await,
         };
         if told.is_err() {
@@ -437,16 +438,20 @@ impl<C: Cluster> Filesystem<C> {
         told
     }
 
-    /// Commits what was written to a file, before another mount can lock it. Failures are recorded for its handles.
-    async fn commit_for_others(&self, inode: InodeNumber) {
-        if let Some(node) = self.open.find(inode) {
-            let _recorded = uninterruptible(self.commit(&node, Scope::Everything)).await;
+    /// Commits what was written to a file, before another mount can lock it.
+    ///
+    /// # Errors
+    /// As [`Filesystem::commit_before_change`].
+    async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
+        match self.open.find(inode) {
+            Some(node) => uninterruptible(self.commit_before_change(&node)).await,
+            None => Ok(()),
         }
     }
 
     /// Tells the cluster the locks on a file. From then on every lock is a command.
     async fn state_locks(&self, file: &LockedFile, state: &mut LockState) -> Result<(), FsError> {
-        self.commit_for_others(file.inode).await;
+        self.commit_for_others(file.inode).await?;
         state.decider = Decider::Unknown;
         self.drop_closed(file.inode, state);
         let locks = state.held.iter().copied().collect();

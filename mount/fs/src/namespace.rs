@@ -12,7 +12,6 @@ use quorumfs_proto::{
 
 use super::unlinked::UnlinkedBy;
 use super::{Cluster, Filesystem, ThreadId};
-use crate::handles::Scope;
 
 /// The directories that a rename moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -184,9 +183,9 @@ impl<C: Cluster> Filesystem<C> {
         self.writable()?;
         let from_name = Name::new(from_name.to_vec())?;
         let to_name = Name::new(to_name.to_vec())?;
-        self.commit_named(from_parent, &from_name).await;
+        self.commit_named(from_parent, &from_name).await?;
         if mode == RenameMode::Exchange {
-            self.commit_named(to_parent, &to_name).await;
+            self.commit_named(to_parent, &to_name).await?;
         }
         let _pending = self.unlinked.begin_call();
         let outcome = self
@@ -223,19 +222,20 @@ impl<C: Cluster> Filesystem<C> {
         })
     }
 
-    /// Commits bytes written to the file of this name. A failure is recorded for its handles.
-    async fn commit_named(&self, parent: InodeNumber, name: &Name) {
+    /// Commits bytes written to the file of this name, or appends them to the journal.
+    async fn commit_named(&self, parent: InodeNumber, name: &Name) -> Result<(), FsError> {
         if self.dirty.is_empty() {
-            return;
+            return Ok(());
         }
-        let name = name.clone();
-        let Ok(attributes) = self.ask(Query::lookup(parent, name)).await else {
-            return; // The rename reports the error.
+        let node = match self.ask(Query::lookup(parent, name.clone())).await {
+            Ok(attributes) => self.open.find(attributes.inode),
+            Err(FsError::TimedOut) => return Err(FsError::TimedOut),
+            // The rename reports the error.
+            Err(_) => None,
         };
-        if let Some(node) = self.open.find(attributes.inode)
-            && !self.hold_back_content(&node)
-        {
-            let _recorded = self.commit(&node, Scope::Everything).await;
+        match node.filter(|node| !self.hold_back_content(node)) {
+            Some(node) => self.commit_before_change(&node).await,
+            None => Ok(()),
         }
     }
 

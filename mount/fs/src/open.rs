@@ -316,7 +316,10 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// Why one of them did not take effect.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
+        if self.options.durability == Durability::Close {
+            let _told_by_its_file = self.take_any_refusal();
+        }
         self.make_way_for(inode).await?;
-        self.take_refusal()
+        self.take_any_refusal()
     }
 }

@@ -194,8 +194,11 @@ impl<C: Cluster> Filesystem<C> {
             let is_current = if outdated < OUTDATED_LOOKUPS_MAX {
                 self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?
             } else {
+                self.commit_journal().await?;
                 let _lock = lock_commits(node).await?;
-                self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?
+                // Past the journal, whose commit may need this lock.
+                let query = Query::extents(node.inode, from, FILE_BYTES_MAX, EXTENTS_PER_QUERY_MAX);
+                self.keep_extents(node, from, interruptible(self.cluster.ask(query)).await)?
             };
             if !is_current {
                 outdated += 1;
@@ -212,11 +215,20 @@ impl<C: Cluster> Filesystem<C> {
         extents_max: u32,
     ) -> Result<bool, FsError> {
         let query = Query::extents(node.inode, from, FILE_BYTES_MAX, extents_max);
+        self.keep_extents(node, from, self.ask(query).await)
+    }
+
+    fn keep_extents(
+        &self,
+        node: &OpenInode<C>,
+        from: u64,
+        answer: Result<ExtentsPage, FsError>,
+    ) -> Result<bool, FsError> {
         let ExtentsPage {
             attributes,
             extents,
             known_to,
-        } = self.ask(query).await.map_err(stale_if_missing)?;
+        } = answer.map_err(stale_if_missing)?;
         if known_to <= from && from < attributes.size {
             tracing::error!(inode = %node.inode, from, "the cluster returned extents that end before the requested offset");
             return Err(FsError::Io);

@@ -1,6 +1,6 @@
 //! Which inodes an answer shows.
 
-use quorumfs_proto::command::Target;
+use quorumfs_proto::command::{Condition, Target};
 use quorumfs_proto::{Answer, Command, InodeNumber, Operation, Outcome, Query};
 
 /// The inodes whose state an answer shows.
@@ -29,7 +29,12 @@ impl ShownInodes {
     /// Returns what the refusal of `command` shows: the state of the inodes that it names.
     pub fn by_refusal(command: &Command) -> ShownInodes {
         let targets = command.operations.iter().flat_map(Operation::targets);
-        ShownInodes::These(targets.filter_map(Target::number).collect())
+        // A condition must be decided on the content with what its writer holds back.
+        let seen = command.operations.iter().filter_map(|operation| match operation {
+            Operation::Require(Condition::Entry { seen, .. }) => seen.map(|seen| seen.inode),
+            _ => None,
+        });
+        ShownInodes::These(targets.filter_map(Target::number).chain(seen).collect())
     }
 
     /// Returns what the outcome of a command shows.

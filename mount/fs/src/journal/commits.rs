@@ -135,8 +135,17 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Returns why an entry did not take effect, once.
+    /// Returns why an entry did not take effect whose call had returned for good, once. With [`Durability::Close`] there is none: each
+    /// is of a file whose close tells.
     pub(crate) fn take_refusal(&self) -> Result<(), FsError> {
+        match self.options.durability {
+            Durability::Close => Ok(()),
+            Durability::Fsync => self.take_any_refusal(),
+        }
+    }
+
+    /// Returns why any entry did not take effect since the last call.
+    pub(crate) fn take_any_refusal(&self) -> Result<(), FsError> {
         let refusal = self.commits.refusal.lock().take();
         let files = std::mem::take(&mut *self.commits.refused.lock());
         let unreported = files
@@ -298,9 +307,7 @@ impl<C: Cluster> Filesystem<C> {
             state.is_lost = true;
             state.failures.record(reported);
         }
-        if self.options.durability == Durability::Fsync {
-            *self.commits.refusal.lock() = Some(reported);
-        }
+        *self.commits.refusal.lock() = Some(reported);
         Ok(())
     }
 }

@@ -76,6 +76,12 @@ impl<C: Cluster> Filesystem<C> {
         if change.created.is_some() {
             numbers.used();
         }
+        if let Operation::SetAttributes { inode, changes } = operation
+            && let Some(node) = inode.number().and_then(|inode| self.open.find(inode))
+        {
+            // Before a commit can find the entry: it puts earlier writes behind it.
+            node.state.lock().attributes_set(changes);
+        }
         journal.last_at = now;
         journal.append(view, Entry::Change(Arc::new(change)));
         let last = journal.last();
@@ -122,8 +128,9 @@ impl<C: Cluster> Filesystem<C> {
         let (last, lease) = (self.seal(node, Scope::Everything), self.lease_number());
         let mut leased = self.leased.lock();
         let mut state = node.state.lock();
-        // The end of a handle follows its close.
-        if state.closed.is_some_and(|closed| closed.through >= last) && state.held_append.is_none() {
+        // A commit may have ended meanwhile; and the end of a handle follows its close.
+        let is_appended = state.closed.is_some_and(|closed| closed.through >= last);
+        if state.is_clean() || (is_appended && state.held_append.is_none()) {
             return true;
         }
         let Leased { view, journal, .. } = &mut *leased;

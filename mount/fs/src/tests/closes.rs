@@ -1,15 +1,17 @@
 //! `durability=fsync`: what a close has returned for, other mounts see; and what comes too late does no harm.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorumfs_memory::MemoryCluster;
+use quorumfs_proto::command::RenameMode;
 use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
 use quorumfs_proto::{FsError, InodeNumber, Name};
 
 use super::held::{Mount, close, create, directory_of, mount_with, write};
 use super::support::{ROOT, pattern, read, read_write};
-use crate::Durability;
+use crate::{Durability, Filesystem, FsOptions};
 
 fn two_mounts() -> (Arc<MemoryCluster>, Mount, Mount) {
     let cluster = MemoryCluster::new();
@@ -103,6 +105,11 @@ async fn a_new_file_whose_name_was_taken_meanwhile_says_eio() {
         cluster.lapse(1).await;
         let (kept, second) = create(&other, directory, "name").await;
         close(&other, second).await.unwrap();
+        assert_eq!(
+            one.fsync_directory(directory).await,
+            Err(FsError::Io),
+            "{durability:?}"
+        );
         assert_eq!(close(&one, handle).await, Err(FsError::Io), "{durability:?}");
         assert_eq!(one.lookup(directory, b"name").await.unwrap().inode, kept);
     }
@@ -158,4 +165,31 @@ async fn nothing_is_held_back_before_an_unmount() {
     assert!(!overwrite(&one, file, b"after").await);
     one.unlink(ROOT, b"file").await.unwrap();
     assert!(one.leased.lock().journal.is_empty());
+}
+
+#[tokio::test]
+async fn bytes_whose_commit_timed_out_are_not_overtaken_and_not_forgotten() {
+    for durability in [Durability::Close, Durability::Fsync] {
+        let cluster = MemoryCluster::new();
+        let options = FsOptions {
+            durability,
+            call_timeout: Some(Duration::from_secs(1)),
+            ..FsOptions::default()
+        };
+        let one = Filesystem::with_leases(cluster.connect(1), options, &Arc::default());
+        let directory = directory_of(&one, "d").await;
+        let slow = cluster.put_gate.write().await;
+        let (file, handle) = create(&one, directory, "new").await;
+        // Too much for the journal.
+        write(&one, handle, &pattern(JOURNAL_BYTES_MAX as usize + 1, 1)).await;
+        let renamed = one.rename(directory, b"new", directory, b"final", RenameMode::Replace);
+        assert_eq!(renamed.await, Err(FsError::TimedOut), "{durability:?}");
+        drop(slow);
+        // No call asks for them.
+        while one.dirty_bytes() > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let found = one.lookup(directory, b"new").await.unwrap();
+        assert_eq!((found.inode, found.size), (file, JOURNAL_BYTES_MAX + 1));
+    }
 }

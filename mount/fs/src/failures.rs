@@ -1,0 +1,54 @@
+//! Which handles of a file are told that a commit has failed. Pure.
+
+use quorumfs_proto::FsError;
+
+/// Failed commits of one file, reported like failed write-back in Linux (`errseq_t`): once to each handle that was
+/// open, and, until reported to any handle, to the next handle too.
+#[derive(Clone, Copy, Debug)]
+pub struct Failures {
+    pub(crate) count: u64,
+    pub(crate) last: FsError,
+    pub(crate) reported: bool,
+}
+
+impl Default for Failures {
+    fn default() -> Failures {
+        Failures {
+            count: 0,
+            last: FsError::Io,
+            reported: true,
+        }
+    }
+}
+
+impl Failures {
+    /// Records a failed commit.
+    pub fn record(&mut self, error: FsError) {
+        self.count += 1;
+        self.last = error;
+        self.reported = false;
+    }
+
+    /// Returns the number of failures that a new handle counts as seen.
+    pub(crate) fn seen_by_new_handle(&self) -> u64 {
+        if self.reported { self.count } else { self.count - 1 }
+    }
+
+    /// Reports the last failure to whoever syncs something else, if no handle has reported it.
+    pub fn take_unreported(&mut self) -> Result<(), FsError> {
+        match std::mem::replace(&mut self.reported, true) {
+            true => Ok(()),
+            false => Err(self.last),
+        }
+    }
+
+    /// Reports the last failure to a handle that has `seen` this many, if there are more; updates `seen`.
+    pub(crate) fn report(&mut self, seen: &mut u64) -> Result<(), FsError> {
+        if *seen == self.count {
+            return Ok(());
+        }
+        *seen = self.count;
+        self.reported = true;
+        Err(self.last)
+    }
+}
