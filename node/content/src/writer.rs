@@ -14,7 +14,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_measure::{Distribution, Snapshot};
@@ -25,7 +25,9 @@ use super::fault::Fault;
 use super::index::Index;
 use super::options::ContentOptions;
 use super::record::{Entry, Footer, Layout, Mark, RecordHeader, SEGMENT_HEADER_BYTES};
-use super::segment::{SEGMENT_RECORDS_MAX, Sealing, Segment, SegmentState, begin_writing_out, write_record};
+use super::segment::{
+    SEGMENT_RECORDS_MAX, Sealing, Segment, SegmentState, begin_writing_out, drop_cached, write_record,
+};
 use super::space::Space;
 use quorumfs_proto::Chunk;
 
@@ -35,6 +37,10 @@ const FULL_SEGMENTS_MAX: usize = 4;
 
 /// From this size on, write-out of a record starts at once. Smaller records share pages, which would be written twice.
 const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
+
+/// So many bytes within [`STREAM_TIME`] are a stream.
+const STREAM_BYTES: u64 = 8 << 20;
+const STREAM_TIME: Duration = Duration::from_millis(500);
 
 /// A new segment takes at most this part of the free space, so that it does not fill a small disk at once.
 const SEGMENT_PART_OF_ROOM: u64 = 4;
@@ -73,6 +79,27 @@ struct Tail {
     folder_changed: bool,
 }
 
+/// The part of the active segment whose pages were written last.
+#[derive(Debug)]
+struct Cached {
+    from: u64,
+    since: Instant,
+}
+
+impl Cached {
+    /// Gives the pages of a stream back when they are flushed. Its next records then get pages that were just in use, which costs less
+    /// than fresh ones, above all in a virtual machine; and a large copy pushes nothing else out of memory.
+    fn flushed(&mut self, active: &OpenSegment) {
+        match active.end.checked_sub(self.from) {
+            Some(..STREAM_BYTES) => return,
+            Some(bytes) if self.since.elapsed() < STREAM_TIME => drop_cached(&active.file, self.from, bytes),
+            // It came slowly, or this is another segment.
+            _ => {}
+        }
+        (self.from, self.since) = (active.end, Instant::now());
+    }
+}
+
 /// Whether an append left work for the I/O thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Appended {
@@ -94,6 +121,7 @@ pub struct SegmentWriter {
     options: ContentOptions,
     index: Arc<Index>,
     tail: Mutex<Tail>,
+    cached: Mutex<Cached>,
     changes: AtomicU64,
     flushed_changes: AtomicU64,
     flushes: AtomicU64,
@@ -121,6 +149,10 @@ impl SegmentWriter {
                 full,
                 next_sequence,
                 folder_changed: false,
+            }),
+            cached: Mutex::new(Cached {
+                from: 0,
+                since: Instant::now(),
             }),
             changes: AtomicU64::new(0),
             flushed_changes: AtomicU64::new(0),
@@ -208,6 +240,7 @@ impl SegmentWriter {
             self.flush_times.record_duration(began.elapsed());
             self.flushes.fetch_add(1, Ordering::Relaxed);
             active.segment.set_flushed(active.end);
+            self.cached.lock().flushed(&active);
         }
         self.tail.lock().full.append(&mut unsealed);
         self.flushed_changes.fetch_max(changes, Ordering::AcqRel);
