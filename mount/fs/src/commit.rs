@@ -88,7 +88,7 @@ impl ChunkRetries {
 impl<C: Cluster> Filesystem<C> {
     /// Commits the bytes written before the call.
     pub(super) async fn commit(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
-        if self.follows_journal(node.inode) {
+        if self.goes_with_journal(node.inode) {
             let committed = Box::pin(self.commit_with_journal(node, scope)).await;
             committed.inspect_err(|_| node.state.lock().commit_later())?;
         }

@@ -67,16 +67,18 @@ pub(crate) struct Journal<File> {
     sent: u64,
     /// Entries up to this one were given up by a call that waited for them. No later change may overtake them.
     overdue: u64,
-    /// The last entry before the last recall. Others may know what was created up to it.
-    recalled: u64,
+    /// Others may know what was created up to this entry: a lease was recalled since, or it may have got a name elsewhere.
+    exposed: u64,
     inodes: Counted<InodeNumber>,
     names: Counted<(InodeNumber, Name)>,
     /// With the number of the creation.
     created: HashMap<InodeNumber, u64>,
+    /// The same for new files until their first close, also after the commit of their creation.
+    unclosed: HashMap<InodeNumber, u64>,
     content_bytes: u64,
     /// The time of the last change.
     last_at: Timestamp,
-    /// [`LeaseView::clears`] when the oldest entry was made: after another one the leases may have lapsed.
+    /// [`LeaseView::clears`] when the last entry was made: after another one the leases may have lapsed.
     clears: u64,
     /// Until then nothing is held back: the mount is about to be unmounted.
     closed_until: Option<Instant>,
@@ -89,10 +91,11 @@ impl<File> Default for Journal<File> {
             decided: 0,
             sent: 0,
             overdue: 0,
-            recalled: 0,
+            exposed: 0,
             inodes: Counted::default(),
             names: Counted::default(),
             created: HashMap::new(),
+            unclosed: HashMap::new(),
             content_bytes: 0,
             last_at: Timestamp::default(),
             clears: 0,
@@ -118,13 +121,25 @@ impl<File> Journal<File> {
 
     /// Whether no other session can know of `inode`.
     pub(crate) fn is_private(&self, inode: InodeNumber) -> bool {
-        self.created
-            .get(&inode)
-            .is_some_and(|number| *number > self.recalled)
+        let number = self.created.get(&inode).or_else(|| self.unclosed.get(&inode));
+        number.is_some_and(|number| *number > self.exposed)
+    }
+
+    /// Notes that others may get to know all that was created so far.
+    fn expose(&mut self) {
+        self.exposed = self.last();
+    }
+
+    /// Notes that a file was closed.
+    pub(crate) fn closed(&mut self, inode: InodeNumber) {
+        self.unclosed.remove(&inode);
     }
 
     /// Whether an entry with so many bytes may be appended that was decided on `view`.
-    fn accepts(&self, view: &LeaseView, bytes: u64) -> bool {
+    fn accepts(&mut self, view: &LeaseView, bytes: u64) -> bool {
+        if self.clears != view.clears() {
+            self.expose();
+        }
         (self.is_empty() || self.clears == view.clears())
             && self.entries.len() < ENTRIES_MAX
             && self.content_bytes + bytes <= JOURNAL_BYTES_MAX

@@ -259,6 +259,7 @@ impl<C: Cluster> Filesystem<C> {
             true => Ok(()),
             false => self.commit(node, Scope::Everything).await,
         };
+        self.leased.lock().journal.closed(node.inode);
         file.take_failure().and(committed)
     }
 
@@ -304,6 +305,7 @@ impl<C: Cluster> Filesystem<C> {
         if is_dirty && !self.hold_back_content(&file.node) {
             self.commit_in_background(&file.node, Scope::Everything);
         }
+        self.leased.lock().journal.closed(file.node.inode);
         self.open.release(&file.node);
         if is_unlinked && self.open.use_count(file.node.inode) == 0 {
             self.unlinked.add(file.node.inode, UnlinkedBy::Another);

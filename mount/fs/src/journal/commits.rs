@@ -71,7 +71,7 @@ impl<C: Cluster> JournalHolder for Holder<C> {
         let committing = self.0.upgrade().and_then(|filesystem| {
             let last = {
                 let journal = &mut filesystem.leased.lock().journal;
-                journal.recalled = journal.last();
+                journal.expose();
                 (!journal.is_empty()).then(|| journal.last())?
             };
             Some(filesystem.start_commits(last))

@@ -41,11 +41,15 @@ impl<C: Cluster> Filesystem<C> {
             }
             (Durability::Close, _) => false,
         };
-        may_return.then(|| self.hold_back_until_close(operation))?
+        may_return.then(|| self.append_change(operation, false))?
     }
 
     /// Like [`Filesystem::hold_back`], for the creation of a file that its caller has open from then on.
     pub(crate) fn hold_back_until_close(&self, operation: &Operation) -> Option<Outcome> {
+        self.append_change(operation, true)
+    }
+
+    fn append_change(&self, operation: &Operation, opens: bool) -> Option<Outcome> {
         let (lease, now) = (self.lease_number()?, self.cluster.now());
         let mut leased = self.leased.lock();
         let Leased {
@@ -73,8 +77,11 @@ impl<C: Cluster> Filesystem<C> {
             now,
         };
         let (outcome, change) = predict(known, operation)?;
-        if change.created.is_some() {
+        if let Some(created) = change.created {
             numbers.used();
+            if opens {
+                journal.unclosed.insert(created, journal.last() + 1);
+            }
         }
         if let Operation::SetAttributes { inode, changes } = operation
             && let Some(node) = inode.number().and_then(|inode| self.open.find(inode))
@@ -141,8 +148,8 @@ impl<C: Cluster> Filesystem<C> {
         let bytes = state.buffer.bytes();
         // A program must learn that a quota refuses what it wrote.
         let has_quota = state.committed.as_ref().is_some_and(Attributes::has_quota);
-        if !(journal.is_private(node.inode) || self.cluster.writes(node.inode))
-            || !journal.accepts(view, bytes)
+        if !journal.accepts(view, bytes)
+            || !(journal.is_private(node.inode) || self.cluster.writes(node.inode))
             || state.held_append.is_some()
             || (has_quota && waiting == Waiting::Nobody)
         {
@@ -176,6 +183,14 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
+    /// Whether a commit of the bytes of `inode` goes with the journal: because it must, or to share a command with other new files.
+    pub(crate) fn goes_with_journal(&self, inode: InodeNumber) -> bool {
+        self.follows_journal(inode) || {
+            let journal = &self.leased.lock().journal;
+            !journal.is_empty() && journal.is_private(inode)
+        }
+    }
+
     /// Commits what must precede a change of `inode`. The caller holds no commit lock.
     ///
     /// # Errors
@@ -189,6 +204,12 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Like [`Filesystem::make_way_for`], for all that `operations` may change.
     pub(crate) async fn make_way_for_all(&self, operations: &[Operation]) -> Result<(), FsError> {
+        let may_expose =
+            |operation: &Operation| matches!(operation, Operation::Link { .. } | Operation::Rename { .. });
+        if operations.iter().any(may_expose) {
+            // The new name may lie where others look.
+            self.leased.lock().journal.expose();
+        }
         let follows = |operation: &Operation| {
             let mut targets = operation.targets().filter_map(Target::number).peekable();
             // What it finds by a name, or names otherwise, may be anything.

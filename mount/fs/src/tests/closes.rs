@@ -58,6 +58,31 @@ async fn p5_each_mount_sees_what_the_other_has_closed() {
 }
 
 #[tokio::test]
+async fn p5_the_close_of_a_new_file_waits_once_others_may_know_it() {
+    for way in ["none", "lookup", "link", "rename", "lapse"] {
+        let (cluster, one, other) = two_mounts();
+        let directory = directory_of(&one, "d").await;
+        other.lookup(ROOT, b"shared").await.unwrap_err();
+        let (file, handle) = create(&one, directory, "new").await;
+        one.fsync_directory(directory).await.unwrap();
+        match way {
+            "lookup" => drop(other.lookup(directory, b"new").await.unwrap()),
+            "link" => drop(one.link(file, ROOT, b"shared").await.unwrap()),
+            "rename" => {
+                let moved = one.rename(directory, b"new", ROOT, b"shared", RenameMode::Replace);
+                moved.await.unwrap();
+            }
+            "lapse" => cluster.lapse(1).await,
+            _ => {}
+        }
+        one.attributes(file, None).await.unwrap();
+        write(&one, handle, b"content").await;
+        close(&one, handle).await.unwrap();
+        assert_eq!(one.dirty_bytes() > 0, way == "none", "{way}");
+    }
+}
+
+#[tokio::test]
 async fn closes_follow_each_other_and_the_commits_between_them() {
     let (_cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;

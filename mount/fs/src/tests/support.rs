@@ -101,6 +101,7 @@ pub(crate) async fn create_with(
     content: &[u8],
 ) -> (InodeNumber, Handle) {
     let (inode, handle) = create(fs, name).await;
+    fs.flush(handle).await.unwrap();
     fs.fsync(handle).await.unwrap();
     write(fs, handle, 0, content).await;
     fs.fsync(handle).await.unwrap();
