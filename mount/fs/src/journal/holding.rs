@@ -146,13 +146,15 @@ impl<C: Cluster> Filesystem<C> {
         };
         state.update_attributes(&known);
         let bytes = state.buffer.bytes();
-        // A program must learn that a quota refuses what it wrote.
-        let has_quota = state.committed.as_ref().is_some_and(Attributes::has_quota);
-        if !journal.accepts(view, bytes)
-            || !(journal.is_private(node.inode) || self.cluster.writes(node.inode))
-            || state.held_append.is_some()
-            || (has_quota && waiting == Waiting::Nobody)
-        {
+        if !journal.accepts(view, bytes) || state.held_append.is_some() {
+            return false;
+        }
+        let is_private = journal.is_private(node.inode);
+        // A program must learn that a quota refuses what it wrote. And a crash must not leave a file empty that was truncated to be
+        // written anew.
+        let must_wait =
+            state.committed.as_ref().is_some_and(Attributes::has_quota) || (!is_private && known.size == 0);
+        if !(is_private || self.cluster.writes(node.inode)) || (must_wait && waiting == Waiting::Nobody) {
             return false;
         }
         let file = Arc::clone(node);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorumfs_memory::MemoryCluster;
-use quorumfs_proto::command::RenameMode;
+use quorumfs_proto::command::{AttributeChanges, RenameMode};
 use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
 use quorumfs_proto::{FsError, InodeNumber, Name};
 
@@ -80,6 +80,18 @@ async fn p5_the_close_of_a_new_file_waits_once_others_may_know_it() {
         close(&one, handle).await.unwrap();
         assert_eq!(one.dirty_bytes() > 0, way == "none", "{way}");
     }
+}
+
+#[tokio::test]
+async fn the_close_of_a_file_that_was_emptied_waits() {
+    let (_cluster, one, _) = two_mounts();
+    let file = leased_file(&one).await;
+    let empty = AttributeChanges {
+        size: Some(0),
+        ..AttributeChanges::default()
+    };
+    one.set_attributes(file, None, empty).await.unwrap();
+    assert!(!overwrite(&one, file, b"anew").await);
 }
 
 #[tokio::test]
