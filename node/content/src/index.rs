@@ -279,6 +279,11 @@ impl Index {
         self.inner.read().segments.contains_key(&segment.sequence)
     }
 
+    /// Whether a copy of `id` was set aside.
+    pub fn is_aside(&self, id: ChunkId) -> bool {
+        self.inner.read().aside.contains_key(&id)
+    }
+
     /// Whether `segment` has a record that was set aside.
     pub fn has_aside(&self, segment: &Segment) -> bool {
         let inner = self.inner.read();

@@ -19,13 +19,15 @@ const PUT_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Most bytes written before a flush, so that the first of many puts does not wait for all of them.
 const FLUSH_BYTES_MAX: usize = 16 << 20;
 
+struct Put {
+    chunk: Chunk,
+    // Returned when the put is answered.
+    admission: OwnedSemaphorePermit,
+    done: oneshot::Sender<Result<(), ContentError>>,
+}
+
 enum Job {
-    Put {
-        chunk: Chunk,
-        // Returned when the put is answered.
-        admission: OwnedSemaphorePermit,
-        done: oneshot::Sender<Result<(), ContentError>>,
-    },
+    Put(Put),
     Flush {
         done: Option<oneshot::Sender<Result<(), ContentError>>>,
     },
@@ -64,11 +66,11 @@ impl IoThread {
             .acquire_owned(chunk.payload().len())
             .await;
         let (done, answer) = oneshot::channel();
-        self.send(Job::Put {
+        self.send(Job::Put(Put {
             chunk,
             admission,
             done,
-        })?;
+        }))?;
         answer.await.map_err(|_| stopped())?
     }
 
@@ -118,25 +120,31 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
         let mut put_waiters = Vec::new();
         let mut flush_waiters = Vec::new();
         let mut written_bytes = 0;
-        let mut next = Some(first);
-        while let Some(job) = next.take() {
-            match job {
-                Job::Put {
-                    chunk,
-                    admission,
-                    done,
-                } => {
-                    written_bytes += chunk.payload().len();
-                    match writer.append(&chunk) {
-                        Ok(_) => put_waiters.push((done, admission)),
-                        // Here and below: a caller that has stopped waiting does not receive the result.
-                        Err(error) => drop(done.send(Err(error))),
+        let mut arrived = std::iter::once(first).chain(jobs.try_iter());
+        // What arrives while some are written shares their flush.
+        loop {
+            let mut together = Vec::new();
+            while written_bytes < FLUSH_BYTES_MAX
+                && let Some(job) = arrived.next()
+            {
+                match job {
+                    Job::Put(put) => {
+                        written_bytes += put.chunk.payload().len();
+                        together.push(put);
                     }
+                    Job::Flush { done } => flush_waiters.extend(done),
                 }
-                Job::Flush { done } => flush_waiters.extend(done),
             }
-            if written_bytes < FLUSH_BYTES_MAX {
-                next = jobs.try_recv().ok();
+            if together.is_empty() {
+                break;
+            }
+            writer.append_whole(together.iter().map(|put| &put.chunk));
+            for put in together {
+                match writer.append(&put.chunk) {
+                    Ok(_) => put_waiters.push((put.done, put.admission)),
+                    // Here and below: a caller that has stopped waiting does not receive the result.
+                    Err(error) => drop(put.done.send(Err(error))),
+                }
             }
         }
         let flushed = if writer.is_flushed(writer.changes()) {

@@ -7,13 +7,14 @@
 //! only then punches the holes.
 //!
 //! From the bottom: `record` (bytes) · `segment` (one file) · `scan` (opening a segment) · `salvage` (a segment that
-//! the disk cannot read) · `index` (chunk → location) · `fault` (failed flushes) · `writer` (append, flush) ·
-//! `io_thread` (callers that wait for a flush) · `store` (the public interface) · `place` (for readers on this machine) ·
-//! `reclaim` (discarding).
+//! the disk cannot read) · `index` (chunk → location) · `fault` (failed flushes) · `direct` (past the page cache) ·
+//! `writer` (append, flush) · `io_thread` (callers that wait for a flush) · `store` (the public interface) ·
+//! `place` (for readers on this machine) · `reclaim` (discarding).
 //!
 //! This crate does not know metadata: its callers decide which chunks are needed and which are dead.
 
 mod aside;
+mod direct;
 mod error;
 mod fault;
 mod index;

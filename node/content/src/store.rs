@@ -158,6 +158,7 @@ impl ContentStore {
                     end: found.end,
                     capacity: found.end,
                     records: found.table.entries.len(),
+                    is_changed: true,
                 });
             }
         }

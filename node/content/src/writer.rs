@@ -1,8 +1,8 @@
 //! Appending records and flushing them.
 //!
 //! Invariants:
-//! - Records are written one after another under the lock of [`Tail`]. A failed write leaves the segment's end where it
-//!   was, and the next record overwrites its remains.
+//! - Records are written one after another under the lock of [`Tail`]; those of `stream` under a lock of its own. A failed write
+//!   leaves the segment's end where it was, and the next record overwrites its remains.
 //! - A flush covers everything that was appended, and every mark that was counted by [`SegmentWriter::count_change`],
 //!   before it began. Only then does a segment's `flushed` grow.
 //! - A failed flush is recorded by [`Fault`] and never retried: the kernel may have dropped the pages and would report
@@ -10,24 +10,25 @@
 //!
 //! This module does not know queues, threads or callers.
 
+mod stream;
+
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorumfs_measure::{Distribution, Snapshot};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
+use self::stream::Stream;
 use super::error::{ContentError, Stopped};
 use super::fault::Fault;
 use super::index::Index;
 use super::options::ContentOptions;
 use super::record::{Entry, Footer, Layout, Mark, RecordHeader, SEGMENT_HEADER_BYTES};
-use super::segment::{
-    SEGMENT_RECORDS_MAX, Sealing, Segment, SegmentState, begin_writing_out, drop_cached, write_record,
-};
+use super::segment::{SEGMENT_RECORDS_MAX, Sealing, Segment, SegmentState, begin_writing_out, write_record};
 use super::space::Space;
 use quorumfs_proto::Chunk;
 
@@ -37,10 +38,6 @@ const FULL_SEGMENTS_MAX: usize = 4;
 
 /// From this size on, write-out of a record starts at once. Smaller records share pages, which would be written twice.
 const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
-
-/// So many bytes within [`STREAM_TIME`] are a stream.
-const STREAM_BYTES: u64 = 8 << 20;
-const STREAM_TIME: Duration = Duration::from_millis(500);
 
 /// A new segment takes at most this part of the free space, so that it does not fill a small disk at once.
 const SEGMENT_PART_OF_ROOM: u64 = 4;
@@ -62,11 +59,45 @@ pub struct OpenSegment {
     pub capacity: u64,
     /// The number of records.
     pub records: usize,
+    /// Whether it was written to since the last flush began.
+    pub is_changed: bool,
 }
 
 impl OpenSegment {
-    fn fits(&self, layout: Layout) -> bool {
-        self.records < SEGMENT_RECORDS_MAX && layout.end() + Footer::bytes(self.records + 1) <= self.capacity
+    fn next_layout(&self, length: u32) -> Layout {
+        Layout {
+            position: self.end,
+            length,
+        }
+    }
+
+    /// Whether there is room for a payload of `length`.
+    fn fits(&self, length: u32) -> bool {
+        let end = self.next_layout(length).end() + Footer::bytes(self.records + 1);
+        self.records < SEGMENT_RECORDS_MAX && end <= self.capacity
+    }
+
+    /// Returns where the record of `chunk` goes, and its bytes before the payload.
+    fn next_record(&self, chunk: &Chunk) -> (Layout, Vec<u8>) {
+        let header = RecordHeader {
+            mark: Mark::Live,
+            id: chunk.id(),
+            layout: self.next_layout(chunk.length()),
+            flushed: self.segment.flushed(),
+            sha256: chunk.sha256(),
+        };
+        let head = header.encode(self.segment.salt, chunk.block_crcs());
+        (header.layout, head)
+    }
+
+    /// Counts the record that was written at its end.
+    fn add(&mut self, chunk: &Chunk, layout: Layout) -> Entry {
+        let entry = Entry::new(chunk.id(), layout);
+        if let SegmentState::Open(table) = &mut *self.segment.state.lock() {
+            table.push(entry, Mark::Live);
+        }
+        (self.end, self.records, self.is_changed) = (layout.end(), self.records + 1, true);
+        entry
     }
 }
 
@@ -74,29 +105,17 @@ impl OpenSegment {
 #[derive(Debug, Default)]
 struct Tail {
     active: Option<OpenSegment>,
+    /// The segment for whole chunks.
+    stream: Option<OpenSegment>,
     full: Vec<OpenSegment>,
     next_sequence: u32,
     folder_changed: bool,
 }
 
-/// The part of the active segment whose pages were written last.
-#[derive(Debug)]
-struct Cached {
-    from: u64,
-    since: Instant,
-}
-
-impl Cached {
-    /// Gives the pages of a stream back when they are flushed. Its next records then get pages that were just in use, which costs less
-    /// than fresh ones, above all in a virtual machine; and a large copy pushes nothing else out of memory.
-    fn flushed(&mut self, active: &OpenSegment) {
-        match active.end.checked_sub(self.from) {
-            Some(..STREAM_BYTES) => return,
-            Some(bytes) if self.since.elapsed() < STREAM_TIME => drop_cached(&active.file, self.from, bytes),
-            // It came slowly, or this is another segment.
-            _ => {}
-        }
-        (self.from, self.since) = (active.end, Instant::now());
+impl Tail {
+    /// Returns the segments that take records.
+    fn open(&mut self) -> impl Iterator<Item = &mut OpenSegment> {
+        self.active.iter_mut().chain(&mut self.stream)
     }
 }
 
@@ -121,7 +140,8 @@ pub struct SegmentWriter {
     options: ContentOptions,
     index: Arc<Index>,
     tail: Mutex<Tail>,
-    cached: Mutex<Cached>,
+    /// Locked before `tail`.
+    stream: Mutex<Stream>,
     changes: AtomicU64,
     flushed_changes: AtomicU64,
     flushes: AtomicU64,
@@ -145,15 +165,11 @@ impl SegmentWriter {
             options,
             index,
             tail: Mutex::new(Tail {
-                active: None,
                 full,
                 next_sequence,
-                folder_changed: false,
+                ..Tail::default()
             }),
-            cached: Mutex::new(Cached {
-                from: 0,
-                since: Instant::now(),
-            }),
+            stream: Mutex::default(),
             changes: AtomicU64::new(0),
             flushed_changes: AtomicU64::new(0),
             flushes: AtomicU64::new(0),
@@ -163,33 +179,39 @@ impl SegmentWriter {
 
     /// Writes `chunk`, unless the store has it. Not durable.
     pub fn append(&self, chunk: &Chunk) -> Result<Appended, ContentError> {
-        self.fault.check()?;
-        let mut tail = self.tail.lock();
-        if self.index.contains(chunk.id()) {
-            return Ok(Appended::Quietly);
-        }
-        let full_before = tail.full.len();
-        let (segment, entry) = self.write(&mut tail, chunk)?;
-        self.index.insert(&segment, &entry);
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        Ok(if tail.full.len() > full_before {
-            Appended::SegmentFull
-        } else {
-            Appended::Quietly
+        self.with_tail(|tail| {
+            if self.index.contains(chunk.id()) {
+                return Ok(Appended::Quietly);
+            }
+            let full_before = tail.full.len();
+            let (segment, entry) = self.write(tail, chunk)?;
+            self.index.insert(&segment, &entry);
+            Ok(match tail.full.len() > full_before {
+                true => Appended::SegmentFull,
+                false => Appended::Quietly,
+            })
         })
     }
 
     /// Writes a second record of `chunk` that is not entered in the index. Not durable.
     pub fn append_copy(&self, chunk: &Chunk) -> Result<(Arc<Segment>, Entry), ContentError> {
+        self.with_tail(|tail| self.write(tail, chunk))
+    }
+
+    /// Calls `write`; on a full disk once more, with the space that the segment of whole chunks has not used.
+    fn with_tail<T>(&self, write: impl Fn(&mut Tail) -> Result<T, ContentError>) -> Result<T, ContentError> {
         self.fault.check()?;
-        let mut tail = self.tail.lock();
-        let written = self.write(&mut tail, chunk)?;
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        Ok(written)
+        let written = write(&mut self.tail.lock());
+        match written {
+            Err(ContentError::NoSpace) if self.end_stream() => write(&mut self.tail.lock()),
+            written => written,
+        }
     }
 
     /// Counts a mark written in an open segment, so that the next flush covers it.
     pub fn count_change(&self) {
+        let mut tail = self.tail.lock();
+        tail.open().for_each(|open| open.is_changed = true);
         self.changes.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -208,7 +230,7 @@ impl SegmentWriter {
         self.flushes.load(Ordering::Relaxed)
     }
 
-    /// Returns the durations of flushes of the active segment, in nanoseconds.
+    /// Returns the durations of flushes of open segments, in nanoseconds.
     pub fn flush_times(&self) -> Snapshot {
         self.flush_times.snapshot()
     }
@@ -216,12 +238,14 @@ impl SegmentWriter {
     /// Flushes everything that was appended before the call, and seals full segments. Called by one thread.
     pub fn flush(&self) -> Result<(), Stopped> {
         self.fault.check()?;
-        let (changes, full, active, folder_changed) = {
+        let (changes, full, changed, folder_changed) = {
             let mut tail = self.tail.lock();
+            let take_changed =
+                |open: &mut OpenSegment| std::mem::take(&mut open.is_changed).then(|| open.clone());
             (
                 self.changes(),
                 std::mem::take(&mut tail.full),
-                tail.active.clone(),
+                Vec::from_iter(tail.open().filter_map(take_changed)),
                 std::mem::take(&mut tail.folder_changed),
             )
         };
@@ -234,13 +258,12 @@ impl SegmentWriter {
                 unsealed.push(segment);
             }
         }
-        if let Some(active) = active {
+        for open in changed {
             let began = Instant::now();
-            self.fault.flush(&active.file, &active.segment.path)?;
+            self.fault.flush(&open.file, &open.segment.path)?;
             self.flush_times.record_duration(began.elapsed());
             self.flushes.fetch_add(1, Ordering::Relaxed);
-            active.segment.set_flushed(active.end);
-            self.cached.lock().flushed(&active);
+            open.segment.set_flushed(open.end);
         }
         self.tail.lock().full.append(&mut unsealed);
         self.flushed_changes.fetch_max(changes, Ordering::AcqRel);
@@ -251,12 +274,7 @@ impl SegmentWriter {
     pub fn space(&self) -> Result<Space, ContentError> {
         let (capacity_bytes, available_bytes) = self.disk_space()?;
         let reserve = self.reserve_bytes(capacity_bytes);
-        let preallocated = {
-            let tail = self.tail.lock();
-            tail.active
-                .as_ref()
-                .map_or(0, |active| active.capacity - active.end)
-        };
+        let preallocated: u64 = self.tail.lock().open().map(|open| open.capacity - open.end).sum();
         Ok(Space {
             capacity_bytes,
             available_bytes,
@@ -287,40 +305,24 @@ impl SegmentWriter {
     /// Writes the record to the end of the active segment, or of a new one if it does not fit.
     fn write(&self, tail: &mut Tail, chunk: &Chunk) -> Result<(Arc<Segment>, Entry), ContentError> {
         let length = chunk.length();
-        let fits = tail.active.as_ref().is_some_and(|active| {
-            active.fits(Layout {
-                position: active.end,
-                length,
-            })
-        });
-        if !fits {
+        // At an opening the record in the newest segment counts, and that must not be a bad one.
+        let is_late_enough = |active: &OpenSegment| {
+            active.segment.sequence + 1 == tail.next_sequence || !self.index.is_aside(chunk.id())
+        };
+        let fits = |active: &OpenSegment| active.fits(length) && is_late_enough(active);
+        if !tail.active.as_ref().is_some_and(fits) {
             tail.full.extend(tail.active.take());
             tail.active = Some(self.next_segment(tail, length)?);
         }
         let active = tail.active.as_mut().expect("made above where there was none");
-        let layout = Layout {
-            position: active.end,
-            length,
-        };
-        let header = RecordHeader {
-            mark: Mark::Live,
-            id: chunk.id(),
-            layout,
-            flushed: active.segment.flushed(),
-            sha256: chunk.sha256(),
-        };
-        let head = header.encode(active.segment.salt, chunk.block_crcs());
+        let (layout, head) = active.next_record(chunk);
         write_record(&active.file, layout, &head, chunk.payload())
             .map_err(|source| ContentError::io("append to", &active.segment.path, source))?;
         if layout.record_bytes() >= WRITE_OUT_FROM_BYTES {
             begin_writing_out(&active.file, layout.position, layout.record_bytes());
         }
-        let entry = Entry::new(chunk.id(), layout);
-        if let SegmentState::Open(table) = &mut *active.segment.state.lock() {
-            table.push(entry, Mark::Live);
-        }
-        active.end = layout.end();
-        active.records += 1;
+        let entry = active.add(chunk, layout);
+        self.changes.fetch_add(1, Ordering::AcqRel);
         Ok((Arc::clone(&active.segment), entry))
     }
 
@@ -375,6 +377,7 @@ impl SegmentWriter {
             end: SEGMENT_HEADER_BYTES,
             capacity,
             records: 0,
+            is_changed: true,
         })
     }
 

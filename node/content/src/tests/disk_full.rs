@@ -121,3 +121,14 @@ async fn on_a_disk_without_a_free_byte_chunks_are_read_and_deleted_and_the_store
     std::fs::remove_file(filler).unwrap();
     store.put(chunk(100, 1 << 20)).await.unwrap();
 }
+
+#[tokio::test]
+async fn small_chunks_get_the_space_that_whole_ones_have_not_used() {
+    let disk = TinyDisk::new(32);
+    let (store, _) = ContentStore::open(&disk.content(), options()).unwrap();
+    store.put(chunk(0, 1 << 20)).await.unwrap();
+    disk.fill();
+    let stored = put_until_full(&store, 1, 20_000).await;
+    assert!(stored.len() > 120, "{} in 3 MiB", stored.len());
+    assert_served(&store, &chunk(0, 1 << 20));
+}

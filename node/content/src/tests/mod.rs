@@ -6,6 +6,7 @@ mod disk_full;
 mod model;
 mod pace;
 mod store;
+mod whole;
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;

@@ -44,9 +44,10 @@ async fn what_was_put_is_read_and_still_there_after_reopening() {
         assert_eq!(store.counts(), (60, payload_bytes));
     }
     assert!(segment_files(folder.path()).len() > 1);
-    for scanned in [1, 0] {
+    // One segment of small chunks was open, and one of whole ones where the disk has direct writes.
+    for scanned in [1..=2, 0..=0] {
         let (store, report) = open(folder.path());
-        assert_eq!(report.scanned_segments, scanned);
+        assert!(scanned.contains(&report.scanned_segments), "{report:?}");
         assert_eq!((report.chunks, report.payload_bytes), (60, payload_bytes));
         assert_eq!(report.torn_records, 0);
         for chunk in &chunks {

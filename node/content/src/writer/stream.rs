@@ -1,0 +1,131 @@
+//! Whole chunks go to a segment of their own, with direct writes ([`DirectFile`]).
+//!
+//! A filesystem lets nobody else write to a file during a direct write. In the active segment that would hold up the small chunks of
+//! commands, and with them `apply`.
+//!
+//! All of this is optional: what is not written here, [`SegmentWriter::append`] writes, and reports why it cannot.
+
+use std::sync::atomic::Ordering;
+
+use quorumfs_proto::Chunk;
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+
+use super::{OpenSegment, SegmentWriter};
+use crate::direct::{DirectFile, RECORDS_TOGETHER_MAX};
+use crate::error::ContentError;
+use crate::record::{PAGE_BYTES, encode_segment_header};
+
+/// Who holds the lock of this may write to `Tail::stream`, and end it.
+#[derive(Debug, Default)]
+pub(super) struct Stream {
+    /// The file of that segment.
+    file: Option<DirectFile>,
+    /// A direct write has failed, or is not possible here.
+    is_given_up: bool,
+}
+
+impl SegmentWriter {
+    /// Writes those of `chunks` that are whole, and not in the store. Not durable.
+    pub fn append_whole<'a>(&self, chunks: impl Iterator<Item = &'a Chunk>) {
+        let mut whole = Vec::from_iter(chunks.filter(|chunk| chunk.length() == CHUNK_BYTES_MAX));
+        whole.sort_by_key(|chunk| chunk.id());
+        whole.dedup_by_key(|chunk| chunk.id());
+        whole.retain(|chunk| !self.index.contains(chunk.id()) && !self.index.is_aside(chunk.id()));
+        let mut left = &whole[..];
+        while !left.is_empty() && self.fault.check().is_ok() {
+            let stream = &mut *self.stream.lock();
+            if stream.is_given_up {
+                return;
+            }
+            match self.write_together(stream, left) {
+                Ok(count) => left = &left[count..],
+                Err(ContentError::NoSpace) => return,
+                Err(error) => {
+                    tracing::info!(%error, "large files are written through the page cache: direct writes are not possible");
+                    stream.is_given_up = true;
+                    self.end_stream_locked(stream);
+                }
+            }
+        }
+    }
+
+    /// Lets the segment of whole chunks be sealed, which frees what it has not used. Returns whether there is one.
+    pub(super) fn end_stream(&self) -> bool {
+        self.end_stream_locked(&mut self.stream.lock())
+    }
+
+    fn end_stream_locked(&self, stream: &mut Stream) -> bool {
+        stream.file = None;
+        let tail = &mut *self.tail.lock();
+        tail.stream.take().map(|ended| tail.full.push(ended)).is_some()
+    }
+
+    /// Writes the first of `chunks` with one call; returns how many.
+    fn write_together(&self, stream: &mut Stream, chunks: &[&Chunk]) -> Result<usize, ContentError> {
+        let (mut open, file) = self.stream_with_room(stream)?;
+        let from = open.end;
+        let mut records = Vec::new();
+        for chunk in chunks.iter().take(RECORDS_TOGETHER_MAX) {
+            if open.fits(CHUNK_BYTES_MAX) {
+                let (layout, head) = open.next_record(chunk);
+                (open.end, open.records) = (layout.end(), open.records + 1);
+                records.push((chunk, layout, head));
+            }
+        }
+        // The first record shares its page with the header of the segment.
+        let header = encode_segment_header(open.segment.sequence, open.segment.salt);
+        let before = &header[..(from % PAGE_BYTES) as usize];
+        let parts = records
+            .iter()
+            .flat_map(|(chunk, _, head)| [&head[..], chunk.payload()]);
+        {
+            // A mark that is written meanwhile would keep the kernel from dropping its outdated pages.
+            let _no_marks = open.segment.state.lock();
+            file.write(from - before.len() as u64, std::iter::once(before).chain(parts))
+                .map_err(|source| ContentError::io("append to", &open.segment.path, source))?;
+        }
+        let mut tail = self.tail.lock();
+        let open = tail
+            .stream
+            .as_mut()
+            .expect("it ends under the lock of the stream");
+        for (chunk, layout, _) in &records {
+            let entry = open.add(chunk, *layout);
+            // Another thread may have appended it meanwhile. Then this record is superseded, or supersedes, at the next opening.
+            if !self.index.contains(chunk.id()) {
+                self.index.insert(&open.segment, &entry);
+            }
+        }
+        self.changes.fetch_add(1, Ordering::AcqRel);
+        Ok(records.len())
+    }
+
+    /// Returns the segment for the next whole chunk, and its file.
+    ///
+    /// # Errors
+    /// [`ContentError::NoSpace`] also if the disk is too short of space for two segments that are not used up.
+    fn stream_with_room<'a>(
+        &self,
+        stream: &'a mut Stream,
+    ) -> Result<(OpenSegment, &'a mut DirectFile), ContentError> {
+        let present = self.tail.lock().stream.clone();
+        let open = match present.filter(|open| open.fits(CHUNK_BYTES_MAX)) {
+            Some(open) => open,
+            None => {
+                self.end_stream_locked(stream);
+                if self.is_short_of_space()? {
+                    return Err(ContentError::NoSpace);
+                }
+                let tail = &mut *self.tail.lock();
+                let open = self.next_segment(tail, CHUNK_BYTES_MAX)?;
+                tail.stream.insert(open).clone()
+            }
+        };
+        let path = &open.segment.path;
+        let file = match stream.file.take() {
+            Some(file) => file,
+            None => DirectFile::open(path).map_err(|source| ContentError::io("open", path, source))?,
+        };
+        Ok((open, stream.file.insert(file)))
+    }
+}
