@@ -7,6 +7,9 @@
 //! A batch rarely begins at the start of a block, so [`DirectWriter`] keeps the bytes of the last block and writes them
 //! again, as the page cache would do. The rest of the last block becomes zeros, as in a preallocated file.
 //!
+//! The first write to a preallocated block also changes the file's metadata, which takes the disk half as long again. So a small batch
+//! that reaches such blocks writes zeros ahead for those that follow it.
+//!
 //! Not every filesystem can do this (tmpfs cannot), nor every sandbox: then [`DirectWriter::open`] says so, and the caller
 //! writes in another way. This module does not know what the bytes mean.
 
@@ -21,8 +24,10 @@ use tokio::io::unix::AsyncFd;
 
 /// Direct writes begin and end at multiples of this: the largest block that disks ask for.
 const BLOCK_BYTES: usize = 4096;
-/// Blocks of the buffer that are kept after a large batch.
-const BLOCKS_KEPT: usize = 64;
+/// Blocks that a small batch writes when it reaches new ones; also those of the buffer that are kept after a large batch.
+const BLOCKS_AHEAD: usize = 64;
+/// Most blocks of a small batch. For larger ones zeros would cost more than they save.
+const SMALL_BLOCKS_MAX: usize = 4;
 
 #[derive(Clone)]
 #[repr(C, align(4096))]
@@ -39,6 +44,10 @@ pub struct DirectWriter {
     blocks: Vec<Block>,
     /// Where the last write ended.
     end: u64,
+    /// The blocks up to here have been written.
+    written: u64,
+    /// The length of the file.
+    length: u64,
 }
 
 impl DirectWriter {
@@ -51,9 +60,11 @@ impl DirectWriter {
         let (file, last) = open_at(path, end)?;
         let mut writer = DirectWriter {
             ring: Ring::new()?,
+            length: file.metadata()?.len(),
             file,
             blocks: vec![last],
             end,
+            written: end,
         };
         writer.write(end, &[]).await?;
         Ok(writer)
@@ -65,7 +76,8 @@ impl DirectWriter {
     /// If it cannot be opened or read.
     pub fn follow(&mut self, path: &Path, end: u64) -> io::Result<()> {
         let (file, last) = open_at(path, end)?;
-        (self.file, self.end) = (file, end);
+        self.length = file.metadata()?.len();
+        (self.file, self.end, self.written) = (file, end, end);
         self.blocks.clear();
         self.blocks.push(last);
         Ok(())
@@ -94,9 +106,14 @@ impl DirectWriter {
         let first = at - at % BLOCK_BYTES as u64;
         let within = (at - first) as usize;
         let count = (within + bytes.len()).div_ceil(BLOCK_BYTES).max(1);
-        self.blocks.resize(count, ZEROS);
+        let is_new = first + (count * BLOCK_BYTES) as u64 > self.written;
+        let ahead = match is_new && !bytes.is_empty() && count <= SMALL_BLOCKS_MAX {
+            true => BLOCKS_AHEAD.min(self.length.saturating_sub(first) as usize / BLOCK_BYTES),
+            false => 0,
+        };
+        self.blocks.resize(count.max(ahead), ZEROS);
         let (mut left, mut from) = (bytes, within);
-        for block in &mut self.blocks {
+        for block in &mut self.blocks[..count] {
             let (now, later) = left.split_at(left.len().min(BLOCK_BYTES - from));
             block.0[from..from + now.len()].copy_from_slice(now);
             block.0[from + now.len()..].fill(0);
@@ -106,13 +123,14 @@ impl DirectWriter {
         // ring waits for the kernel, and the ring is dropped before them.
         unsafe { self.ring.write(&self.file, &self.blocks, first) }.await?;
         self.end = at + bytes.len() as u64;
+        self.written = self.written.max(first + size_of_val(&self.blocks[..]) as u64);
         // The next write begins in the last block, or in a new one behind it.
         match self.end % BLOCK_BYTES as u64 {
             0 => self.blocks[0] = ZEROS,
             _ => self.blocks.swap(0, count - 1),
         }
         self.blocks.truncate(1);
-        self.blocks.shrink_to(BLOCKS_KEPT);
+        self.blocks.shrink_to(BLOCKS_AHEAD);
         Ok(())
     }
 }
@@ -297,6 +315,7 @@ mod tests {
             writer.write(expected.len() as u64, &piece).await.unwrap();
             expected.extend(piece);
             let found = std::fs::read(&path).unwrap();
+            assert_eq!(found.len(), 64 << 10, "the zeros ahead end with the file");
             assert_eq!(found[..expected.len()], expected, "piece {number}");
             assert!(
                 found[expected.len()..].iter().all(|byte| *byte == 0),
