@@ -3,6 +3,9 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(["proto/filesystem.proto", "proto/peer.proto"], ["proto"])?;
-    tonic_prost_build::configure().bytes(".").compile_fds(files)?;
+    let builder = tonic_prost_build::configure().bytes(".");
+    builder
+        .codec_path("crate::codec::SizedCodec")
+        .compile_fds(files)?;
     Ok(())
 }

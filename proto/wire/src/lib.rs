@@ -7,6 +7,7 @@
 
 pub mod calls;
 mod chunk;
+mod codec;
 mod member;
 mod statistics;
 

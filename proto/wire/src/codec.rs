@@ -1,0 +1,45 @@
+//! tonic's codec for prost, with room for the whole message from the start.
+//!
+//! Otherwise the buffer grows to just the end of a payload, and the first field after it copies the whole MiB again.
+
+use prost::Message;
+use tonic::Status;
+use tonic::codec::{Codec, EncodeBuf, Encoder};
+use tonic_prost::{ProstDecoder, ProstEncoder};
+
+/// Encodes `T` and decodes `U`.
+pub struct SizedCodec<T, U>(std::marker::PhantomData<(T, U)>);
+
+impl<T, U> Default for SizedCodec<T, U> {
+    fn default() -> Self {
+        SizedCodec(std::marker::PhantomData)
+    }
+}
+
+impl<T: Message + Send + 'static, U: Message + Default + Send + 'static> Codec for SizedCodec<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = SizedEncoder<T>;
+    type Decoder = ProstDecoder<U>;
+
+    fn encoder(&mut self) -> SizedEncoder<T> {
+        SizedEncoder(ProstEncoder::default())
+    }
+
+    fn decoder(&mut self) -> ProstDecoder<U> {
+        ProstDecoder::default()
+    }
+}
+
+/// See the module documentation.
+pub struct SizedEncoder<T>(ProstEncoder<T>);
+
+impl<T: Message> Encoder for SizedEncoder<T> {
+    type Item = T;
+    type Error = Status;
+
+    fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.reserve(message.encoded_len());
+        self.0.encode(message, buffer)
+    }
+}
