@@ -16,14 +16,15 @@ use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
 use crate::snapshot::SnapshotAction;
 
-mod concerns;
 mod conditions;
 mod new_inode;
+mod signature;
 mod space;
 mod text;
 
 pub use conditions::{Condition, SeenInode};
 pub use new_inode::{NewInode, NewKind};
+pub use signature::{ContentUse, NameUse, Signature};
 
 /// A short list of operations that take effect together, in order; if one is refused, none takes effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,9 +142,9 @@ pub enum Target {
 
 impl Target {
     /// Returns the number of the inode; `None` if only the command itself makes or finds it.
-    pub fn number(&self) -> Option<InodeNumber> {
+    pub fn number(self) -> Option<InodeNumber> {
         match self {
-            Target::Inode(inode) => Some(*inode),
+            Target::Inode(inode) => Some(inode),
             Target::Created(_) => None,
         }
     }

@@ -20,6 +20,7 @@ pub mod durability;
 pub mod error;
 pub mod ids;
 pub mod lease;
+pub mod level;
 pub mod limits;
 pub mod lock;
 pub mod member;

@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use quorumfs_client::{has_time_limit, without_time_limit};
 use quorumfs_proto::chunk::{Extent, FilePlace};
-use quorumfs_proto::command::{Privileges, Target};
+use quorumfs_proto::command::{ContentUse, Privileges, Target};
 use quorumfs_proto::{Command, FsError, InodeNumber, NewChunk, Operation, Outcome, SessionId, Timestamp};
 
 use super::{Cluster, Durability, Filesystem, FreshContent, OpenInode, Put};
@@ -389,11 +389,9 @@ impl<C: Cluster> Filesystem<C> {
                 stored.extend(put);
             }
             add(&mut command.operations);
-            let resizes = command.operations.iter().any(|operation| match operation {
-                Operation::SetAttributes { changes, .. } => changes.size.is_some(),
-                Operation::Allocate { .. } | Operation::CopyRange { .. } => true,
-                _ => false,
-            });
+            let resizes = command
+                .signatures()
+                .any(|signature| matches!(signature.content, Some((_, ContentUse::Reshaped))));
             match self.send_command(command, &stored, before.through).await {
                 Ok(outcome) => {
                     for (part, extents) in parts.iter().zip(&extents) {

@@ -1,7 +1,7 @@
 //! Which inodes an answer shows.
 
-use quorumfs_proto::command::{Condition, Target};
-use quorumfs_proto::{Answer, Command, InodeNumber, Operation, Outcome, Query};
+use quorumfs_proto::command::{Signature, Target};
+use quorumfs_proto::{Answer, Command, InodeNumber, Outcome, Query};
 
 /// The inodes whose state an answer shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,13 +28,8 @@ impl ShownInodes {
 
     /// Returns what the refusal of `command` shows: the state of the inodes that it names.
     pub fn by_refusal(command: &Command) -> ShownInodes {
-        let targets = command.operations.iter().flat_map(Operation::targets);
-        // A condition must be decided on the content with what its writer holds back.
-        let seen = command.operations.iter().filter_map(|operation| match operation {
-            Operation::Require(Condition::Entry { seen, .. }) => seen.map(|seen| seen.inode),
-            _ => None,
-        });
-        ShownInodes::These(targets.filter_map(Target::number).chain(seen).collect())
+        let inodes = command.signatures().flat_map(Signature::inodes);
+        ShownInodes::These(inodes.filter_map(Target::number).collect())
     }
 
     /// Returns what the outcome of a command shows.
@@ -53,7 +48,7 @@ impl ShownInodes {
 mod tests {
     use quorumfs_proto::command::{Held, IfExists, RenameMode};
     use quorumfs_proto::query::{DirectoryPage, EntryDetail};
-    use quorumfs_proto::{Name, Timestamp};
+    use quorumfs_proto::{Name, Operation, Timestamp};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! On which inodes the sender of a call wants write leases.
 
-use quorumfs_proto::command::NewKind;
+use quorumfs_proto::command::{ContentUse, NewKind};
 use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, Outcome, Query};
 
 /// What a client holds back under write leases.
@@ -41,11 +41,13 @@ impl WantedWrites {
                 (Some(_), _) => {}
                 (None, Operation::Create { .. }) => wanted.changes_names = true,
                 (None, operation) => {
-                    wanted.changes_names |= holding >= Holding::Names && operation.names().next().is_some();
+                    let signature = operation.signature();
+                    wanted.changes_names |= holding >= Holding::Names && signature.names().next().is_some();
                     // An append is never held back.
-                    if wants_files && !matches!(operation, Operation::Append { .. }) {
-                        wanted.inodes.extend(operation.written_file());
-                    }
+                    let written = signature
+                        .content
+                        .filter(|(_, used)| wants_files && *used != ContentUse::Appended);
+                    wanted.inodes.extend(written.and_then(|(file, _)| file.number()));
                 }
             }
         }

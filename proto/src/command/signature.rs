@@ -1,16 +1,180 @@
-//! What operations name. What they find by these names, and change, is known when they have run.
+//! What is known of an operation before it runs: one line for each, which all ask who must decide something before `apply` has.
+//!
+//! They are the leader (whose write leases are recalled, whether the disks have room, whether all nodes know the operation) and a
+//! mount (what it must not answer from memory meanwhile). What an operation has found and changed, its outcome says. The tests of the
+//! state machine hold each command that they apply against its signature.
 
-use super::{Command, Condition, Operation, Target};
+use super::{Command, Condition, Operation, RenameMode, Target};
 use crate::ids::InodeNumber;
+use crate::level;
 use crate::name::Name;
 
+impl Operation {
+    /// Returns what is known of it before it runs.
+    pub fn signature(&self) -> Signature<'_> {
+        use {ContentUse as Content, NameUse as Named};
+        let it = Signature::default();
+        match self {
+            Operation::Create { parent, name, .. } => it.name(parent, name, Named::New).grows(),
+            Operation::CreateUnlinked { .. } => it.grows(),
+            Operation::Link {
+                inode, parent, name, ..
+            } => it.name(parent, name, Named::Given).on(inode).grows(),
+            Operation::Unlink { parent, name, .. } => it.name(parent, name, Named::Removed),
+            Operation::RemoveDirectory { parent, name } => it.name(parent, name, Named::Removed).moves(),
+            Operation::Remove { parent, name } => {
+                let it = it.name(parent, name, Named::Removed);
+                it.moves().since(level::CONDITIONS)
+            }
+            Operation::Rename {
+                from_parent,
+                from_name,
+                to_parent,
+                to_name,
+                mode,
+                ..
+            } => {
+                let left = match mode {
+                    RenameMode::Replace | RenameMode::NoReplace => Named::Removed,
+                    RenameMode::Exchange => Named::Exchanged,
+                    RenameMode::Whiteout => Named::Whiteout,
+                };
+                let it = it.name(from_parent, from_name, left);
+                it.name(to_parent, to_name, Named::Given).moves()
+            }
+            Operation::SetAttributes { inode, changes } if changes.size.is_some() => {
+                it.content(inode, Content::Reshaped)
+            }
+            Operation::SetAttributes { inode, .. } | Operation::RemoveXattr { inode, .. } => it.on(inode),
+            Operation::SetXattr { inode, .. } => it.on(inode).grows(),
+            Operation::Write { inode, .. } => it.content(inode, Content::Written).grows(),
+            Operation::Append { inode, .. } => it.content(inode, Content::Appended).grows(),
+            Operation::Allocate { inode, .. } => it.content(inode, Content::Reshaped).since(level::RANGES),
+            Operation::CopyRange { from, to, .. } => {
+                let it = it.on(from).content(to, Content::Reshaped);
+                it.grows().since(level::RANGES)
+            }
+            Operation::CreateApart { parent, .. } => it.on(parent).grows().since(level::CONDITIONS),
+            // The content that was seen must be the one with what its writer holds back.
+            Operation::Require(Condition::Entry { parent, seen, .. }) => {
+                let it = it.on(parent).since(level::CONDITIONS);
+                seen.map_or(it, |seen| it.on(&Target::Inode(seen.inode)))
+            }
+            Operation::HeldBack { inode, .. } => it.shown(inode).since(level::LOCKS),
+            Operation::HeldBackWrite { inode, .. } => it.shown(inode).since(level::JOURNALS),
+            // The others change nothing that leases keep true.
+            Operation::ReleaseUnlinked { .. } => it,
+            Operation::Locks { .. } => it.since(level::LOCKS),
+            Operation::Accessed { .. } => it.since(level::RANGES),
+            Operation::SetQuota { .. } => it.since(level::QUOTAS),
+            Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
+            Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),
+            Operation::Snapshot(_) => it.since(level::SNAPSHOTS),
+            Operation::ReserveInodes { .. } => it.since(level::JOURNALS),
+            Operation::SetDurability(_) => it.since(level::DURABILITY),
+        }
+    }
+}
+
+/// See the module documentation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Signature<'a> {
+    names: [Option<(Target, &'a Name, NameUse)>; 2],
+    inodes: [Option<Target>; 2],
+    /// The file whose content it changes.
+    pub content: Option<(Target, ContentUse)>,
+    /// Whether it moves or removes directories that it finds by name.
+    pub moves_directories: bool,
+    /// Whether it uses more than next to no space, so that full disks refuse it.
+    pub needs_space: bool,
+    /// If it states that the next operation was held back: the inode of that.
+    pub held_back: Option<InodeNumber>,
+    /// The feature [`level`] that brought it; 0 if it is as old as the first.
+    pub level: u32,
+}
+
+/// What an operation does to a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameUse {
+    /// It refers to an inode that is made, or that had it already.
+    New,
+    /// It is given to an inode that exists.
+    Given,
+    /// It is removed.
+    Removed,
+    /// It refers to the inode that had the other name of the operation.
+    Exchanged,
+    /// It refers to an inode that the result does not tell.
+    Whiteout,
+}
+
+/// What an operation does to the content of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ContentUse {
+    /// It writes its extents.
+    Written,
+    /// It adds them at the end.
+    Appended,
+    /// It changes size or extents in a way that only the cluster knows.
+    Reshaped,
+}
+
+impl<'a> Signature<'a> {
+    /// Returns the names that the operation may change, with their directories.
+    pub fn names(self) -> impl Iterator<Item = (Target, &'a Name, NameUse)> {
+        self.names.into_iter().flatten()
+    }
+
+    /// Returns the directories of these names, and the other inodes that it refers to; not those that it finds by a name.
+    pub fn inodes(self) -> impl Iterator<Item = Target> {
+        let directories = self.names().map(|(directory, ..)| directory);
+        directories.chain(self.inodes.into_iter().flatten())
+    }
+
+    fn name(mut self, directory: &Target, name: &'a Name, used: NameUse) -> Self {
+        self.names[usize::from(self.names[0].is_some())] = Some((*directory, name, used));
+        self
+    }
+
+    fn on(mut self, inode: &Target) -> Self {
+        self.inodes[usize::from(self.inodes[0].is_some())] = Some(*inode);
+        self
+    }
+
+    fn content(mut self, file: &Target, used: ContentUse) -> Self {
+        self.content = Some((*file, used));
+        self.on(file)
+    }
+
+    fn moves(mut self) -> Self {
+        self.moves_directories = true;
+        self
+    }
+
+    fn grows(mut self) -> Self {
+        self.needs_space = true;
+        self
+    }
+
+    fn shown(mut self, inode: &InodeNumber) -> Self {
+        self.held_back = Some(*inode);
+        self
+    }
+
+    fn since(self, level: u32) -> Self {
+        Signature { level, ..self }
+    }
+}
+
 impl Command {
+    /// Returns those of its operations.
+    pub fn signatures(&self) -> impl Iterator<Item = Signature<'_>> {
+        self.operations.iter().map(Operation::signature)
+    }
+
     /// Returns the operations, each with the inode that was stated before it if it was held back.
     pub fn with_held_back(&self) -> impl Iterator<Item = (Option<InodeNumber>, &Operation)> {
-        let stated = self.operations.iter().map(|before| match before {
-            Operation::HeldBack { inode, .. } | Operation::HeldBackWrite { inode, .. } => Some(*inode),
-            _ => None,
-        });
+        let stated = self.signatures().map(|before| before.held_back);
         std::iter::once(None).chain(stated).zip(&self.operations)
     }
 
@@ -27,7 +191,7 @@ impl Command {
                 inodes.extend(other);
             } else if let Some(held) = held {
                 inodes.push(held);
-                inodes.extend(operation.targets().filter_map(Target::number));
+                inodes.extend(operation.signature().inodes().filter_map(Target::number));
             }
         }
         inodes
@@ -37,89 +201,6 @@ impl Command {
     /// Of an operation that was held back it is certain before.
     pub fn finds_directories(&self) -> bool {
         self.with_held_back()
-            .any(|(held, operation)| held.is_none() && operation.moves_directories())
-    }
-}
-
-impl Operation {
-    /// Whether it moves or removes directories that it finds by name.
-    pub fn moves_directories(&self) -> bool {
-        matches!(
-            self,
-            Operation::Rename { .. } | Operation::RemoveDirectory { .. } | Operation::Remove { .. }
-        )
-    }
-
-    /// Returns the names that the operation may change, with their directories.
-    pub fn names(&self) -> impl Iterator<Item = (&Target, &Name)> {
-        let names = match self {
-            Operation::Create { parent, name, .. }
-            | Operation::Link { parent, name, .. }
-            | Operation::Unlink { parent, name, .. }
-            | Operation::RemoveDirectory { parent, name }
-            | Operation::Remove { parent, name } => [Some((parent, name)), None],
-            Operation::Rename {
-                from_parent,
-                from_name,
-                to_parent,
-                to_name,
-                ..
-            } => [Some((from_parent, from_name)), Some((to_parent, to_name))],
-            _ => [None, None],
-        };
-        names.into_iter().flatten()
-    }
-
-    /// Returns the file whose content the operation changes.
-    pub fn written_file(&self) -> Option<InodeNumber> {
-        match self {
-            Operation::Write { inode, .. }
-            | Operation::Append { inode, .. }
-            | Operation::Allocate { inode, .. }
-            | Operation::CopyRange { to: inode, .. } => inode.number(),
-            Operation::SetAttributes { inode, changes } if changes.size.is_some() => inode.number(),
-            _ => None,
-        }
-    }
-
-    /// Returns the inodes that the operation refers to, except those that it finds by a name.
-    pub fn targets(&self) -> impl Iterator<Item = &Target> {
-        let inodes = match self {
-            Operation::Link { inode, .. }
-            | Operation::SetAttributes { inode, .. }
-            | Operation::Write { inode, .. }
-            | Operation::Append { inode, .. }
-            | Operation::SetXattr { inode, .. }
-            | Operation::RemoveXattr { inode, .. }
-            | Operation::Allocate { inode, .. } => [Some(inode), None],
-            Operation::CopyRange { from, to, .. } => [Some(from), Some(to)],
-            Operation::CreateApart { parent, .. } | Operation::Require(Condition::Entry { parent, .. }) => {
-                [Some(parent), None]
-            }
-            Operation::Create { .. }
-            | Operation::CreateUnlinked { .. }
-            | Operation::ReserveInodes { .. }
-            | Operation::ReleaseUnlinked { .. }
-            // Locks are no part of what leases keep true.
-            | Operation::Locks { .. }
-            // It is told by the operation that follows.
-            | Operation::HeldBack { .. }
-            | Operation::HeldBackWrite { .. }
-            // Nobody is told of times of access.
-            | Operation::Accessed { .. }
-            // Its attributes stay as they are.
-            | Operation::SetQuota { .. }
-            | Operation::Unlink { .. }
-            | Operation::RemoveDirectory { .. }
-            | Operation::Remove { .. }
-            | Operation::Rename { .. }
-            // No mount keeps them.
-            | Operation::Require(Condition::Unlocked { .. })
-            | Operation::Snapshot(_)
-            | Operation::SetDurability(_)
-            | Operation::LockPath { .. } => [None, None],
-        };
-        let inodes = inodes.into_iter().flatten();
-        self.names().map(|(parent, _)| parent).chain(inodes)
+            .any(|(held, operation)| held.is_none() && operation.signature().moves_directories)
     }
 }

@@ -9,7 +9,7 @@ impl Command {
     /// Whether the command uses no more space than is used before it, or next to none. Such a command is accepted even if
     /// the disks are full.
     pub fn frees_space(&self) -> bool {
-        self.chunks.is_empty() && self.operations.iter().all(Operation::frees_space)
+        self.chunks.is_empty() && !self.signatures().any(|signature| signature.needs_space)
     }
 
     /// Returns the ranges of files that the command writes to; `None` if it does something else that needs space.
@@ -25,36 +25,10 @@ impl Command {
                             .map(|extent| (inode, extent.file_offset..extent.file_end())),
                     );
                 }
-                operation if operation.frees_space() => {}
+                operation if !operation.signature().needs_space => {}
                 _ => return None,
             }
         }
         Some(written)
-    }
-}
-
-impl Operation {
-    /// Whether the operation uses no more space than is used before it, or next to none.
-    fn frees_space(&self) -> bool {
-        matches!(
-            self,
-            Operation::Unlink { .. }
-                | Operation::RemoveDirectory { .. }
-                | Operation::RemoveXattr { .. }
-                | Operation::ReleaseUnlinked { .. }
-                | Operation::SetAttributes { .. }
-                | Operation::Rename { .. }
-                | Operation::Locks { .. }
-                | Operation::HeldBack { .. }
-                | Operation::HeldBackWrite { .. }
-                | Operation::ReserveInodes { .. }
-                | Operation::Allocate { .. }
-                | Operation::Accessed { .. }
-                | Operation::SetQuota { .. }
-                | Operation::Remove { .. }
-                | Operation::Require(_)
-                | Operation::Snapshot(_)
-                | Operation::SetDurability(_)
-        )
     }
 }

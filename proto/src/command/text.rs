@@ -6,12 +6,7 @@ use super::{Command, Operation, Target};
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_told = |operation: &&Operation| {
-            !matches!(
-                operation,
-                Operation::HeldBack { .. } | Operation::HeldBackWrite { .. }
-            )
-        };
+        let is_told = |operation: &&Operation| operation.signature().held_back.is_none();
         for (at, operation) in self.operations.iter().filter(is_told).enumerate() {
             let all = format!("{operation:?}");
             let verb = all.split(|letter: char| !letter.is_alphabetic()).next();
@@ -21,13 +16,13 @@ impl fmt::Display for Command {
                 if at == 0 { "" } else { "; " },
                 verb.unwrap_or_default()
             )?;
-            let mut names = operation.names();
-            for target in operation.targets() {
+            let mut names = operation.signature().names();
+            for target in operation.signature().inodes() {
                 match target {
                     Target::Inode(inode) => write!(f, " #{inode}")?,
                     Target::Created(_) => f.write_str(" new")?,
                 }
-                if let Some((_, name)) = names.next() {
+                if let Some((_, name, _)) = names.next() {
                     write!(f, "/{}", name.as_bytes().escape_ascii())?;
                 }
             }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_proto::command::Target;
+use quorumfs_proto::command::{NameUse, Signature, Target};
 use quorumfs_proto::limits::RESERVED_INODES_MAX;
 use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
 
@@ -206,20 +206,22 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Like [`Filesystem::make_way_for`], for all that `operations` may change.
     pub(crate) async fn make_way_for_all(&self, operations: &[Operation]) -> Result<(), FsError> {
-        let may_expose =
-            |operation: &Operation| matches!(operation, Operation::Link { .. } | Operation::Rename { .. });
-        if operations.iter().any(may_expose) {
+        let signatures = || operations.iter().map(Operation::signature);
+        if signatures()
+            .flat_map(Signature::names)
+            .any(|(.., used)| used == NameUse::Given)
+        {
             // The new name may lie where others look.
             self.leased.lock().journal.expose();
         }
-        let follows = |operation: &Operation| {
-            let mut targets = operation.targets().filter_map(Target::number).peekable();
+        let follows = |signature: Signature<'_>| {
+            let mut targets = signature.inodes().filter_map(Target::number).peekable();
             // What it finds by a name, or names otherwise, may be anything.
-            operation.moves_directories()
+            signature.moves_directories
                 || targets.peek().is_none()
                 || targets.any(|inode| self.follows_journal(inode))
         };
-        match operations.iter().any(follows) {
+        match signatures().any(follows) {
             true => self.commit_journal().await,
             false => Ok(()),
         }

@@ -1,6 +1,6 @@
 //! What a command changes of what is kept under the leases. Pure.
 
-use quorumfs_proto::command::{NewKind, RenameMode, Target};
+use quorumfs_proto::command::{NameUse, NewKind, Target};
 use quorumfs_proto::{Command, InodeNumber, Name, Operation, OperationResult, Outcome};
 
 use crate::caches::known_names::NameState;
@@ -9,7 +9,7 @@ use crate::caches::lease_view::{LeaseNumber, LeaseView};
 /// What a command may change.
 pub struct Effects {
     /// Names in directories that are known by number, with the operation that changes them.
-    pub names: Vec<(InodeNumber, Name, usize, NameChange)>,
+    pub names: Vec<(InodeNumber, Name, usize, NameUse)>,
     /// Inodes that are known by number.
     pub inodes: Vec<InodeNumber>,
     /// Operations that create directories which are empty after the command.
@@ -18,19 +18,6 @@ pub struct Effects {
     pub held: Vec<usize>,
     /// Whether names are created in directories that the command itself creates or, if they exist, opens.
     pub in_created: bool,
-}
-
-/// What an operation does to a name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NameChange {
-    /// It refers to the inode of the result.
-    Set,
-    /// It is removed.
-    Removed,
-    /// It refers to the inode that had the other name of the operation.
-    Exchanged,
-    /// It refers to an inode that the result does not tell.
-    Whiteout,
 }
 
 impl Effects {
@@ -44,7 +31,7 @@ impl Effects {
             in_created: false,
         };
         for (at, (held, operation)) in command.with_held_back().enumerate() {
-            match held.is_some() && operation.written_file().is_none() {
+            match held.is_some() && operation.signature().content.is_none() {
                 true => effects.held.push(at),
                 false => effects.add(at, operation),
             }
@@ -58,28 +45,18 @@ impl Effects {
         {
             self.directories.push(at);
         }
-        let changes = match operation {
-            Operation::Unlink { .. } | Operation::RemoveDirectory { .. } | Operation::Remove { .. } => {
-                [NameChange::Removed; 2]
-            }
-            Operation::Rename { mode, .. } => match mode {
-                RenameMode::Exchange => [NameChange::Exchanged, NameChange::Set],
-                RenameMode::Whiteout => [NameChange::Whiteout, NameChange::Set],
-                RenameMode::Replace | RenameMode::NoReplace => [NameChange::Removed, NameChange::Set],
-            },
-            _ => [NameChange::Set; 2],
-        };
-        for ((parent, name), change) in operation.names().zip(changes) {
+        let signature = operation.signature();
+        for (parent, name, change) in signature.names() {
             self.add_name(parent, name, at, change);
         }
-        self.inodes.extend(operation.targets().filter_map(Target::number));
+        self.inodes.extend(signature.inodes().filter_map(Target::number));
     }
 
-    fn add_name(&mut self, parent: &Target, name: &Name, at: usize, change: NameChange) {
+    fn add_name(&mut self, parent: Target, name: &Name, at: usize, change: NameUse) {
         match parent {
-            Target::Inode(parent) => self.names.push((*parent, name.clone(), at, change)),
+            Target::Inode(parent) => self.names.push((parent, name.clone(), at, change)),
             Target::Created(earlier) => {
-                self.directories.retain(|made| *made != usize::from(*earlier));
+                self.directories.retain(|made| *made != usize::from(earlier));
                 self.in_created = true;
             }
         }
@@ -99,16 +76,16 @@ impl Effects {
                 continue;
             }
             let inode = match (result, change) {
-                (_, NameChange::Removed | NameChange::Whiteout) | (None, _) => None,
+                (_, NameUse::Removed | NameUse::Whiteout) | (None, _) => None,
                 (Some(OperationResult::Entry { inode, .. }), _) => Some(*inode),
-                (Some(OperationResult::Renamed { inode, .. }), NameChange::Set) => Some(*inode),
-                (Some(OperationResult::Renamed { other, .. }), NameChange::Exchanged) => *other,
+                (Some(OperationResult::Renamed { inode, .. }), NameUse::Given) => Some(*inode),
+                (Some(OperationResult::Renamed { other, .. }), NameUse::Exchanged) => *other,
                 (Some(_), _) => None,
             };
             let found = inode.and_then(|inode| outcome.attributes_of(inode));
             let state = match (found, change) {
                 (Some(attributes), _) => NameState::Present(attributes.inode, attributes.kind),
-                (None, NameChange::Removed) => NameState::Absent,
+                (None, NameUse::Removed) => NameState::Absent,
                 (None, _) => NameState::Unknown,
             };
             view.renamed(lease, index, *parent, name, state);

@@ -7,7 +7,6 @@ use quorumfs_proto::{AclKind, FsError, InodeNumber, OperationResult, Timestamp, 
 use quorumfs_rules::attributes::{drop_privileges, valid_time};
 
 use super::super::fault::{Failure, StorageFault};
-use super::super::limits::level;
 use super::super::overlay::{Direction, KeyRange};
 use super::super::tables::{Inodes, Xattrs};
 use super::saving::KeptFor;
@@ -25,9 +24,6 @@ impl Transaction<'_> {
         &mut self,
         files: &[(InodeNumber, Timestamp)],
     ) -> Result<OperationResult, Failure> {
-        if self.writer.summary.feature_level < level::RANGES {
-            return Err(FsError::NotSupported.into());
-        }
         self.writer.saving.kept_for = KeptFor::None;
         for (inode, time) in files {
             let time = valid_time(*time)?.min(self.now);

@@ -6,20 +6,10 @@ use quorumfs_rules::Rows as _;
 use quorumfs_rules::names::directory;
 
 use super::super::fault::Failure;
-use super::super::limits::level;
 use super::transaction::Transaction;
 
 impl Transaction<'_> {
-    /// Refuses a feature that some nodes might not know.
-    pub(super) fn require_level(&self, level: u32) -> Result<(), FsError> {
-        match self.writer.summary.feature_level < level {
-            true => Err(FsError::NotSupported),
-            false => Ok(()),
-        }
-    }
-
     pub(super) fn require(&mut self, condition: &Condition) -> Result<OperationResult, Failure> {
-        self.require_level(level::CONDITIONS)?;
         match condition {
             Condition::Entry { parent, name, seen } => {
                 let parent = directory(self, *parent)?;

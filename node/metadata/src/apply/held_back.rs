@@ -19,9 +19,6 @@ impl Transaction<'_> {
         inode: InodeNumber,
         other: Option<InodeNumber>,
     ) -> Result<OperationResult, Failure> {
-        if self.writer.summary.feature_level < level::LOCKS {
-            return Err(FsError::InvalidArgument.into());
-        }
         self.held_back = Some(HeldBack { at, inode, other });
         self.was_shown = true;
         Ok(OperationResult::Done)
@@ -38,8 +35,8 @@ impl Transaction<'_> {
             Operation::SetAttributes { changes, .. } if changes.size.is_none() => {}
             Operation::Unlink { .. } | Operation::RemoveDirectory { .. } | Operation::Rename { .. } => {
                 let expected = [Some(held_back.inode), held_back.other];
-                for ((parent, name), expected) in operation.names().zip(expected) {
-                    let parent = directory(self, *parent)?;
+                for ((parent, name, _), expected) in operation.signature().names().zip(expected) {
+                    let parent = directory(self, parent)?;
                     if self.entry(parent, name)?.map(|entry| entry.inode) != expected {
                         return Err(FsError::Stale.into());
                     }
@@ -63,7 +60,6 @@ impl Transaction<'_> {
         inode: InodeNumber,
         version: u64,
     ) -> Result<OperationResult, Failure> {
-        self.require_level(level::JOURNALS)?;
         match self.inode(inode)?.attributes.content_version == version {
             true => Ok(OperationResult::Done),
             false => Err(FsError::Stale.into()),
@@ -72,7 +68,6 @@ impl Transaction<'_> {
 
     /// Applies [`Operation::ReserveInodes`]. No row says who has the numbers, so nothing is left to free when a mount dies.
     pub(super) fn reserve_inodes(&mut self, count: u32) -> Result<OperationResult, Failure> {
-        self.require_level(level::JOURNALS)?;
         let first = self.take_numbers(count)?;
         Ok(OperationResult::Reserved { first })
     }

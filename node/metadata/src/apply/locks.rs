@@ -16,7 +16,6 @@ use quorumfs_proto::lock::{FileLocks, Lock, LockAction, LockOwner, LockResult, Q
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId};
 
 use super::super::fault::{Failure, StorageFault};
-use super::super::limits::level;
 use super::super::overlay::KeyRange;
 use super::super::tables::{LockSessions, LockWaits, Locks, Rows};
 use super::sessions::Left;
@@ -32,9 +31,6 @@ impl Transaction<'_> {
         inode: InodeNumber,
         action: &LockAction,
     ) -> Result<OperationResult, Failure> {
-        if self.writer.summary.feature_level < level::LOCKS {
-            return Err(FsError::NotSupported.into());
-        }
         let session = self.session()?;
         let result = match (self.peek(inode)?, action) {
             (Some(_), _) => self.writer.change_locks(session, inode, action)?,

@@ -8,7 +8,7 @@ use quorumfs_proto::path_lock::{LockToken, PathLock, PathLockAction, PathUse};
 use quorumfs_proto::{FsError, InodeNumber, Name, OperationResult};
 
 use super::super::fault::Failure;
-use super::super::limits::{PATH_LOCKS_MAX, level};
+use super::super::limits::PATH_LOCKS_MAX;
 use super::super::overlay::KeyRange;
 use super::super::tables::{DirentKey, Dirents, PathLocks, RowOf, Rows as _};
 use super::transaction::Transaction;
@@ -27,7 +27,6 @@ impl Transaction<'_> {
         path: &Vec<Name>,
         action: &PathLockAction,
     ) -> Result<OperationResult, Failure> {
-        self.require_level(level::CONDITIONS)?;
         let mut here = self.living_locks(path, Concerning::All)?;
         match action {
             PathLockAction::Take(lock) => {

@@ -22,7 +22,7 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp}
 
 use super::super::command::Effects;
 use super::super::fault::{Failure, StorageFault};
-use super::super::limits::{QUOTAS_MAX, level};
+use super::super::limits::QUOTAS_MAX;
 use super::super::overlay::KeyRange;
 use super::super::quotas::Counted;
 use super::super::tables::{Dirents, QuotaCount, QuotaRecord, Quotas, Rows as _};
@@ -92,9 +92,6 @@ impl Transaction<'_> {
         directory: InodeNumber,
         limits: Option<QuotaLimits>,
     ) -> Result<OperationResult, Failure> {
-        if self.writer.summary.feature_level < level::QUOTAS {
-            return Err(FsError::NotSupported.into());
-        }
         quorumfs_rules::names::directory(self, Target::Inode(directory))?;
         let record = self.inode(directory)?;
         let (has_entries, around) = (record.attributes.size > 0, record.counts_towards());

@@ -139,9 +139,6 @@ impl Transaction<'_> {
     }
 
     fn file_with_ranges(&mut self, target: Target) -> Result<InodeNumber, Failure> {
-        if self.writer.summary.feature_level < level::RANGES {
-            return Err(FsError::NotSupported.into());
-        }
         let inode = self.resolve(target)?;
         self.require_file(inode)?;
         Ok(inode)

@@ -138,6 +138,10 @@ impl<'w> Transaction<'w> {
             transaction.bring(chunk, low_water)?;
         }
         for operation in &command.operations {
+            // Some nodes might not know it.
+            if operation.signature().level > transaction.writer.summary.feature_level {
+                return Err(FsError::NotSupported.into());
+            }
             let result = match transaction.held_back.take() {
                 Some(held_back) => transaction.operate_held_back(operation, held_back)?,
                 None => transaction.operate(operation)?,
@@ -312,7 +316,6 @@ impl<'w> Transaction<'w> {
             Operation::LockPath { path, action } => self.change_path_locks(path, action),
             Operation::Snapshot(action) => self.writer.change_snapshots(self.now, action),
             Operation::SetDurability(durability) => {
-                self.require_level(level::DURABILITY)?;
                 self.writer.put::<DefaultDurability>(&(), durability);
                 Ok(OperationResult::Done)
             }

@@ -14,14 +14,12 @@ use quorumfs_rules::Rows as _;
 use quorumfs_rules::names::{directory, drop_link, remove_entry};
 
 use super::super::fault::Failure;
-use super::super::limits::level;
 use super::super::overlay::KeyRange;
 use super::super::tables::{DirentRecord, Dirents, Unlinked};
 use super::transaction::Transaction;
 
 impl Transaction<'_> {
     pub(super) fn remove_tree(&mut self, parent: Target, name: &Name) -> Result<OperationResult, Failure> {
-        self.require_level(level::CONDITIONS)?;
         let parent = directory(self, parent)?;
         let entry = self.entry(parent, name)?.ok_or(FsError::NotFound)?;
         remove_entry(self, (parent, name), entry)?;
@@ -46,7 +44,6 @@ impl Transaction<'_> {
         parent: Target,
         new: &NewInode,
     ) -> Result<OperationResult, Failure> {
-        self.require_level(level::CONDITIONS)?;
         if new.kind != NewKind::Directory {
             return Err(FsError::InvalidArgument.into());
         }

@@ -264,6 +264,7 @@ impl History {
         };
         self.model.tick(entry.stamp);
         let applied = batch.apply(self.log.len() as u64 + 1, &entry).unwrap();
+        super::signatures::assert_kept(&entry.body, &applied);
         self.log.push((entry, applied.result.clone()));
         let brought = applied.effects.inline.iter().map(|chunk| chunk.id);
         self.named

@@ -1,6 +1,7 @@
 //! Tests of the whole crate:
 //! - `against_model` compares random histories with a simple model.
 //! - `scripts` runs the golden scripts: the rules of names and attributes, for people to read.
+//! - `signatures` holds what all tests apply against what its operations state.
 //! - `stories` checks single rules.
 //! - `freeing` checks the freeing of unreachable data.
 //! - `listing` checks directories and trees in pages.
@@ -37,6 +38,7 @@ mod quotas;
 mod ranges;
 mod rewriting;
 mod scripts;
+mod signatures;
 mod snapshots;
 mod stories;
 pub(crate) mod support;

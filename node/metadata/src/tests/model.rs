@@ -245,22 +245,7 @@ impl Model {
                 }
                 Ok(OperationResult::Done)
             }
-            Operation::Locks { .. } => unreachable!("`tests::locks` has them"),
-            Operation::Allocate { .. } | Operation::CopyRange { .. } | Operation::Accessed { .. } => {
-                unreachable!("`tests::ranges` has them")
-            }
-            Operation::HeldBack { .. }
-            | Operation::HeldBackWrite { .. }
-            | Operation::ReserveInodes { .. } => unreachable!("`tests::held_back` has them"),
-            Operation::SetDurability(_) => unreachable!("`tests::levels` has it"),
-            Operation::SetQuota { .. } => unreachable!("`tests::quotas` has them"),
-            Operation::Remove { .. }
-            | Operation::CreateApart { .. }
-            | Operation::Require(_)
-            | Operation::Snapshot(_)
-            | Operation::LockPath { .. } => {
-                unreachable!("`tests::trees`, `conditions` and `snapshots` have them")
-            }
+            _ => unreachable!("the other operations have tests of their own"),
         }
     }
 

@@ -127,7 +127,9 @@ impl Node {
     pub fn apply_at(&mut self, stamp: Timestamp, body: LogBody) -> Applied {
         self.index += 1;
         let mut batch = self.store.begin();
-        let applied = batch.apply(self.index, &LogCommand { stamp, body }).unwrap();
+        let entry = LogCommand { stamp, body };
+        let applied = batch.apply(self.index, &entry).unwrap();
+        super::signatures::assert_kept(&entry.body, &applied);
         batch.publish(at(self.index));
         applied
     }

@@ -168,12 +168,10 @@ impl LeaderCalls {
         let mut moved = Vec::new();
         // After damage the node must stop, and changes nothing more.
         if let Ok(view) = self.read_path.metadata.view() {
-            for operation in operations
-                .iter()
-                .filter(|operation| operation.moves_directories())
-            {
-                let names = operation.names();
-                let found = names.filter_map(|(parent, name)| view.lookup(parent.number()?, name).ok());
+            for operation in operations {
+                let signature = operation.signature();
+                let names = signature.names().filter(|_| signature.moves_directories);
+                let found = names.filter_map(|(parent, name, _)| view.lookup(parent.number()?, name).ok());
                 for directory in found.filter(|found| found.kind == FileKind::Directory) {
                     if matches!(operation, Operation::Remove { .. }) && directory.links > 2 {
                         return ShownInodes::Any;
@@ -188,8 +186,10 @@ impl LeaderCalls {
 
 /// Returns the names that `operations` may change in directories that exist.
 fn names_of(operations: &[Operation]) -> Vec<(InodeNumber, Name)> {
-    let names = operations.iter().flat_map(Operation::names);
+    let names = operations
+        .iter()
+        .flat_map(|operation| operation.signature().names());
     names
-        .filter_map(|(parent, name)| Some((parent.number()?, name.clone())))
+        .filter_map(|(parent, name, _)| Some((parent.number()?, name.clone())))
         .collect()
 }

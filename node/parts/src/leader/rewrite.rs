@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::{
-    Chunk, ChunkBody, ChunkId, ClientResponse, Extent, FsError, InodeNumber, NewChunk, Operation, Refusal,
-    SessionId, Sha256,
+    Chunk, ChunkBody, ChunkId, ClientResponse, Extent, FsError, InodeNumber, NewChunk, Refusal, SessionId,
+    Sha256,
 };
 use tracing::{debug, info, warn};
 
@@ -126,7 +126,11 @@ impl Rewriter {
 
     /// Applies a mutation of a client, and combines extents for it if necessary.
     pub async fn mutate(&self, mutation: Mutation) -> ClientResponse {
-        let again = may_be_crowded(&mutation).then(|| mutation.clone());
+        let may_be_crowded = mutation
+            .command
+            .signatures()
+            .any(|signature| signature.content.is_some());
+        let again = may_be_crowded.then(|| mutation.clone());
         let mut crowded = match (self.write_path.mutate(mutation).await, &again) {
             (Ok(reply), _) => return reply,
             (Err(crowded), _) => crowded,
@@ -501,19 +505,6 @@ fn read_ranges(extents: &[Extent]) -> Vec<ReadRange> {
         }
     }
     read_ranges
-}
-
-/// Whether a mutation may have to replace extents.
-fn may_be_crowded(mutation: &Mutation) -> bool {
-    mutation
-        .command
-        .operations
-        .iter()
-        .any(|operation| match operation {
-            Operation::SetAttributes { changes, .. } => changes.size.is_some(),
-            Operation::Allocate { .. } => true,
-            operation => !operation.extents().is_empty(),
-        })
 }
 
 #[cfg(test)]

@@ -29,28 +29,16 @@ pub fn support_of(command: &Command, level: u32) -> Support {
     }
 }
 
-/// Returns the feature level that brought `operation`.
+/// Returns the feature level that brought `operation`, or its arguments.
 fn level_of(operation: &Operation) -> u32 {
     match operation {
-        Operation::Locks { .. } | Operation::HeldBack { .. } => level::LOCKS,
-        Operation::Allocate { .. } | Operation::CopyRange { .. } | Operation::Accessed { .. } => {
-            level::RANGES
-        }
         Operation::Rename { mode, .. } if *mode == RenameMode::Whiteout => level::RANGES,
         Operation::SetXattr { name, .. } | Operation::RemoveXattr { name, .. }
             if AclKind::of(name).is_some() =>
         {
             level::RANGES
         }
-        Operation::SetQuota { .. } => level::QUOTAS,
-        Operation::Remove { .. }
-        | Operation::CreateApart { .. }
-        | Operation::Require(_)
-        | Operation::LockPath { .. } => level::CONDITIONS,
-        Operation::Snapshot(_) => level::SNAPSHOTS,
-        Operation::ReserveInodes { .. } | Operation::HeldBackWrite { .. } => level::JOURNALS,
-        Operation::SetDurability(_) => level::DURABILITY,
-        _ => 0,
+        _ => operation.signature().level,
     }
 }
 
