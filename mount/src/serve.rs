@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use nix::mount::MsFlags;
-use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache, without_time_limit};
+use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_tasks::Tasks;
 use quorumfs_tls::Certificates;
@@ -29,7 +29,7 @@ use crate::fuse::{FuseEdge, serve_kernel};
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
 use crate::options::{Access, DiskCacheOptions, MountRequest};
-use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions};
+use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions, spawn_commit};
 
 /// Longest time that a stopping mount serves its users: service managers kill after 90 s, and flushed data is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -246,12 +246,11 @@ impl<C: Cluster> Service<C> {
     /// Commits what programs have left, however long the cluster takes, or until it is asked to `stop`: umount(2) waits for nothing.
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
-        let mut committing =
-            quorumfs_tasks::spawn(without_time_limit(async move { filesystem.commit_all().await }));
+        let mut committing = spawn_commit(async move { filesystem.commit_all().await });
         let mut notice = std::pin::pin!(tokio::time::sleep(FLUSH_TIMEOUT).fuse());
         loop {
             tokio::select! {
-                committed = &mut committing => return committed.unwrap_or(Err(FsError::Io)),
+                committed = &mut committing => return committed,
                 _ = stop.recv() => return Err(FsError::TimedOut),
                 () = &mut notice => tracing::warn!(
                     "unmounted, and waiting for the cluster to take what programs wrote; SIGTERM gives it up"

@@ -89,3 +89,10 @@ pub enum FsError {
     #[error("the two directories have different quotas")]
     CrossesQuota,
 }
+
+impl FsError {
+    /// Whether a command that ended so may have taken effect: no verdict has come.
+    pub fn is_undecided(self) -> bool {
+        matches!(self, FsError::TimedOut | FsError::Io)
+    }
+}

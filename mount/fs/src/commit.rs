@@ -100,9 +100,7 @@ impl<C: Cluster> Filesystem<C> {
             None => self.commit_in_turn(node, scope).await,
             Some(filesystem) => {
                 let node = Arc::clone(node);
-                let committing = async move { filesystem.commit_in_turn(&node, scope).await };
-                let committing = quorumfs_tasks::spawn(without_time_limit(committing));
-                let committed = committing.map(|ended| ended.unwrap_or(Err(FsError::Io)));
+                let committed = spawn_commit(async move { filesystem.commit_in_turn(&node, scope).await });
                 self.within_call_time(interruptible(committed)).await
             }
         }
@@ -204,14 +202,13 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Sends `operation`, which concerns `node`, together with the commit of the bytes written before the call: in the
+    /// Sends `operation`, which refers to `node`, together with the commit of the bytes written before the call: in the
     /// same command, unless the cluster refuses that.
     pub(super) async fn commit_with(
         &self,
         node: &OpenInode<C>,
         operation: Operation,
     ) -> Result<Outcome, FsError> {
-        self.make_way_for(node.inode).await?;
         self.make_way_for_all(std::slice::from_ref(&operation)).await?;
         let outcome = {
             let _lock = self.within_call_time(lock_after_append(node)).await?;
@@ -535,6 +532,14 @@ impl<C: Cluster> Filesystem<C> {
     }
 }
 
+/// Runs `committing` in a task, without a time limit: whoever waits may give up, but what programs have seen is committed.
+pub fn spawn_commit<F>(committing: F) -> impl Future<Output = Result<(), FsError>> + Unpin + use<F>
+where
+    F: Future<Output = Result<(), FsError>> + Send + 'static,
+{
+    quorumfs_tasks::spawn(without_time_limit(committing)).map(|ended| ended.unwrap_or(Err(FsError::Io)))
+}
+
 /// Returns the descriptions of `chunks` for a command, and the chunks whose content is not inside it.
 pub(super) fn name_chunks<C: Cluster>(
     packs: &[Arc<Pack>],
@@ -558,7 +563,7 @@ pub(super) fn name_chunks<C: Cluster>(
 
 /// Whether the cluster refused the command because of what it requests.
 fn is_refusal(error: FsError) -> bool {
-    !matches!(error, FsError::Io | FsError::TimedOut | FsError::ChunkDead)
+    !error.is_undecided() && error != FsError::ChunkDead
 }
 
 #[cfg(test)]

@@ -177,7 +177,7 @@ impl<C: Cluster> Filesystem<C> {
         let effects = Effects::of(&command);
         let mut pending = PendingChange::begin(&self.leased, &effects);
         let decided = self.cluster.mutate_covered(command, stored).await;
-        pending.is_decided = !matches!(decided.value, Err(FsError::TimedOut | FsError::Io));
+        pending.is_decided = !decided.value.as_ref().is_err_and(|error| error.is_undecided());
         let outcome = decided.value?;
         let leased = &mut *self.leased.lock();
         let lease = decided.lease.filter(|_| undecided == Some(leased.undecided));

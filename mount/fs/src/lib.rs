@@ -76,6 +76,7 @@ use quorumfs_tasks::Tasks;
 use tokio::sync::Semaphore;
 use tokio::time::{Interval, MissedTickBehavior};
 
+pub use self::commit::spawn_commit;
 pub use self::directory::DirectoryItem;
 pub use self::locks::WantedLock;
 pub use self::namespace::MovedDirectories;

@@ -324,7 +324,7 @@ impl<C: Cluster> Filesystem<C> {
                     // The lock was wanted for a session that has ended.
                     return Ok((lock, Progress::Open));
                 }
-                if is_undecided(error) {
+                if error.is_undecided() {
                     self.state_locks_later(file, &mut state);
                 }
                 return Err(for_locks(error));
@@ -552,9 +552,4 @@ fn lock_of(state: &LockState, wanted: WantedLock) -> Lock {
         mode: wanted.mode,
         process: wanted.process,
     }
-}
-
-/// Whether a command that ended so may have taken effect.
-fn is_undecided(error: FsError) -> bool {
-    matches!(error, FsError::TimedOut | FsError::Io)
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
+use quorumfs_proto::{Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
 use super::namespace::entry_of;
 use super::unlinked::UnlinkedBy;
@@ -205,7 +205,9 @@ impl<C: Cluster> Filesystem<C> {
             {
                 break Ok(held);
             }
-            match self.mutate_with(create.clone(), &lists).await {
+            let mut command = Command::single(create.clone());
+            command.operations.extend_from_slice(&lists);
+            match self.mutate_all(command, &[]).await {
                 Err(FsError::Exists) if !flags.exclusive => {}
                 made => break made,
             }

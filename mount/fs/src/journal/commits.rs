@@ -9,13 +9,13 @@ use std::time::Instant;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_client::{JournalHolder, has_time_limit, without_time_limit};
+use quorumfs_client::{JournalHolder, has_time_limit};
 use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX};
 use quorumfs_proto::{FsError, Operation};
 use tokio::time::timeout;
 
 use super::{Change, ENTRIES_MAX, Entry};
-use crate::commit::Part;
+use crate::commit::{Part, spawn_commit};
 use crate::commit_lock::lock_after_append;
 use crate::handles::SharedInode;
 use crate::interrupt::interruptible;
@@ -85,8 +85,7 @@ impl<C: Cluster> Filesystem<C> {
     /// is not decided is tried again later.
     pub(super) fn start_commits(&self, last: u64) -> impl Future<Output = Result<(), FsError>> + use<C> {
         let filesystem = self.own.upgrade();
-        let committing = async move { filesystem.ok_or(FsError::Io)?.commit_through(last).await };
-        quorumfs_tasks::spawn(without_time_limit(committing)).map(|ended| ended.unwrap_or(Err(FsError::Io)))
+        spawn_commit(async move { filesystem.ok_or(FsError::Io)?.commit_through(last).await })
     }
 
     /// Waits until all entries are decided that were made before this call. The caller holds no commit lock. Failures of content
@@ -191,7 +190,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         if !was_sent && entries.len() > 1 {
             match self.commit_together(entries, decided).await {
-                Err(error @ (FsError::TimedOut | FsError::Io)) => return Err(error),
+                Err(error) if error.is_undecided() => return Err(error),
                 // Sent alone, to find out which was refused.
                 Ok(0) | Err(_) => {}
                 committed => return committed,
@@ -264,7 +263,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Notes that the entries up to `through` may have taken effect, if `error` leaves that open.
     fn note_sent(&self, through: u64, error: FsError) -> FsError {
-        if matches!(error, FsError::TimedOut | FsError::Io) {
+        if error.is_undecided() {
             let journal = &mut self.leased.lock().journal;
             journal.sent = journal.sent.max(through);
         }
@@ -279,7 +278,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         let error = match self.send_together(&[], &alone, &|_| {}).await {
             Ok(_) => return Ok(()),
-            Err(error @ (FsError::TimedOut | FsError::Io)) => return Err(self.note_sent(number, error)),
+            Err(error) if error.is_undecided() => return Err(self.note_sent(number, error)),
             Err(error) => error,
         };
         {

@@ -41,12 +41,27 @@ pub struct LeaderCalls {
 pub type Granted = (ClientResponse, Option<LeaseGrant>);
 
 impl LeaderCalls {
-    /// Returns what the sender of `request` may hold back. When space runs out nobody may, while there is still room for what
-    /// the mounts have: their programs have been told that it is written.
-    pub fn holding(&self, request: &CallRequest) -> Holding {
-        let ReadPath { placement, space, .. } = &*self.read_path;
-        if !space.quorum_has_room_for_journals() {
+    /// Recalls all write leases when space runs out, while there is still room for what the mounts have: their programs have been told
+    /// that it is written. Returns whether there is room for more.
+    fn watch_space(&self) -> bool {
+        let has_room = self.read_path.space.quorum_has_room_for_journals();
+        if !has_room {
             self.leases.recall_all_writes();
+        }
+        has_room
+    }
+
+    /// Extends the leases of the sender of `call`.
+    pub fn renew(&self, call: &LeaseCall) -> LeaseGrant {
+        // Others may have filled the disks.
+        self.watch_space();
+        self.leases.grant(call, &ShownInodes::These(Vec::new()), 0, &[])
+    }
+
+    /// Returns what the sender of `request` may hold back from now on.
+    pub fn holding(&self, request: &CallRequest) -> Holding {
+        let placement = &self.read_path.placement;
+        if !self.watch_space() {
             return Holding::Nothing;
         }
         match (request.holds_names, request.holds_changes) {

@@ -4,7 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::Holding;
 use quorumfs_metadata::{Failure, SessionKey, UnlinkedAnswer, level};
 use quorumfs_proto::call::SessionState;
@@ -212,10 +211,8 @@ async fn execute(
             check_session(parts, stream, session).await?;
             let call = begin_lease_call(node, parts, stream, session, request).await?;
             parts.read_path.barrier().await?;
-            // Others may have filled the disks.
-            parts.calls.holding(request);
             Ok(CallResult {
-                lease: call.map(|call| parts.leases.grant(&call, &ShownInodes::These(Vec::new()), 0, &[])),
+                lease: call.map(|call| parts.calls.renew(&call)),
                 ..CallResult::from(ClientResponse::Session(SessionState::default()))
             })
         }
