@@ -306,6 +306,11 @@ impl Client {
         self.inner.cluster.lease().writes(inode)
     }
 
+    /// Returns a feature level that the cluster has reached; 0 until a lease has told one.
+    pub fn feature_level(&self) -> u32 {
+        self.inner.cluster.lease().feature_level()
+    }
+
     /// Returns the time of the leader's clock, for changes that this client stamps itself. It is never before the
     /// stamp of an acknowledged change, and it never decreases.
     pub fn now(&self) -> Timestamp {

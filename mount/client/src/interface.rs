@@ -170,6 +170,11 @@ pub trait Cluster: Send + Sync + 'static {
         false
     }
 
+    /// Returns a feature level that the cluster has reached.
+    fn feature_level(&self) -> u32 {
+        0
+    }
+
     /// Sets who is told of changes of locks. Some changes are not told. Only the first call has an effect.
     fn on_changed_locks(&self, _handler: LockHandler) {}
 
@@ -257,6 +262,10 @@ impl Cluster for Client {
 
     fn writes(&self, inode: InodeNumber) -> bool {
         Client::writes(self, inode)
+    }
+
+    fn feature_level(&self) -> u32 {
+        Client::feature_level(self)
     }
 
     fn on_changed_locks(&self, handler: LockHandler) {

@@ -73,6 +73,8 @@ struct State {
     session: u64,
     lease: SessionLease,
     writes: WriteLeases,
+    /// The highest that a leader has told; it never falls.
+    feature_level: u32,
 }
 
 impl Lease {
@@ -138,6 +140,7 @@ impl Lease {
         // The clock is read under the lock, so no other grant comes between the two.
         let mut state = self.state.lock();
         let now = BootTime::now().0;
+        state.feature_level = state.feature_level.max(grant.feature_level);
         let number = state.lease.granted(sent_at.0, length, grant.term, now);
         if let Some(number) = number {
             state
@@ -145,6 +148,11 @@ impl Lease {
                 .granted(number, &grant.writes, grant.next_recall, now);
         }
         number.filter(|_| grant.covers)
+    }
+
+    /// Returns a feature level that the cluster has reached.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.state.lock().feature_level
     }
 
     /// Returns the session.

@@ -483,6 +483,10 @@ impl Cluster for Connection {
         self.cluster.leases.writes(self.session(), directory)
     }
 
+    fn feature_level(&self) -> u32 {
+        quorumfs_proto::level::NEWEST
+    }
+
     fn session(&self) -> SessionId {
         SessionId(self.session.load(Ordering::SeqCst))
     }

@@ -55,7 +55,7 @@ impl LeaderCalls {
     pub fn renew(&self, call: &LeaseCall) -> LeaseGrant {
         // Others may have filled the disks.
         self.watch_space();
-        self.leases.grant(call, &ShownInodes::These(Vec::new()), 0, &[])
+        self.grant(call, &ShownInodes::These(Vec::new()), 0, &[])
     }
 
     /// Returns what the sender of `request` may hold back from now on.
@@ -121,7 +121,7 @@ impl LeaderCalls {
             ClientResponse::Outcome(Ok(outcome)) => self.without_quotas(wanted.inodes(outcome), holding),
             _ => Vec::new(),
         };
-        let grant = call.map(|call| leases.grant(&call, &shown, as_of, &written));
+        let grant = call.map(|call| self.grant(&call, &shown, as_of, &written));
         (reply, grant)
     }
 
@@ -153,8 +153,19 @@ impl LeaderCalls {
             self.leases.locks_changed(&[(decider, *inode)]);
         }
         let written = self.without_quotas(Vec::from_iter(directory_of_query(query, holding)), holding);
-        let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, &written));
+        let grant = call.map(|call| self.grant(&call, &shown, as_of, &written));
         Ok((ClientResponse::Answer(answer), grant))
+    }
+
+    fn grant(
+        &self,
+        call: &LeaseCall,
+        shown: &ShownInodes,
+        as_of: u64,
+        written: &[InodeNumber],
+    ) -> LeaseGrant {
+        let level = self.read_path.placement.feature_level();
+        self.leases.grant(call, shown, as_of, written, level)
     }
 
     /// Returns those of `inodes` on which a session may hold changes back: the others have quotas that the cluster must check

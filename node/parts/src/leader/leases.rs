@@ -321,6 +321,7 @@ impl Leases {
         shown: &ShownInodes,
         as_of: u64,
         written: &[InodeNumber],
+        feature_level: u32,
     ) -> LeaseGrant {
         let now = self.now();
         let mut state = self.state.lock();
@@ -347,6 +348,7 @@ impl Leases {
             covers,
             writes: granted.map(|inode| inode.0).collect(),
             next_recall,
+            feature_level,
         }
     }
 }
