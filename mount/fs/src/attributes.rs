@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Target, XattrMode};
-use quorumfs_proto::{AclKind, Attributes, FsError, InodeNumber, Operation, Query, XattrName};
+use quorumfs_proto::{AclKind, Attributes, Command, FsError, InodeNumber, Operation, Query, XattrName};
 
 use super::namespace::entry_of;
 use super::{Cluster, Filesystem, Handle};
@@ -90,10 +90,13 @@ impl<C: Cluster> Filesystem<C> {
     async fn change(&self, inode: InodeNumber, operation: Operation) -> Result<Attributes, FsError> {
         let resizes =
             matches!(&operation, Operation::SetAttributes { changes, .. } if changes.size.is_some());
+        // Before the wait for the journal: what is held back from then on must know that this may overtake it.
+        let changing = self.announce_change(inode);
         let outcome = match self.open.find(inode) {
             Some(node) => self.commit_with(&node, operation).await?,
-            None => self.mutate(operation).await?,
+            None => self.mutate_all(Command::single(operation), &[]).await?,
         };
+        drop(changing);
         let attributes = match outcome.attributes_of(inode) {
             Some(attributes) => attributes.clone(),
             None => entry_of(&outcome)?.0,

@@ -150,6 +150,17 @@ impl<C: Cluster> Filesystem<C> {
         lease.map_or(Duration::ZERO, |(left, _)| left)
     }
 
+    /// Counts `inode` as changing until the result is dropped.
+    pub(crate) fn announce_change(&self, inode: InodeNumber) -> impl Drop + Send {
+        self.leased.lock().changing.inodes.add([inode]);
+        PendingChange {
+            leased: &self.leased,
+            names: Vec::new(),
+            inodes: vec![inode],
+            is_decided: true,
+        }
+    }
+
     pub(crate) fn lease_number(&self) -> Option<LeaseNumber> {
         self.cluster.lease().map(|(_, number)| number)
     }
