@@ -370,6 +370,20 @@ pub enum Operation {
     },
     /// Sets the durability of mounts that do not choose one. Answers `Done`.
     SetDurability(Durability),
+    /// Like [`Operation::HeldBack`], before a change of mode, owner or group. If the inode has other permissions than those on which it
+    /// was decided, which only happens after the leases have lapsed, the command is refused with [`FsError::Stale`]. Answers `Done`.
+    HeldBackPermissions {
+        /// As for `HeldBack`.
+        at: Timestamp,
+        /// The inode.
+        inode: InodeNumber,
+        /// Its mode before. The bits above 0o777 do not count: the sender's own writes take them away.
+        mode: u16,
+        /// Its owner before.
+        uid: u32,
+        /// Its group before.
+        gid: u32,
+    },
 }
 
 impl Operation {

@@ -26,5 +26,7 @@ pub const SNAPSHOTS: u32 = 9;
 pub const JOURNALS: u32 = 10;
 /// `Operation::SetDurability`; a cluster that is founded at this level has `fsync`.
 pub const DURABILITY: u32 = 11;
+/// `Operation::HeldBackPermissions`.
+pub const PERMISSIONS: u32 = 12;
 /// The highest that this program knows.
-pub const NEWEST: u32 = DURABILITY;
+pub const NEWEST: u32 = PERMISSIONS;

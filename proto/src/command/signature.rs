@@ -62,6 +62,7 @@ impl Operation {
             }
             Operation::HeldBack { inode, .. } => it.shown(inode).since(level::LOCKS),
             Operation::HeldBackWrite { inode, .. } => it.shown(inode).since(level::JOURNALS),
+            Operation::HeldBackPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),
             // The others change nothing that leases keep true.
             Operation::ReleaseUnlinked { .. } => it,
             Operation::Locks { .. } => it.since(level::LOCKS),

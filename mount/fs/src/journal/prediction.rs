@@ -4,7 +4,7 @@
 
 use quorumfs_proto::command::{NewInode, Target};
 use quorumfs_proto::{
-    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Timestamp,
+    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Timestamp, level,
 };
 use quorumfs_rules::attributes::stamp;
 use quorumfs_rules::{Books, Entry, Rows};
@@ -24,6 +24,7 @@ pub(super) struct Known<'a> {
     /// The number for a new inode.
     pub(super) number: Option<InodeNumber>,
     pub(super) now: Timestamp,
+    pub(super) feature_level: u32,
 }
 
 /// The cluster must decide.
@@ -72,9 +73,10 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         OperationResult::Renamed { inode, other } => (inode, other),
         _ => return None,
     };
-    let Known { view, now: at, .. } = prediction.known;
+    let statement = prediction.statement(operation, inode, other);
+    let view = prediction.known.view;
     let mut change = Change {
-        operations: [Operation::HeldBack { at, inode, other }, operation.clone()],
+        operations: [statement, operation.clone()],
         inodes: Vec::new(),
         names: Vec::new(),
         created: None,
@@ -107,6 +109,31 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
 }
 
 impl Prediction<'_> {
+    /// Returns what tells the cluster on what `operation` was decided; `inode` and `other` are those of its result.
+    fn statement(&self, operation: &Operation, inode: InodeNumber, other: Option<InodeNumber>) -> Operation {
+        let at = self.known.now;
+        if let Operation::SetAttributes { changes, .. } = operation
+            && (changes.mode.is_some() || changes.uid.or(changes.gid).is_some())
+            && self.known.feature_level >= level::PERMISSIONS
+            && !(self.known.is_changing)(inode)
+            && let [
+                Loaded {
+                    before: Some(Attributes { mode, uid, gid, .. }),
+                    ..
+                },
+            ] = self.inodes[..]
+        {
+            return Operation::HeldBackPermissions {
+                at,
+                inode,
+                mode,
+                uid,
+                gid,
+            };
+        }
+        Operation::HeldBack { at, inode, other }
+    }
+
     /// Whether the change of an inode can be held back. One that is not this mount's own may lose or change its only name, which lies
     /// in a directory that is: `rm -r` would otherwise need a lease on each file. Only who has it open can tell, by ctime and links.
     fn may_change(&self, Loaded { before, after }: &Loaded) -> bool {

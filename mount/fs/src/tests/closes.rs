@@ -121,6 +121,35 @@ async fn p1_a_late_close_does_not_undo_what_another_mount_has_written_since() {
 }
 
 #[tokio::test]
+async fn a_late_chmod_takes_effect_unless_another_mount_has_changed_the_permissions() {
+    let change = |mode, uid| AttributeChanges {
+        mode,
+        uid,
+        ..AttributeChanges::default()
+    };
+    for (newer, told, mode) in [
+        (change(None, None), Ok(()), 0o666),
+        (change(Some(0o600), None), Err(FsError::Io), 0o600),
+        (change(None, Some(99)), Err(FsError::Io), 0o640),
+    ] {
+        let (cluster, one, other) = two_mounts();
+        let file = leased_file(&one).await;
+        for mode in [0o644, 0o666] {
+            one.set_attributes(file, None, change(Some(mode), None))
+                .await
+                .unwrap();
+        }
+        assert!(one.leased.lock().journal.changes(file));
+        cluster.lapse(1).await;
+        other.set_attributes(file, None, newer).await.unwrap();
+        assert_eq!(one.fsync_directory(ROOT).await, told);
+        for mount in [one, other] {
+            assert_eq!(mount.attributes(file, None).await.unwrap().mode, mode);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_late_close_takes_effect_if_nobody_else_has_written() {
     let (cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;

@@ -293,6 +293,19 @@ impl<'w> Transaction<'w> {
                 inode,
                 content_version,
             } => self.require_content_version(*inode, *content_version),
+            Operation::HeldBackPermissions {
+                at,
+                inode,
+                mode,
+                uid,
+                gid,
+            } => {
+                let now = &self.inode(*inode)?.attributes;
+                match (now.mode & 0o777, now.uid, now.gid) == (mode & 0o777, *uid, *gid) {
+                    true => self.begin_held_back(*at, *inode, None),
+                    false => Err(FsError::Stale.into()),
+                }
+            }
             Operation::ReserveInodes { count } => self.reserve_inodes(*count),
             Operation::Allocate {
                 inode,

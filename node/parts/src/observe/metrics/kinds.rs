@@ -177,7 +177,10 @@ impl OperationKind {
             Operation::SetDurability(_) => OperationKind::Setting,
             Operation::Snapshot(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,
-            Operation::HeldBack { .. } | Operation::HeldBackWrite { .. } | Operation::Require(_) => {
+            Operation::HeldBack { .. }
+            | Operation::HeldBackWrite { .. }
+            | Operation::HeldBackPermissions { .. }
+            | Operation::Require(_) => {
                 return None;
             }
         })
