@@ -76,7 +76,7 @@ impl<C: Cluster> Filesystem<C> {
         let may_continue = may_continue(data.len(), more_bytes);
         if may_continue {
             self.within_call_time(interruptible(
-                self.dirty.wait_for_room(|| self.write_back_all()).map(Ok),
+                self.dirty.wait_for_room(node, || self.write_back_all()).map(Ok),
             ))
             .await?;
         }

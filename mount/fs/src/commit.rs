@@ -11,11 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use quorumfs_client::{has_time_limit, without_time_limit};
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{ContentUse, Privileges, Target};
 use quorumfs_proto::{Command, FsError, InodeNumber, NewChunk, Operation, Outcome, SessionId, Timestamp};
+use tokio::time::timeout;
 
 use super::{Cluster, Durability, Filesystem, FreshContent, OpenInode, Put};
 use crate::commit_lock::{lock_after_append, lock_in_background};
@@ -28,6 +29,10 @@ use crate::write_buffer::Pack;
 /// is alive. Chunks of an ended session do not count: a session ends after a minute without contact, and a commit
 /// outlasts that (P6).
 const CHUNK_RETRIES_MAX: usize = 3;
+
+/// Most puts of one file that are under way. That keeps network and disks busy; more would only wait there, before the puts and
+/// commands of other programs.
+const FILE_PUTS_MAX: usize = 16;
 
 /// Appends operations to a command; they can refer to the results of earlier ones by index.
 pub(super) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
@@ -277,12 +282,21 @@ impl<C: Cluster> Filesystem<C> {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {
             let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
             let place = pack.place(inode);
-            let put: Put<C> = async move {
+            let earlier = state.puts.values().nth_back(FILE_PUTS_MAX - 1).cloned();
+            let limit = self.options.call_timeout.filter(|_| earlier.is_some());
+            let in_turn = async move {
+                OptionFuture::from(earlier).await;
                 let chunk = cluster.new_chunk(payload, place);
                 cluster.put_chunk(&chunk).await?;
                 Ok(chunk)
+            };
+            let put: Put<C> = match limit {
+                // The wait for its turn counts.
+                Some(limit) => timeout(limit, in_turn)
+                    .map(|put| put.unwrap_or(Err(FsError::TimedOut)))
+                    .boxed(),
+                None => in_turn.boxed(),
             }
-            .boxed()
             .shared();
             quorumfs_tasks::spawn(put.clone());
             state.puts.insert(pack.sequence, put);

@@ -13,6 +13,9 @@ use tokio::sync::Notify;
 
 use crate::handles::{InodeState, SharedInode};
 
+/// This part of the limit is kept for files that have less than it: a large copy does not hold up the writes of others.
+const KEPT_PART: u64 = 16;
+
 #[derive(Debug)]
 struct Totals<Put> {
     bytes: u64,
@@ -78,13 +81,15 @@ impl<Put> DirtyBytes<Put> {
         self.totals.lock().bytes
     }
 
-    /// Waits until the dirty bytes are below their limit. Calls `write_back_all` each time they are not.
-    pub(super) async fn wait_for_room(&self, write_back_all: impl Fn()) {
+    /// Waits until there is room for more dirty bytes of `node`. Calls `write_back_all` each time there is none.
+    pub(super) async fn wait_for_room(&self, node: &SharedInode<Put>, write_back_all: impl Fn()) {
+        let kept = self.bytes_max / KEPT_PART;
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);
             freed.as_mut().enable();
-            if self.bytes() < self.bytes_max {
+            let is_large = node.state.lock().charged_bytes >= kept;
+            if self.bytes() + if is_large { kept } else { 0 } < self.bytes_max {
                 return;
             }
             write_back_all();

@@ -159,7 +159,7 @@ impl<C: Cluster> Filesystem<C> {
         page_write: Option<PageWrite>,
     ) -> Result<(), FsError> {
         self.within_call_time(interruptible(
-            self.dirty.wait_for_room(|| self.write_back_all()).map(Ok),
+            self.dirty.wait_for_room(node, || self.write_back_all()).map(Ok),
         ))
         .await?;
         let due = {

@@ -62,6 +62,8 @@ pub struct MemoryCluster {
     pub commands: Mutex<Vec<Command>>,
     /// The number of puts.
     pub puts: AtomicU64,
+    /// Number of puts that have arrived at `put_gate`.
+    pub puts_begun: AtomicU64,
     /// The number of chunk reads.
     pub gets: AtomicU64,
     /// The number of queries.
@@ -170,6 +172,7 @@ impl MemoryCluster {
             leases: Leases::default(),
             commands: Mutex::default(),
             puts: AtomicU64::new(0),
+            puts_begun: AtomicU64::new(0),
             gets: AtomicU64::new(0),
             queries: AtomicU64::new(0),
             put_fault: Mutex::new(None),
@@ -501,6 +504,7 @@ impl Cluster for Connection {
     }
 
     async fn put_chunk(&self, chunk: &MemoryChunk) -> Result<(), FsError> {
+        self.cluster.puts_begun.fetch_add(1, Ordering::Relaxed);
         let _open = self.cluster.put_gate.read().await;
         self.pause().await;
         if let Some(fault) = *self.cluster.put_fault.lock() {

@@ -3,6 +3,7 @@
 mod appends;
 mod changes;
 mod closes;
+mod copies;
 mod create_race;
 mod failures;
 mod held;
