@@ -74,6 +74,8 @@ impl<C: Cluster> Leased<C> {
 pub(crate) struct Changing {
     names: Counted<(InodeNumber, Name)>,
     pub(crate) inodes: Counted<InodeNumber>,
+    /// Those whose attributes are being set, from before the wait for the journal.
+    pub(crate) announced: Counted<InodeNumber>,
 }
 
 impl Changing {
@@ -150,15 +152,10 @@ impl<C: Cluster> Filesystem<C> {
         lease.map_or(Duration::ZERO, |(left, _)| left)
     }
 
-    /// Counts `inode` as changing until the result is dropped.
+    /// Counts a change of the attributes of `inode` that is not held back, until the result is dropped.
     pub(crate) fn announce_change(&self, inode: InodeNumber) -> impl Drop + Send {
-        self.leased.lock().changing.inodes.add([inode]);
-        PendingChange {
-            leased: &self.leased,
-            names: Vec::new(),
-            inodes: vec![inode],
-            is_decided: true,
-        }
+        self.leased.lock().changing.announced.add([inode]);
+        Announced(&self.leased, inode)
     }
 
     pub(crate) fn lease_number(&self) -> Option<LeaseNumber> {
@@ -312,6 +309,15 @@ fn shortened(page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> Dire
     DirectoryPage {
         end: page.end && kept == count,
         entries,
+    }
+}
+
+/// See [`Filesystem::announce_change`].
+struct Announced<'a, C: Cluster>(&'a Mutex<Leased<C>>, InodeNumber);
+
+impl<C: Cluster> Drop for Announced<'_, C> {
+    fn drop(&mut self) {
+        self.0.lock().changing.announced.subtract(&[self.1]);
     }
 }
 

@@ -72,7 +72,7 @@ impl<C: Cluster> Filesystem<C> {
             lease,
             // Under the lock: a recall comes before, or finds the entry.
             is_own: &|inode| journal.is_private(inode) || self.cluster.writes(inode),
-            is_changing: &|inode| changing.inodes.contains(&inode),
+            changing,
             number: numbers.next().filter(|_| creates),
             now,
             feature_level: self.cluster.feature_level(),

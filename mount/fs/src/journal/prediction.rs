@@ -12,6 +12,7 @@ use quorumfs_rules::{Books, Entry, Rows};
 use super::Change;
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
+use crate::leased::Changing;
 
 /// What a mount knows.
 pub(super) struct Known<'a> {
@@ -19,8 +20,8 @@ pub(super) struct Known<'a> {
     pub(super) lease: LeaseNumber,
     /// Whether only this mount can change an inode now.
     pub(super) is_own: &'a dyn Fn(InodeNumber) -> bool,
-    /// Whether a command of this mount is under way that changes an inode.
-    pub(super) is_changing: &'a dyn Fn(InodeNumber) -> bool,
+    /// What the commands of this mount change that are under way.
+    pub(super) changing: &'a Changing,
     /// The number for a new inode.
     pub(super) number: Option<InodeNumber>,
     pub(super) now: Timestamp,
@@ -115,7 +116,8 @@ impl Prediction<'_> {
         if let Operation::SetAttributes { changes, .. } = operation
             && (changes.mode.is_some() || changes.uid.or(changes.gid).is_some())
             && self.known.feature_level >= level::PERMISSIONS
-            && !(self.known.is_changing)(inode)
+            // This mount's own change may come first.
+            && !self.known.changing.announced.contains(&inode)
             && let [
                 Loaded {
                     before: Some(Attributes { mode, uid, gid, .. }),
@@ -153,7 +155,7 @@ impl Prediction<'_> {
         if at.is_none() {
             let known = &mut self.known;
             let after = known.view.attributes(known.lease, inode).ok_or(Unknown)?;
-            if after.kind == FileKind::Directory && (known.is_changing)(inode) {
+            if after.kind == FileKind::Directory && known.changing.inodes.contains(&inode) {
                 return Err(Unknown);
             }
             let before = Some(after.clone());
