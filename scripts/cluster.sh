@@ -1,4 +1,4 @@
-#!/usr/bin/env bash
+#!/usr/bin/env -S -u OLDPWD bash
 # A sample cluster on this machine: three nodes and a mounted directory.
 #
 #   scripts/cluster.sh up [--data DIR] [--mount DIR] [--nodes 1|3|5|7]   build, start, mount; again: start stopped nodes
@@ -12,6 +12,8 @@
 set -euo pipefail
 called_from=$PWD
 cd "$(dirname "$0")/.."
+# A shell looks at the previous directory when it starts, also this one (line 1). If that is the mount, it waits for a quorum.
+unset OLDPWD
 bin=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/debug}
 state=${QUORUMFS_STATE:-/tmp/quorumfs}
 settings=$state/cluster.env

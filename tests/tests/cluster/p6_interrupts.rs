@@ -299,7 +299,7 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     assert!(!is_mounted(ended.directory()));
 }
 
-/// `scripts/cluster.sh status` and `down` of a cluster of one dead node and this mount.
+/// `scripts/cluster.sh status` and `down` of a cluster of one dead node and this mount, for a user who has just left it.
 fn cluster_script(sandbox: &Sandbox, mount: &Path) {
     let state = sandbox.make_folder("script");
     let settings = format!(
@@ -312,7 +312,8 @@ fn cluster_script(sandbox: &Sandbox, mount: &Path) {
     let run = |action: &str| {
         let script = workspace_folder().join("scripts/cluster.sh");
         shell(&format!(
-            "QUORUMFS_STATE='{}' timeout 60 '{}' {action} 2>&1",
+            "OLDPWD='{}' QUORUMFS_STATE='{}' timeout 60 '{}' {action} 2>&1",
+            mount.display(),
             state.display(),
             script.display()
         ))
