@@ -297,7 +297,7 @@ impl<C: Cluster> Filesystem<C> {
             FsError::NoSpace => (error, "the disks are full"),
             _ => (
                 FsError::Io,
-                "the mount was cut off, and another one changed the same names",
+                "the mount was cut off, and another one changed the same names or permissions",
             ),
         };
         tracing::warn!(%error, ?operation, "a change did not take effect: {why}");
