@@ -14,17 +14,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use openraft::ServerState;
-use openraft::network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _};
+use openraft::network::RaftNetworkFactory as _;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 use parking_lot::Mutex;
 use quorumfs_proto::Addresses;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::network::{NetworkFactory, PeerNetwork};
+use super::network::{Dialogue, NetworkFactory, PeerNetwork};
 use super::types::{TypeConfig, Vote, VoterId};
 use super::voters::VoterSets;
 use super::{BarrierError, Consensus};
@@ -35,6 +34,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause before a voter that could not be reached is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
+/// Time without a question after which the stream to a voter is ended.
+const DIALOGUE_IDLE_MAX: Duration = Duration::from_secs(2);
 
 type Waiter = oneshot::Sender<Result<(), BarrierError>>;
 
@@ -154,48 +155,58 @@ impl Askers {
 /// Asks `peer` each question that is the newest when the task is free.
 async fn answer_for(
     peer: VoterId,
-    mut network: PeerNetwork,
+    network: PeerNetwork,
     mut questions: watch::Receiver<Option<Question>>,
-    timeout: Duration,
+    time_max: Duration,
 ) {
-    while questions.changed().await.is_ok() {
+    // Kept for the next question: to open and end a stream costs both nodes more than the question itself.
+    let mut dialogue = None;
+    loop {
+        match timeout(DIALOGUE_IDLE_MAX, questions.changed()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return,
+            Err(_) => {
+                dialogue = None;
+                continue;
+            }
+        }
         let Some(question) = questions.borrow_and_update().clone() else {
             continue;
         };
         let mut is_newest = true;
         while is_newest && !question.answers.is_closed() {
-            let asked = ask(peer, &mut network, &question);
-            if let Ok(Some(())) = tokio::time::timeout(timeout, asked).await {
+            let is_new = dialogue.is_none();
+            if let Ok(Some(said)) = timeout(time_max, ask(&network, &mut dialogue, question.vote)).await {
+                // If the receiver is gone, the round is over.
+                let _ = question.answers.send((peer, said));
                 break;
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            // An old dialogue may have ended with a restart of the peer, which is there again.
+            if is_new {
+                tokio::time::sleep(ASK_AGAIN).await;
+            }
             is_newest = questions.has_changed().is_ok_and(|changed| !changed);
         }
     }
 }
 
-/// Asks `peer` once; returns `None` if it did not answer.
-async fn ask(peer: VoterId, network: &mut PeerNetwork, question: &Question) -> Option<()> {
+/// Asks once whether the leader of `vote` leads; returns `None` if there was no answer.
+async fn ask(network: &PeerNetwork, dialogue: &mut Option<Dialogue>, vote: Vote) -> Option<VoterAnswer> {
     let request = AppendEntriesRequest::<TypeConfig> {
-        vote: question.vote,
+        vote,
         prev_log_id: None,
         entries: Vec::new(),
         leader_commit: None,
     };
-    let requests = futures::stream::iter([request]);
-    let opened = network.stream_append(requests, RPCOption::new(Duration::ZERO));
-    let mut answers = opened.await.ok()?;
-    let said = match answers.next().await? {
-        Ok(Ok(_)) => VoterAnswer::StillLeads,
-        Ok(Err(StreamAppendError::HigherVote(_))) => VoterAnswer::Superseded,
+    match network.append_in(dialogue.take(), request).await? {
+        (Ok(_), open) => {
+            *dialogue = Some(open);
+            Some(VoterAnswer::StillLeads)
+        }
+        (Err(StreamAppendError::HigherVote(_)), _) => Some(VoterAnswer::Superseded),
         // openraft sees the cause in the answers to its own requests.
-        Ok(Err(StreamAppendError::Conflict(_))) | Err(_) => return None,
-    };
-    // If the receiver is gone, the round is over.
-    let _ = question.answers.send((peer, said));
-    // Read to the end: a stream that is dropped earlier must be reset.
-    while answers.next().await.is_some() {}
-    Some(())
+        (Err(StreamAppendError::Conflict(_)), _) => None,
+    }
 }
 
 impl Consensus {

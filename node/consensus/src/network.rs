@@ -26,6 +26,8 @@ use quorumfs_proto::{Addresses, Member, codec};
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::commit_only;
 use super::cutoff::{Cutoff, Overtaken};
@@ -194,6 +196,38 @@ impl PeerNetwork {
             Ok(Err(status)) => Err(rpc_error(&status)),
             Ok(Ok(answer)) => from_wire(answer.get_ref()).map_err(|error| NetworkError::new(&error).into()),
         }
+    }
+}
+
+/// A stream of appends to one peer, beside that of openraft, on which each is answered before the next is sent.
+pub struct Dialogue {
+    requests: mpsc::Sender<wire::RaftMessage>,
+    answers: tonic::Streaming<wire::RaftMessage>,
+}
+
+impl PeerNetwork {
+    /// Sends `request` in `dialogue`, or in a new one; returns the answer, and the dialogue for the next request. `None` if it fails.
+    ///
+    /// A caller that gives up loses the dialogue, so no late answer is taken for that of another request.
+    pub async fn append_in(
+        &self,
+        dialogue: Option<Dialogue>,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Option<(StreamAppendResult<TypeConfig>, Dialogue)> {
+        let message = to_wire(&self.address(request));
+        let mut dialogue = match dialogue {
+            Some(dialogue) => dialogue.requests.try_send(message).ok().map(|()| dialogue)?,
+            None => {
+                let (requests, outgoing) = mpsc::channel(1);
+                requests.try_send(message).ok()?;
+                let mut peer = self.peer(Purpose::Raft).ok()?;
+                let opened = peer.append_entries(ReceiverStream::new(outgoing)).await;
+                let answers = opened.ok()?.into_inner();
+                Dialogue { requests, answers }
+            }
+        };
+        let answer = dialogue.answers.message().await.ok()??;
+        Some((from_wire(&answer).ok()?, dialogue))
     }
 }
 

@@ -427,10 +427,34 @@ async fn many_readers_share_few_rounds_and_see_what_was_acknowledged() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
+async fn readers_in_a_row_share_a_stream_which_is_replaced_when_its_voter_restarts() {
+    let mut cluster = Cluster::start(3, steady).await;
+    let leader = cluster.leader().await;
+    cluster.barrier().await;
+    let consensus = cluster.node(leader).consensus();
+    let (voter, dead) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    cluster.kill(dead);
+    let before = cluster.node(voter).append_streams();
+    for _ in 0..200 {
+        consensus.barrier().await.unwrap();
+    }
+    // Each heartbeat has one, too.
+    let streams = cluster.node(voter).append_streams() - before;
+    assert!(streams < 50, "{streams} streams for 200 readers");
+    cluster.kill(voter);
+    cluster.restart(voter).await;
+    cluster.barrier().await;
+    drop(consensus);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_leader_without_a_quorum_says_so_and_serves_no_reads() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
     cluster.open_sessions(1..2).await;
+    // The answers to this one must not count for the next.
+    cluster.barrier().await;
     for id in cluster.others(leader) {
         cluster.kill(id);
     }

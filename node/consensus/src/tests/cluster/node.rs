@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
@@ -39,7 +39,8 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-struct Service(Member, Consensus);
+/// It counts the streams of appends.
+struct Service(Member, Consensus, Arc<AtomicU64>);
 
 fn elsewhere<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("not part of this test"))
@@ -55,6 +56,7 @@ impl Peer for Service {
         &self,
         request: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<Self::AppendEntriesStream>, Status> {
+        self.2.fetch_add(1, Ordering::Relaxed);
         Ok(Response::new(self.1.append_stream(request.into_inner())))
     }
 
@@ -206,6 +208,7 @@ pub struct TestNode {
     folder: tempfile::TempDir,
     options: ConsensusOptions,
     running: Option<Running>,
+    append_streams: Arc<AtomicU64>,
 }
 
 impl TestNode {
@@ -223,6 +226,7 @@ impl TestNode {
             folder,
             options,
             running: None,
+            append_streams: Arc::default(),
         }
     }
 
@@ -250,10 +254,11 @@ impl TestNode {
         let (sender, effects) = mpsc::channel(10_000);
         let (address, member) = (self.member.addresses.grpc.clone(), self.member.clone());
         let (options, metadata_too, content_too) = (self.options.clone(), metadata.clone(), content.clone());
+        let append_streams = self.append_streams.clone();
         let started = runtime.spawn(async move {
             let consensus = Consensus::start(options, metadata_too, content_too, transport, sender).await?;
             let listener = TcpListener::bind(address).await.unwrap();
-            let service = PeerServer::new(Service(member, consensus.clone()))
+            let service = PeerServer::new(Service(member, consensus.clone(), append_streams))
                 .max_decoding_message_size(quorumfs_proto::limits::MESSAGE_BYTES_MAX);
             tokio::spawn(
                 tonic::transport::Server::builder()
@@ -317,6 +322,11 @@ impl TestNode {
     /// Additional duration of each flush of its log; can be set at any time.
     pub fn flush_delay_ms(&self) -> &AtomicU64 {
         &self.options.wal.flush_delay_ms
+    }
+
+    /// Returns how many streams of appends others have opened to it.
+    pub fn append_streams(&self) -> u64 {
+        self.append_streams.load(Ordering::Relaxed)
     }
 
     pub fn log_directory(&self) -> PathBuf {
