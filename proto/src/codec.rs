@@ -89,9 +89,21 @@ pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
 /// # Errors
 /// [`DecodeError`] if the version is not known, the bytes are malformed, or bytes are left over.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    decode_fields(fields_of::<T>(bytes)?)
+}
+
+/// Decodes only the first field, a `T`, of bytes made by [`encode`].
+///
+/// # Errors
+/// [`DecodeError`] if the version is not known or that field is malformed.
+pub fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    postcard::from_bytes(fields_of::<T>(bytes)?).map_err(|error| malformed::<T>(&error.to_string()))
+}
+
+fn fields_of<T>(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     match bytes.split_first() {
         None => Err(malformed::<T>("empty")),
-        Some((&VERSION, fields)) => decode_fields(fields),
+        Some((&VERSION, fields)) => Ok(fields),
         Some((&found, _)) => Err(DecodeError::UnknownVersion { found }),
     }
 }

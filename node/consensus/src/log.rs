@@ -29,7 +29,7 @@ use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wal::counters::Counters;
 use super::wal::files::WalDirectory;
 use super::wal::frame::{self, Kind};
-use super::wal::memory::{Cached, EntryLocation, Held, LogMemory};
+use super::wal::memory::{Appended, EntryLocation, Held, LogMemory};
 use super::wal::writer::{Operation, Queued, Shared, WalWriter};
 use super::wal::{Place, WalError, WalOptions};
 
@@ -545,7 +545,7 @@ where
         };
         self.queue(bytes, operation, |memory, ticket| {
             for (entry, bytes) in sized {
-                memory.append(entry, Cached::Unwritten { ticket, bytes })?;
+                memory.append(Appended::Unwritten { entry, ticket, bytes })?;
             }
             Ok(())
         })

@@ -110,6 +110,16 @@ async fn what_was_flushed_is_found_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn opening_leaves_the_entries_on_the_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let written = Vec::from_iter((0..50).map(|index| entry(1, index, "y".repeat(1000))));
+    append(&open(folder.path(), &small()).unwrap(), written.clone()).await;
+    let log = open(folder.path(), &small()).unwrap();
+    assert!(log.with_index(|memory| memory.resident_bytes()) < 5000);
+    assert_eq!(entries(&log).await, written);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn purging_removes_whole_files_and_reading_goes_to_disk() {
     let folder = tempfile::tempdir().unwrap();
     let options = WalOptions {
@@ -236,15 +246,14 @@ async fn a_log_of_a_later_program_is_refused_and_left_as_it_is() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_with_a_later_feature_level_is_refused() {
-    use quorumfs_metadata::{LogBody, LogCommand, level};
+    use quorumfs_metadata::{LogBody, LogCommand};
     let folder = tempfile::tempdir().unwrap();
     let log = open(folder.path(), &small()).unwrap();
-    let mut raises = entry(1, 0, String::new());
+    // As long as such an entry can be.
+    let mut raises = entry(u64::MAX, u64::MAX - 1, String::new());
     raises.payload = openraft::EntryPayload::Normal(LogCommand {
-        stamp: Default::default(),
-        body: LogBody::RaiseFeatureLevel {
-            level: level::NEWEST + 1,
-        },
+        stamp: quorumfs_proto::Timestamp::from_unix_ns(i64::MAX),
+        body: LogBody::RaiseFeatureLevel { level: u32::MAX },
     });
     append(&log, vec![raises]).await;
     drop(log);

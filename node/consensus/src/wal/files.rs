@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 
 use super::WalError;
 use super::frame::{self, BatchWriter, Kind, Scan};
-use super::memory::{Cached, EntryLocation, FileInfo, LogMemory};
-use crate::types::{Entry, LogId, Vote, unknown_feature_level};
+use super::memory::{Appended, EntryLocation, FileInfo, LogMemory};
+use crate::types::{LogId, Vote, unknown_feature_level};
 
 /// First record of each file: the state that the earlier files leave, since they may be gone.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -41,6 +41,8 @@ pub struct Start {
 
 /// The `Start` record is within this many bytes from the beginning of a file.
 const START_BYTES_MAX: u64 = 4096;
+/// An entry that raises the feature level has only some numbers, and at most so many bytes.
+const LEVEL_ENTRY_BYTES_MAX: usize = 64;
 
 /// Size of a file once the disk has no space for a whole one and the reserve is used.
 const SMALL_FILE_BYTES: u64 = 4 << 20;
@@ -252,7 +254,8 @@ impl WalDirectory {
     /// Returns the `Start` of file `sequence`, if it has a whole one.
     fn start_of(&self, sequence: u64) -> Result<Option<Start>, WalError> {
         let path = self.file_path(sequence);
-        let bytes = read_front(&path, START_BYTES_MAX)?;
+        let mut bytes = Vec::new();
+        read_front(&path, START_BYTES_MAX, &mut bytes)?;
         let found = frame::scan(&bytes, sequence);
         match found.records.first() {
             Some(record) if record.kind == Kind::Start => codec::decode(record.payload(&bytes))
@@ -265,7 +268,8 @@ impl WalDirectory {
     /// Refuses a file of a later program, which would look like one that was never finished.
     fn require_known_version(&self, sequence: u64) -> Result<(), WalError> {
         let path = self.file_path(sequence);
-        let bytes = read_front(&path, START_BYTES_MAX)?;
+        let mut bytes = Vec::new();
+        read_front(&path, START_BYTES_MAX, &mut bytes)?;
         match frame::other_version(&bytes) {
             Some(version) => Err(unknown(&path, format!("format {version}"))),
             None => Ok(()),
@@ -330,6 +334,8 @@ impl WalDirectory {
                 });
             }
         }
+        // One buffer for all: new memory costs more than reading into it.
+        let mut bytes = Vec::new();
         for (at, &sequence) in sequences.iter().enumerate() {
             let sealed_bytes = match sequences.get(at + 1) {
                 None => None,
@@ -338,7 +344,9 @@ impl WalDirectory {
                     None => return Err(damaged(&self.file_path(next), 0)),
                 },
             };
-            ending.tail = Some(self.read_file(sequence, sealed_bytes, memory)?);
+            let path = self.file_path(sequence);
+            read_front(&path, sealed_bytes.unwrap_or(u64::MAX), &mut bytes)?;
+            ending.tail = Some(self.replay_file(sequence, &bytes, sealed_bytes, memory)?);
         }
         if let Some(hole) = memory.missing_entry() {
             return Err(WalError::Inconsistent {
@@ -349,17 +357,17 @@ impl WalDirectory {
         Ok(ending)
     }
 
-    /// Replays file `sequence`, which ends at `sealed_bytes` if it is not the last.
-    fn read_file(
+    /// Replays the `bytes` of file `sequence`, which ends at `sealed_bytes` if it is not the last.
+    fn replay_file(
         &self,
         sequence: u64,
+        bytes: &[u8],
         sealed_bytes: Option<u64>,
         memory: &mut LogMemory,
     ) -> Result<Tail, WalError> {
         let path = self.file_path(sequence);
         let file = File::open(&path).map_err(io_error("open log file", &path))?;
-        let bytes = read_front(&path, sealed_bytes.unwrap_or(u64::MAX))?;
-        let found = frame::scan(&bytes, sequence);
+        let found = frame::scan(bytes, sequence);
         if let Some(kind) = found.unknown_kind {
             return Err(unknown(&path, format!("records of kind {kind}")));
         }
@@ -384,9 +392,9 @@ impl WalDirectory {
                 at: record.place.start as u64,
                 bytes: record.place.len() as u32,
             };
-            replay(&path, record.kind, record.payload(&bytes), place, memory)?;
+            replay(&path, record.kind, record.payload(bytes), place, memory)?;
         }
-        Ok(Tail::of(sequence, &bytes, &found))
+        Ok(Tail::of(sequence, bytes, &found))
     }
 }
 
@@ -408,12 +416,15 @@ fn replay(
             }
         }
         Kind::Entry => {
-            let entry: Entry = codec::decode(payload).map_err(unreadable)?;
-            if let Some(level) = unknown_feature_level(&entry) {
+            // Nearly all were applied long ago, and decoding them would be most of a start.
+            if payload.len() <= LEVEL_ENTRY_BYTES_MAX
+                && let Some(level) = unknown_feature_level(&codec::decode(payload).map_err(unreadable)?)
+            {
                 // The commands that follow would look like damage.
                 return Err(unknown(path, format!("feature level {level}")));
             }
-            let appended = memory.append(Arc::new(entry), Cached::WrittenAt(place));
+            let log_id = codec::decode_first(payload).map_err(unreadable)?;
+            let appended = memory.append(Appended::Found(log_id, place));
             appended.map_err(|reason| inconsistent(path, reason))?;
         }
         Kind::Vote => memory.vote = Some(codec::decode(payload).map_err(unreadable)?),
@@ -470,13 +481,14 @@ impl Tail {
     }
 }
 
-fn read_front(path: &Path, bytes_max: u64) -> Result<Vec<u8>, WalError> {
-    let read = || -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        io::Read::read_to_end(&mut io::Read::take(File::open(path)?, bytes_max), &mut bytes)?;
-        Ok(bytes)
-    };
-    read().map_err(io_error("read log file", path))
+/// Replaces `bytes` by the first ones of a file.
+fn read_front(path: &Path, bytes_max: u64, bytes: &mut Vec<u8>) -> Result<(), WalError> {
+    let read = File::open(path).and_then(|file| {
+        let length = file.metadata()?.len().min(bytes_max);
+        bytes.resize(length as usize, 0);
+        file.read_exact_at(bytes, 0)
+    });
+    read.map_err(io_error("read log file", path))
 }
 
 /// Creates a file with `bytes` allocated; removes it again if there is no space.

@@ -90,18 +90,20 @@ impl From<EntryLocation> for Written {
     }
 }
 
-/// How an entry comes into memory.
-#[derive(Clone, Copy, Debug)]
-pub enum Cached {
+/// How an entry comes into the index.
+#[derive(Clone, Debug)]
+pub enum Appended {
     /// New: operation `ticket` will write this many bytes.
     Unwritten {
+        /// The entry.
+        entry: Arc<Entry>,
         /// Ticket of the operation.
         ticket: u64,
         /// Encoded size in bytes.
         bytes: u32,
     },
-    /// Found on disk.
-    WrittenAt(EntryLocation),
+    /// Found on disk, where it stays until it is needed.
+    Found(LogId, EntryLocation),
 }
 
 /// An entry for a reader.
@@ -202,25 +204,26 @@ impl LogMemory {
     }
 
     /// Adds the next entry. Fails if it is not the next.
-    pub fn append(&mut self, entry: Arc<Entry>, cached: Cached) -> Result<(), String> {
-        let index = entry.log_id.index;
-        let next = self.range().end;
+    pub fn append(&mut self, appended: Appended) -> Result<(), String> {
+        let (log_id, entry, written) = match appended {
+            Appended::Unwritten { entry, ticket, bytes } => {
+                (entry.log_id, Some(entry), Written::NotYet { ticket, bytes })
+            }
+            Appended::Found(log_id, place) => (log_id, None, place.into()),
+        };
+        let (index, next) = (log_id.index, self.range().end);
         if self.slots.is_empty() {
             self.first = index;
             self.cached_from = index;
         } else if index != next {
             return Err(format!("entry {index} follows entry {}", next - 1));
         }
-        let written = match cached {
-            Cached::Unwritten { ticket, bytes } => Written::NotYet { ticket, bytes },
-            Cached::WrittenAt(place) => {
-                self.note_in_file(place.file, index);
-                place.into()
-            }
-        };
+        if let Written::At { file, .. } = written {
+            self.note_in_file(file, index);
+        }
         let slot = Slot {
-            leader: entry.log_id.leader_id,
-            entry: Some(entry),
+            leader: log_id.leader_id,
+            entry,
             written,
         };
         self.cached_bytes += slot.bytes_in_memory();
@@ -397,9 +400,11 @@ mod tests {
                 at: index,
                 bytes: ENCODED_BYTES,
             };
+            let (entry, ticket, bytes) = (Arc::new(small_entry(index)), index, ENCODED_BYTES);
             memory
-                .append(Arc::new(small_entry(index)), Cached::WrittenAt(place))
+                .append(Appended::Unwritten { entry, ticket, bytes })
                 .unwrap();
+            memory.placed(index, ticket, place);
         }
         let cached = memory.slots.iter().filter_map(|slot| slot.entry.as_deref());
         let bytes: u64 = cached.map(|entry| resident_bytes(entry, ENCODED_BYTES)).sum();
