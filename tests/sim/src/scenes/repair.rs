@@ -80,6 +80,25 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
 }
 
 #[test]
+fn the_scrub_takes_its_time_for_small_files_too_and_says_how_long() {
+    let sandbox = stage("repair-small");
+    let slow = ["--scrub-mib-per-s", "1", "--scrub-interval-s", "1"];
+    let cluster = Cluster::builder(&sandbox).arguments(&slow).start();
+    upload(&cluster, 1, "f", (0..300).map(|_| 100), &mut Random::announced());
+    cluster.wait_at_rest();
+    // The coverage under way may have begun before most of them were there.
+    let completed = number(&ask(&cluster, 2, "/repair/status"), "coverages_completed");
+    let status = wait_until("a whole coverage", HANG, || {
+        let status = ask(&cluster, 2, "/repair/status");
+        (number(&status, "coverages_completed") >= completed + 2).then_some(status)
+    });
+    assert_eq!(number(&status, "last_coverage_chunks"), 300, "{status}");
+    assert_eq!(number(&status, "coverage_seconds"), 5, "{status}");
+    let took_ms = number(&status, "last_coverage_duration_ms");
+    assert!((4000..6000).contains(&took_ms), "{status}");
+}
+
+#[test]
 fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
     let sandbox = stage("repair-read");
     let mut random = Random::announced();

@@ -51,6 +51,9 @@ const UNDER_REPAIR_MAX: usize = 64 << 10;
 const READ_ATTEMPTS_MAX: u32 = 3;
 /// Chunks listed at a time.
 const PAGE_CHUNKS: usize = 1024;
+/// What the rate counts for a chunk besides its bytes: each is a read from the disk and a look into the metadata. Without it, a million
+/// small files would keep a processor and the disk busy all the time.
+const CHUNK_COST_BYTES: u64 = 16 << 10;
 /// Bytes verified between two checks of the rate.
 const SLICE_BYTES: u64 = 4 << 20;
 /// Interval at which the cursor is written during a scrub: after a crash at most the work of this time is repeated.
@@ -255,7 +258,7 @@ impl Repair {
     }
 
     /// Verifies the first ids of `page` and removes them: about [`SLICE_BYTES`] of them, or as many as a tenth of a
-    /// second allows. Returns the number of bytes. Blocking.
+    /// second allows. Returns their [`cost_bytes`]. Blocking.
     fn scrub_slice(&self, page: &mut Vec<ChunkId>) -> Result<u64, String> {
         let most = SLICE_BYTES.min(self.options.bytes_per_s / 10);
         let mut bytes = 0;
@@ -266,7 +269,7 @@ impl Repair {
             }
             done += 1;
             // Bad copies count too: a disk with many of them must not be loaded more than a good one.
-            bytes += self.parts.content.length(*id).map_or(0, u64::from);
+            bytes += cost_bytes(1, self.parts.content.length(*id).map_or(0, u64::from));
             let length = match self.check_copy(*id) {
                 CopyCheck::Healthy(length) => length,
                 CopyCheck::Missing => 0,
@@ -398,4 +401,9 @@ impl Repair {
             info!(chunk = %id, "a bad copy was replaced by a good one");
         }
     }
+}
+
+/// Returns what the rate of the scrub counts for so many chunks, which have `bytes` together.
+fn cost_bytes(chunks: u64, bytes: u64) -> u64 {
+    bytes + chunks * CHUNK_COST_BYTES
 }

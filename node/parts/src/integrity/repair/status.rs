@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use quorumfs_proto::ChunkId;
 use serde::Serialize;
 
-use super::{MetadataCheck, Repair};
+use super::{MetadataCheck, Repair, cost_bytes};
 
 /// Most names of files in a status.
 const FILES_NAMED_MAX: usize = 100;
@@ -89,11 +89,13 @@ impl Repair {
         let lost: BTreeSet<ChunkId> = self.parts.recovery.lost();
         let lost_chunks = lost.len() as u64;
         let files = self.names.files_of(|| lost);
-        let (_, held_bytes) = self.parts.content.counts();
+        let (held_chunks, held_bytes) = self.parts.content.counts();
+        let whole = cost_bytes(held_chunks, held_bytes);
         let rate = self.options.bytes_per_s.max(1);
         let set_aside = self.parts.content.files_set_aside();
         let state = self.state.lock();
         let coverage = state.coverage;
+        let left = whole.saturating_sub(cost_bytes(coverage.chunks, coverage.bytes));
         let begun = coverage.began_unix_ms > 0;
         let completed = coverage.completed > 0;
         RepairStatus {
@@ -111,8 +113,8 @@ impl Repair {
             progress_chunks: coverage.chunks,
             progress_bytes: coverage.bytes,
             coverage_began_unix_ms: begun.then_some(coverage.began_unix_ms),
-            coverage_seconds_to_go: begun.then(|| held_bytes.saturating_sub(coverage.bytes).div_ceil(rate)),
-            coverage_seconds: held_bytes.div_ceil(rate),
+            coverage_seconds_to_go: begun.then(|| left.div_ceil(rate)),
+            coverage_seconds: whole.div_ceil(rate),
             coverages_completed: coverage.completed,
             last_coverage_unix_ms: completed.then_some(coverage.completed_unix_ms),
             last_coverage_duration_ms: completed.then_some(coverage.completed_duration_ms),
