@@ -24,6 +24,20 @@ impl Transaction<'_> {
         Ok(OperationResult::Done)
     }
 
+    /// Applies [`Operation::HeldBackPermissions`].
+    pub(super) fn begin_held_back_permissions(
+        &mut self,
+        at: Timestamp,
+        inode: InodeNumber,
+        (mode, uid, gid): (u16, u32, u32),
+    ) -> Result<OperationResult, Failure> {
+        let now = &self.inode(inode)?.attributes;
+        match (now.mode & 0o777, now.uid, now.gid) == (mode & 0o777, uid, gid) {
+            true => self.begin_held_back(at, inode, None),
+            false => Err(FsError::Stale.into()),
+        }
+    }
+
     /// Applies an operation that was held back, as of the time at which programs saw its effect.
     pub(super) fn operate_held_back(
         &mut self,

@@ -299,13 +299,7 @@ impl<'w> Transaction<'w> {
                 mode,
                 uid,
                 gid,
-            } => {
-                let now = &self.inode(*inode)?.attributes;
-                match (now.mode & 0o777, now.uid, now.gid) == (mode & 0o777, *uid, *gid) {
-                    true => self.begin_held_back(*at, *inode, None),
-                    false => Err(FsError::Stale.into()),
-                }
-            }
+            } => self.begin_held_back_permissions(*at, *inode, (*mode, *uid, *gid)),
             Operation::ReserveInodes { count } => self.reserve_inodes(*count),
             Operation::Allocate {
                 inode,
