@@ -88,8 +88,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Sends an operation on one inode together with the commit of earlier writes; returns the inode's new attributes.
     async fn change(&self, inode: InodeNumber, operation: Operation) -> Result<Attributes, FsError> {
-        let resizes =
-            matches!(&operation, Operation::SetAttributes { changes, .. } if changes.size.is_some());
+        let resizes = operation.signature().reshapes();
         // Before the wait for the journal: what is held back from then on must know that this may overtake it.
         let changing = self.announce_change(inode);
         let outcome = match self.open.find(inode) {

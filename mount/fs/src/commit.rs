@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use futures::future::{OptionFuture, join_all};
 use quorumfs_client::{has_time_limit, without_time_limit};
 use quorumfs_proto::chunk::{Extent, FilePlace};
-use quorumfs_proto::command::{ContentUse, Privileges, Target};
+use quorumfs_proto::command::{Privileges, Signature, Target};
 use quorumfs_proto::{Command, FsError, InodeNumber, NewChunk, Operation, Outcome, SessionId, Timestamp};
 use tokio::time::timeout;
 
@@ -400,9 +400,7 @@ impl<C: Cluster> Filesystem<C> {
                 stored.extend(put);
             }
             add(&mut command.operations);
-            let resizes = command
-                .signatures()
-                .any(|signature| matches!(signature.content, Some((_, ContentUse::Reshaped))));
+            let resizes = command.signatures().any(Signature::reshapes);
             match self.send_command(command, &stored, before.through).await {
                 Ok(outcome) => {
                     for (part, extents) in parts.iter().zip(&extents) {

@@ -341,16 +341,20 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Makes a change without content: here alone if it can be held back, else in the cluster.
     async fn mutate(&self, operation: Operation) -> Result<Outcome, FsError> {
-        if let Some(outcome) = self.hold_back(&operation) {
-            return Ok(outcome);
-        }
-        self.mutate_all(Command::single(operation), &[]).await
+        self.mutate_with(operation, &[], Self::hold_back).await
     }
 
-    /// Like [`Filesystem::mutate`], for an operation that is followed by others in the same command.
-    async fn mutate_with(&self, operation: Operation, then: &[Operation]) -> Result<Outcome, FsError> {
-        if then.is_empty() {
-            return self.mutate(operation).await;
+    /// Sends `operation` and the others that follow it in one command, unless it is alone and `hold_back` takes it.
+    async fn mutate_with(
+        &self,
+        operation: Operation,
+        then: &[Operation],
+        hold_back: fn(&Self, &Operation) -> Option<Outcome>,
+    ) -> Result<Outcome, FsError> {
+        if then.is_empty()
+            && let Some(outcome) = hold_back(self, &operation)
+        {
+            return Ok(outcome);
         }
         let mut command = Command::single(operation);
         command.operations.extend_from_slice(then);

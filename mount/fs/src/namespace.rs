@@ -106,7 +106,7 @@ impl<C: Cluster> Filesystem<C> {
             inode,
             existing: IfExists::Refuse,
         };
-        let outcome = self.mutate_with(make, &then).await?;
+        let outcome = self.mutate_with(make, &then, Self::hold_back).await?;
         let (made, _) = entry_of(&outcome)?;
         self.recent_lookups.add(made.inode);
         Ok(made)

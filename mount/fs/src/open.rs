@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
-use quorumfs_proto::{Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, Query};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
 use super::namespace::entry_of;
 use super::unlinked::UnlinkedBy;
@@ -200,14 +200,8 @@ impl<C: Cluster> Filesystem<C> {
         // Another mount may unlink the file before it is acquired here.
         let _pending = self.unlinked.begin_call();
         let made = loop {
-            if lists.is_empty()
-                && let Some(held) = self.hold_back_until_close(&create)
-            {
-                break Ok(held);
-            }
-            let mut command = Command::single(create.clone());
-            command.operations.extend_from_slice(&lists);
-            match self.mutate_all(command, &[]).await {
+            let making = self.mutate_with(create.clone(), &lists, Self::hold_back_until_close);
+            match making.await {
                 Err(FsError::Exists) if !flags.exclusive => {}
                 made => break made,
             }

@@ -132,6 +132,11 @@ impl<'a> Signature<'a> {
         directories.chain(self.inodes.into_iter().flatten())
     }
 
+    /// Whether it changes size or extents of a file in a way that only the cluster knows.
+    pub fn reshapes(self) -> bool {
+        matches!(self.content, Some((_, ContentUse::Reshaped)))
+    }
+
     fn name(mut self, directory: &Target, name: &'a Name, used: NameUse) -> Self {
         self.names[usize::from(self.names[0].is_some())] = Some((*directory, name, used));
         self

@@ -75,7 +75,7 @@ impl<C: Cluster> Filesystem<C> {
             changing,
             number: numbers.next().filter(|_| creates),
             now,
-            feature_level: self.cluster.feature_level(),
+            feature_level: &|| self.cluster.feature_level(),
         };
         let (outcome, change) = predict(known, operation)?;
         if let Some(created) = change.created {

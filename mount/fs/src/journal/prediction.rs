@@ -25,7 +25,7 @@ pub(super) struct Known<'a> {
     /// The number for a new inode.
     pub(super) number: Option<InodeNumber>,
     pub(super) now: Timestamp,
-    pub(super) feature_level: u32,
+    pub(super) feature_level: &'a dyn Fn() -> u32,
 }
 
 /// The cluster must decide.
@@ -115,7 +115,7 @@ impl Prediction<'_> {
         let at = self.known.now;
         if let Operation::SetAttributes { changes, .. } = operation
             && (changes.mode.is_some() || changes.uid.or(changes.gid).is_some())
-            && self.known.feature_level >= level::PERMISSIONS
+            && (self.known.feature_level)() >= level::PERMISSIONS
             // This mount's own change may come first.
             && !self.known.changing.announced.contains(&inode)
             && let [
