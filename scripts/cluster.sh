@@ -1,4 +1,4 @@
-#!/usr/bin/env -S -u OLDPWD bash
+#!/usr/bin/env -S -u PWD -u OLDPWD /bin/bash
 # A sample cluster on this machine: three nodes and a mounted directory.
 #
 #   scripts/cluster.sh up [--data DIR] [--mount DIR] [--nodes 1|3|5|7]   build, start, mount; again: start stopped nodes
@@ -11,8 +11,9 @@
 # that are built already.
 set -euo pipefail
 called_from=$PWD
-cd "$(dirname "$0")/.."
-# A shell looks at the previous directory when it starts, also this one (line 1). If that is the mount, it waits for a quorum.
+# A shell looks at the present and the previous directory when it starts, and at the present one when it searches for a program. In the
+# mount that would wait for the quorum that `start` is to bring back. Hence line 1, and no `dirname`.
+case $0 in */*) cd "${0%/*}/.." ;; *) cd .. ;; esac
 unset OLDPWD
 bin=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/debug}
 state=${QUORUMFS_STATE:-/tmp/quorumfs}

@@ -257,6 +257,7 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     );
     let writing = Program::start("writer", ended.directory(), &dirty);
     wait_for("the file is open", HANG, || sandbox.path("gate").exists());
+    let use_script = cluster_script(&sandbox, script.directory());
     stop_quorum(&cluster);
     fs::write(sandbox.path("gate.go"), "").expect("open the gate");
     writing.wait_blocked();
@@ -279,7 +280,7 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     assert!(!is_mounted(lazy.directory()));
     lazy.wait_ended(HANG);
 
-    cluster_script(&sandbox, script.directory());
+    use_script();
     assert!(!is_mounted(script.directory()));
 
     // The first asks to write what is dirty, the second not to wait for it.
@@ -299,8 +300,9 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     assert!(!is_mounted(ended.directory()));
 }
 
-/// `scripts/cluster.sh status` and `down` of a cluster of one dead node and this mount, for a user who has just left it.
-fn cluster_script(sandbox: &Sandbox, mount: &Path) {
+/// Lets a user go into `mount`. Returns what makes the user run `scripts/cluster.sh status` and `down` there, for a cluster of one
+/// dead node and this mount.
+fn cluster_script(sandbox: &Sandbox, mount: &Path) -> impl FnOnce() + use<> {
     let state = sandbox.make_folder("script");
     let settings = format!(
         "declare -g data='{0}'\ndeclare -g mount='{1}'\ndeclare -ga made=()\ndeclare -g nodes='1'\n\
@@ -309,22 +311,22 @@ fn cluster_script(sandbox: &Sandbox, mount: &Path) {
         mount.display()
     );
     fs::write(state.join("cluster.env"), settings).expect("write the script's settings");
-    let run = |action: &str| {
-        let script = workspace_folder().join("scripts/cluster.sh");
-        shell(&format!(
-            "OLDPWD='{}' QUORUMFS_STATE='{}' timeout 60 '{}' {action} 2>&1",
-            mount.display(),
-            state.display(),
-            script.display()
-        ))
-    };
-    let status = run("status");
-    assert!(
-        status.contains(&format!("mounted at {}", mount.display())),
-        "{status}"
+    let commands = format!(
+        r#"export OLDPWD="$PWD" QUORUMFS_STATE='{0}'; exec >'{0}/said' 2>&1; until [ -e '{0}/go' ]; do sleep 0.05; done
+           '{1}' status && '{1}' down --keep"#,
+        state.display(),
+        workspace_folder().join("scripts/cluster.sh").display()
     );
-    let down = run("down --keep");
-    assert!(down.contains("is detached") && down.contains("stopped"), "{down}");
+    let user = Program::start("cluster.sh", mount, &commands);
+    wait_for("the user is there", HANG, || state.join("said").exists());
+    let mounted = format!("mounted at {}", mount.display());
+    move || {
+        fs::write(state.join("go"), "").expect("open the gate");
+        let ended = user.wait_ended();
+        let said = fs::read_to_string(state.join("said")).expect("read what it said");
+        let is_said = [&mounted, "is detached", "stopped"].map(|part| said.contains(part));
+        assert!(ended.success() && is_said == [true; 3], "{said}");
+    }
 }
 
 /// Whether a thread of the process waits for a page that a call of a program has locked.
