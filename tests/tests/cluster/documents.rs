@@ -112,6 +112,7 @@ fn the_first_session_goes_as_the_readme_says() {
     let printed = block(README, "cd /tmp/quorumfs/mnt");
     let printed = printed
         .replace("/tmp/quorumfs", &state.display().to_string())
+        .replace("~-/target/debug", &programs.display().to_string())
         .replace("/usr/share", &sandbox.path("share").display().to_string());
     let said = machine.run_checked(&format!(
         "export QUORUMFS_STATE='{}' QUORUMFS_BIN_DIR='{}'\ncd '{}'\n{printed}",
@@ -120,7 +121,7 @@ fn the_first_session_goes_as_the_readme_says() {
         workspace_folder().display()
     ));
     for expected in [
-        "hello",
+        "hello\nhello\nand back",
         "leader",
         "node 1 killed",
         "tar says: 0",
