@@ -90,6 +90,10 @@ class Cluster:
         wait_until("the mount", lambda: " %s fuse.quorumfs " % at in Path("/proc/mounts").read_text(), self.processes)
         return at
 
+    def unmount_last(self):
+        subprocess.run(["umount", self.mounts.pop()], check=True, timeout=60)
+        self.processes.pop().wait(20)
+
     def __exit__(self, *_):
         for at in self.mounts:
             subprocess.run(["umount", at], capture_output=True, timeout=60)
