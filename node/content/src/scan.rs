@@ -13,6 +13,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -294,6 +295,8 @@ struct Window<'file> {
     file: &'file File,
     tolerance: &'file mut Tolerance,
     file_bytes: u64,
+    /// See [`data_ranges`].
+    data: Vec<Range<u64>>,
     position: u64,
     bytes: Vec<u8>,
 }
@@ -309,6 +312,7 @@ impl<'file> Window<'file> {
             file,
             tolerance,
             file_bytes,
+            data: data_ranges(file, file_bytes),
             position: 0,
             bytes: Vec::new(),
         }
@@ -359,12 +363,31 @@ impl<'file> Window<'file> {
         if page_end >= self.file_bytes {
             return Ok(None);
         }
-        match lseek(self.file, page_end as i64, Whence::SeekData) {
-            Ok(data) => Ok(Some((data as u64 & !(UNIT_BYTES - 1)).max(page_end))),
-            Err(Errno::ENXIO) => Ok(None),
-            // Not every filesystem supports SEEK_DATA.
-            Err(Errno::EINVAL) => Ok(Some(page_end)),
-            Err(errno) => Err(errno.into()),
+        let data = self
+            .data
+            .get(self.data.partition_point(|data| data.end <= page_end));
+        Ok(data.map(|data| (data.start & !(UNIT_BYTES - 1)).max(page_end)))
+    }
+}
+
+/// Returns the ranges of `file` that are no holes; all of it if the filesystem cannot tell.
+///
+/// They are asked for before the scan: preallocated space counts as data once it has been read, or read ahead, so a scan that asked
+/// on its way would read to the end.
+fn data_ranges(file: &File, file_bytes: u64) -> Vec<Range<u64>> {
+    let (mut ranges, mut at) = (Vec::new(), 0);
+    loop {
+        let start = lseek(file, at, Whence::SeekData);
+        match start.and_then(|start| Ok((start, lseek(file, start, Whence::SeekHole)?))) {
+            Ok((start, end)) if end > at => {
+                ranges.push(start as u64..end as u64);
+                at = end;
+            }
+            Err(Errno::ENXIO) => return ranges,
+            _ => {
+                ranges.push(at as u64..file_bytes);
+                return ranges;
+            }
         }
     }
 }

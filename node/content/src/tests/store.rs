@@ -456,3 +456,28 @@ async fn readers_are_not_disturbed_by_discards_and_rewriting() {
     }
     assert_eq!(store.counts().0, 60);
 }
+
+#[tokio::test]
+async fn opening_does_not_read_what_is_only_preallocated() {
+    let read_bytes = || {
+        let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        let count = counts.lines().find_map(|line| line.strip_prefix("rchar: "));
+        count.unwrap().parse::<u64>().unwrap()
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let large = ContentOptions {
+        segment_bytes: 128 << 20,
+        ..options()
+    };
+    let (store, _) = ContentStore::open(folder.path(), large).unwrap();
+    store.put(chunk(1, 100)).await.unwrap();
+    drop(store);
+    let before = read_bytes();
+    let (store, report) = open(folder.path());
+    let read = read_bytes() - before;
+    assert!(
+        report.scanned_segments == 1 && read < 4 << 20,
+        "{read} bytes: {report:?}"
+    );
+    assert_served(&store, &chunk(1, 100));
+}

@@ -101,6 +101,12 @@ impl Inode {
         Some(offset.max(number * PAGE)).filter(|found| *found < self.length)
     }
 
+    /// As SEEK_HOLE.
+    pub fn next_hole(&self, offset: u64) -> Option<u64> {
+        let number = (offset / PAGE..).find(|number| !self.pages.contains_key(number))?;
+        (offset < self.length).then(|| offset.max(number * PAGE).min(self.length))
+    }
+
     pub fn set_length(&mut self, length: u64) {
         self.punch(length..self.length.max(length).next_multiple_of(PAGE));
         self.length = length;

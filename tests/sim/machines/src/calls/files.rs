@@ -182,6 +182,9 @@ fn seek(call: &mut Call, descriptor: c_int, offset: i64, whence: c_int) -> Answe
         libc::SEEK_DATA => inode(call, descriptor)?
             .next_data(offset as u64)
             .ok_or(libc::ENXIO)?,
+        libc::SEEK_HOLE => inode(call, descriptor)?
+            .next_hole(offset as u64)
+            .ok_or(libc::ENXIO)?,
         _ => return Err(libc::EINVAL),
     };
     file(call, descriptor)?.offset = found;
