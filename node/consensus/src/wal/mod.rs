@@ -106,7 +106,8 @@ impl Default for WalOptions {
             place: Place::Thread,
             file_bytes: 64 << 20,
             file_entries_max: 256 << 10,
-            cache_bytes_max: 64 << 20,
+            // A second of the fastest writers; a follower that is further behind gets its entries from the disk.
+            cache_bytes_max: 32 << 20,
             // Twice the bound of admission, since a follower gets the entries that several leaders in turn admitted.
             unflushed_bytes_max: 128 << 20,
             #[cfg(test)]
