@@ -187,7 +187,12 @@ impl ChunkReader {
             })
             .collect();
         drop(known);
+        let former_leaders = self.cluster.take_former_leaders();
         for reader in &readers {
+            // It may be silent for good, and who has waited for the election must not wait for it once more.
+            if former_leaders.contains(&reader.address) {
+                reader.health.lock().failed(now);
+            }
             reader.probe_if_due(now);
         }
         let healths: Vec<Health> = readers

@@ -9,7 +9,7 @@
 //!
 //! Does not know calls, sessions or chunks.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -85,6 +85,8 @@ struct State {
     suspicion: Option<String>,
     /// The problem of each node by address, as of the last round.
     problems: BTreeMap<String, String>,
+    /// See [`Cluster::take_former_leaders`].
+    former_leaders: BTreeSet<String>,
 }
 
 impl Cluster {
@@ -99,6 +101,7 @@ impl Cluster {
             is_unlogged: false,
             suspicion: None,
             problems: BTreeMap::new(),
+            former_leaders: BTreeSet::new(),
         };
         Arc::new(Cluster {
             connector,
@@ -168,6 +171,11 @@ impl Cluster {
     /// Whether a member is known to be at `address`. A configured one may be that of a node that has left.
     pub(crate) fn has_member_at(&self, address: &str) -> bool {
         self.state.lock().nodes.member_at(address).is_some()
+    }
+
+    /// Returns the addresses of the leaders that were left for another one since the last call.
+    pub(crate) fn take_former_leaders(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.state.lock().former_leaders)
     }
 
     /// Describes why calls are not answered, with one clause for each node that has a problem.
@@ -346,7 +354,10 @@ impl Cluster {
         // meanwhile contain the reason.
         if state.suspect.address.as_deref() != Some(address.as_str()) {
             state.suspicion = None;
+            let former = state.suspect.address.take();
+            state.former_leaders.extend(former);
         }
+        state.former_leaders.remove(&address);
         state.is_unlogged = true;
         state.suspect = Suspect {
             id,

@@ -115,6 +115,19 @@ async fn puts_survive_a_stopped_leader() {
     assert!(began.elapsed() < 3_000 * MS, "{:?}", began.elapsed());
 }
 
+#[tokio::test(crate = "quorumfs_machines")]
+async fn a_read_after_an_election_does_not_wait_for_the_stopped_leader() {
+    let fake = Fake::start(3).await;
+    let client = connect(&fake, None).await;
+    put(&client, 100).await;
+    fake.freeze(0);
+    fake.world.lock().elect(Some(1));
+    let chunk = put(&client, 100).await;
+    let began = Stopwatch::start();
+    assert_eq!(client.get_chunk(chunk.id(), 0, 100).await, Ok(bytes(100)));
+    assert!(began.elapsed() < 500 * MS, "{:?}", began.elapsed());
+}
+
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn bytes_under_way_are_bounded() {
     let fake = Fake::start(1).await;
