@@ -8,7 +8,7 @@
 #
 # QUORUMFS_STATE (default /tmp/quorumfs) is the folder of data, logs and mount point unless options set others;
 # QUORUMFS_GRPC_PORT (3030) and QUORUMFS_HTTP_PORT (8081) are the first node's ports. QUORUMFS_BIN_DIR is a folder with programs
-# that are built already.
+# that are built already. Inside the mount, call this script by its absolute path: a relative one waits for a quorum.
 set -euo pipefail
 called_from=$PWD
 # A shell looks at the present and the previous directory when it starts, and at the present one when it searches for a program. In the
