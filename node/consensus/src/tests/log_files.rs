@@ -247,18 +247,20 @@ async fn a_log_of_a_later_program_is_refused_and_left_as_it_is() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_with_a_later_feature_level_is_refused() {
     use quorumfs_metadata::{LogBody, LogCommand};
-    let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path(), &small()).unwrap();
-    // As long as such an entry can be.
-    let mut raises = entry(u64::MAX, u64::MAX - 1, String::new());
-    raises.payload = openraft::EntryPayload::Normal(LogCommand {
-        stamp: quorumfs_proto::Timestamp::from_unix_ns(i64::MAX),
-        body: LogBody::RaiseFeatureLevel { level: u32::MAX },
-    });
-    append(&log, vec![raises]).await;
-    drop(log);
-    let refused = crate::require_known_log(folder.path()).unwrap_err();
-    assert!(refused.to_string().contains("feature level"), "{refused}");
+    // The next level, and the longest entry that can raise one.
+    for level in [quorumfs_metadata::level::NEWEST + 1, u32::MAX] {
+        let folder = tempfile::tempdir().unwrap();
+        let log = open(folder.path(), &small()).unwrap();
+        let mut raises = entry(u64::MAX, u64::MAX - 1, String::new());
+        raises.payload = openraft::EntryPayload::Normal(LogCommand {
+            stamp: quorumfs_proto::Timestamp::from_unix_ns(i64::MAX),
+            body: LogBody::RaiseFeatureLevel { level },
+        });
+        append(&log, vec![raises]).await;
+        drop(log);
+        let refused = crate::require_known_log(folder.path()).unwrap_err();
+        assert!(refused.to_string().contains("feature level"), "{refused}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
