@@ -118,6 +118,9 @@ impl World {
             activity: Activity::Idle,
             clock_rate: hardware.clock_rate,
             epoch: EPOCH,
+            skipped: Duration::ZERO,
+            uplink_bits_per_s: None,
+            uplink_free_at: Duration::ZERO,
             lag: Duration::ZERO,
             disk: self.disks.len(),
             port_last: 0,
@@ -236,6 +239,16 @@ impl Machine {
         }
     }
 
+    /// Whether its process is stopped.
+    pub fn is_paused(self) -> bool {
+        call().hosts[self.0].activity == Activity::Paused
+    }
+
+    /// Advances its monotonic and wall clocks, as a long suspension does, without the cost of simulating that time.
+    pub fn skip_time(self, time: Duration) {
+        call().hosts[self.0].skipped += time;
+    }
+
     /// From now on some of its threads wait up to so long for a processor when they are woken.
     pub fn set_lag(self, lag: Duration) {
         call().hosts[self.0].lag = lag;
@@ -249,6 +262,16 @@ impl Machine {
     /// Changes the way from this machine to another, not the way back.
     pub fn set_link(self, to: Machine, link: Link) {
         call().links.insert((self.0, to.0), link);
+    }
+
+    /// Returns the way from this machine to another.
+    pub fn link_to(self, to: Machine) -> Link {
+        call().links.get(&(self.0, to.0)).copied().unwrap_or_default()
+    }
+
+    /// Limits the bandwidth that all connections from this machine to others share.
+    pub fn set_uplink(self, bits_per_s: Option<u64>) {
+        call().hosts[self.0].uplink_bits_per_s = bits_per_s;
     }
 
     /// Changes [`Hardware::flush_time`].

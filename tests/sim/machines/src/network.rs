@@ -2,6 +2,9 @@
 //!
 //! A lost packet is sent again after a growing pause. Acknowledgements are not simulated, so over a link that is cut in one direction
 //! requests arrive and their answers do not.
+//!
+//! A machine's uplink may have a limited bandwidth. Its queue then holds one segment of each connection, so connections share the
+//! bandwidth fairly, and a small message waits behind the earlier bytes of its own connection.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -19,6 +22,10 @@ const RESEND_PAUSE: Duration = Duration::from_millis(200);
 const RESEND_DOUBLINGS_MAX: u32 = 4;
 /// Most bytes that are sent and not read.
 const WINDOW_BYTES: usize = 2 << 20;
+/// The maximum size of a packet on an uplink with limited bandwidth.
+const SEGMENT_BYTES: usize = 8 << 10;
+/// The Ethernet, IP and TCP headers of a packet.
+const HEADER_BYTES: usize = 66;
 const PORT_FIRST: u16 = 32_768;
 
 /// Returns the address of a machine, in a range that is set aside for documentation.
@@ -92,7 +99,16 @@ impl World {
         bytes.truncate(WINDOW_BYTES - socket.unread_bytes);
         let length = bytes.len();
         socket.unread_bytes += length;
-        self.send_packet(descriptor, Packet::Data(bytes))?;
+        if self.hosts[self.descriptors[&descriptor].host]
+            .uplink_bits_per_s
+            .is_some()
+        {
+            for segment in bytes.chunks(SEGMENT_BYTES) {
+                self.send_packet(descriptor, Packet::Data(segment.to_vec()))?;
+            }
+        } else {
+            self.send_packet(descriptor, Packet::Data(bytes))?;
+        }
         Ok(length)
     }
 
@@ -168,8 +184,28 @@ impl World {
         });
         flight.packets.push_back((arrival, to, packet));
         if flight.packets.len() == 1 {
-            self.at(arrival, move |world| world.land(from));
+            self.transmit(from, self.now);
         }
+    }
+
+    /// Queues the first packet of a socket on its machine's uplink, and schedules its arrival for `earliest` or later.
+    fn transmit(&mut self, from: c_int, earliest: Duration) {
+        let flight = &self.flights[&from];
+        let (arrival, _, packet) = &flight.packets[0];
+        let (host, mut time) = (&mut self.hosts[flight.hosts.0], earliest.max(*arrival));
+        if let Some(bits_per_s) = host.uplink_bits_per_s
+            && flight.hosts.0 != flight.hosts.1
+        {
+            let payload_bytes = match packet {
+                Packet::Data(bytes) => bytes.len(),
+                _ => 0,
+            };
+            let bits = 8 * (HEADER_BYTES + payload_bytes) as u64;
+            host.uplink_free_at =
+                host.uplink_free_at.max(self.now) + Duration::from_nanos(bits * 1_000_000_000 / bits_per_s);
+            time = time.max(host.uplink_free_at);
+        }
+        self.at(time, move |world| world.land(from));
     }
 
     /// Delivers the first packet that is on its way from a socket, or loses it.
@@ -195,9 +231,9 @@ impl World {
                 self.launch((hosts.1, hosts.0), nobody, Some(from), Packet::Reset);
             }
         }
-        if let Some((arrival, ..)) = flight.packets.front() {
-            self.at(earliest.max(*arrival), move |world| world.land(from));
+        if !flight.packets.is_empty() {
             self.flights.insert(from, flight);
+            self.transmit(from, earliest);
         }
     }
 

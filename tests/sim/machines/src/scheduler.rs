@@ -74,7 +74,7 @@ impl Call {
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => host.epoch,
             _ => UPTIME_FIRST,
         };
-        first + now.mul_f64(host.clock_rate)
+        first + host.skipped + now.mul_f64(host.clock_rate)
     }
 
     /// Lets others run until this thread is woken, or until `limit` has passed on its machine.

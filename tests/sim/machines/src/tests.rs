@@ -160,3 +160,32 @@ fn a_connection_waits_out_a_cut_and_learns_of_a_kill_but_not_of_a_loss_of_power(
         });
     });
 }
+
+#[test]
+fn connections_share_the_bandwidth_of_an_uplink_and_a_small_message_overtakes_bulk_data() {
+    simulate(1, || {
+        block_on(async {
+            let server = machine();
+            server.start(move || {
+                block_on(async {
+                    let listener = TcpListener::bind((server.address(), 7)).await.unwrap();
+                    loop {
+                        let (mut from, mut to) = listener.accept().await.unwrap().0.into_split();
+                        tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
+                    }
+                });
+            });
+            Machine::current().unwrap().set_uplink(Some(2_000_000));
+            let echo = async |length| {
+                let mut stream = TcpStream::connect((server.address(), 7)).await.unwrap();
+                stream.write_all(&vec![1; length]).await.unwrap();
+                stream.read_exact(&mut vec![0; length]).await.unwrap();
+                elapsed()
+            };
+            let (first, second, small) = tokio::join!(echo(500_000), echo(500_000), echo(1));
+            assert!((3_900..4_200).contains(&first.as_millis()), "{first:?}");
+            assert!((3_900..4_200).contains(&second.as_millis()), "{second:?}");
+            assert!(small < Duration::from_millis(200), "{small:?}");
+        });
+    });
+}

@@ -64,6 +64,12 @@ pub struct Host {
     pub clock_rate: f64,
     /// Its wall clock when the world began, since 1970.
     pub epoch: Duration,
+    /// The time by which both of its clocks were advanced.
+    pub skipped: Duration,
+    /// The bandwidth that all of its outgoing connections share, if that is limited.
+    pub uplink_bits_per_s: Option<u64>,
+    /// The time at which the uplink has sent all packets in its queue.
+    pub uplink_free_at: Duration,
     /// Longest time that one of its threads waits for a processor.
     pub lag: Duration,
     /// Its place in [`World::disks`].
