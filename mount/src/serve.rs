@@ -246,7 +246,10 @@ impl<C: Cluster> Service<C> {
     /// Commits what programs have left, however long the cluster takes, or until it is asked to `stop`: umount(2) waits for nothing.
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
-        let mut committing = spawn_commit(async move { filesystem.commit_all().await });
+        let mut committing = spawn_commit(async move {
+            filesystem.drain_journal().await;
+            filesystem.commit_all().await
+        });
         let mut notice = std::pin::pin!(tokio::time::sleep(FLUSH_TIMEOUT).fuse());
         loop {
             tokio::select! {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use clap::Parser;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 
 /// The beginning of the name under which the program is called.
 const PREFIX: &[u8] = b"umount.";
@@ -71,9 +72,13 @@ impl UnmountRequest {
             let commit = || -> io::Result<()> {
                 let root = File::open(&self.directory)?;
                 // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
-                // The sync tells what has failed; the process of an earlier version does not know the attribute.
-                unsafe { libc::fgetxattr(root.as_raw_fd(), LEAVING.as_ptr(), std::ptr::null_mut(), 0) };
-                root.sync_all()
+                let read =
+                    unsafe { libc::fgetxattr(root.as_raw_fd(), LEAVING.as_ptr(), std::ptr::null_mut(), 0) };
+                match Errno::result(read) {
+                    // The process of an earlier version does not know the attribute, and tells of failures in the sync.
+                    Err(errno @ (Errno::EIO | Errno::ENOSPC)) => Err(errno.into()),
+                    _ => root.sync_all(),
+                }
             };
             let (_committing, committed) = mpsc::channel::<()>();
             std::thread::spawn(move || {
@@ -85,8 +90,9 @@ impl UnmountRequest {
             });
             commit().map_err(|error| {
                 format!(
-                    "{place} is still mounted, because not all that programs wrote reached the cluster: {error}; \
-                     its log names the files. Call umount again to unmount it without them"
+                    "{place} is still mounted, because not all that programs wrote has reached its place: {error}. \
+                     The log of the mount names the files, and says which are in /{RECOVERY_DIRECTORY}. Call umount again; if the \
+                     disks are full, free some space first"
                 )
             })?;
         }

@@ -39,6 +39,7 @@ use quorumfs_node_parts::integrity::audit::Auditor;
 use quorumfs_node_parts::integrity::repair::{Repair, RepairOptions, RepairParts};
 use quorumfs_node_parts::integrity::sweep::Sweeper;
 use quorumfs_node_parts::leader::calls::LeaderCalls;
+use quorumfs_node_parts::leader::eviction::Evictor;
 use quorumfs_node_parts::leader::leases::Leases;
 use quorumfs_node_parts::leader::names::NamesInUse;
 use quorumfs_node_parts::leader::read::ReadPath;
@@ -420,7 +421,7 @@ async fn run_parts(
         (content.clone(), recovery.clone()),
         peers.clone(),
         placement.clone(),
-        space.clone(),
+        (space.clone(), leases.clone()),
         stamps,
         node.metrics().clone(),
     );
@@ -473,10 +474,19 @@ async fn run_parts(
     });
 
     let (consensus_fault, content_fault, audited) = (consensus.clone(), content.clone(), auditor.clone());
+    let evictor = Arc::new(Evictor {
+        leases: leases.clone(),
+        sessions: sessions.clone(),
+        read_path: read_path.clone(),
+        write_path: write_path.clone(),
+    });
+    tasks.supervise("write-leases", evictor, Evictor::run);
     let calls = LeaderCalls {
         leases: leases.clone(),
         names: NamesInUse::default(),
+        removing: Default::default(),
         rewriter,
+        write_path: write_path.clone(),
         read_path: read_path.clone(),
         snapshots: snapshots.clone(),
     };

@@ -152,13 +152,6 @@ pub struct Attributes {
     pub parent: InodeNumber,
 }
 
-impl Attributes {
-    /// Whether a quota may refuse that the file grows. Of a file that was created a moment ago the answer may be missing.
-    pub fn has_quota(&self) -> bool {
-        self.kind != FileKind::Directory && self.parent != InodeNumber(0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::Timestamp;
 use crate::chunk::{ChunkBody, Extent, NewChunk};
 use crate::codec;
-use crate::durability::Durability;
+use crate::durability::{Durability, WriteBackSettings};
 use crate::error::FsError;
 use crate::ids::{InodeNumber, SessionId};
+use crate::lease::Tenure;
 use crate::limits;
 use crate::lock::{Lock, LockAction};
 use crate::name::{Name, XattrName};
@@ -16,13 +17,18 @@ use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
 use crate::snapshot::SnapshotAction;
 
+mod arguments;
+mod concerned;
 mod conditions;
 mod new_inode;
 mod signature;
 mod space;
 mod text;
 
-pub use conditions::{Condition, SeenInode};
+pub use arguments::{
+    AttributeChanges, FileRange, Held, IfExists, Privileges, RenameMode, SetTime, XattrMode,
+};
+pub use conditions::{Condition, SeenInode, SeenState};
 pub use new_inode::{NewInode, NewKind};
 pub use signature::{ContentUse, NameUse, Signature};
 
@@ -360,7 +366,7 @@ pub enum Operation {
         /// How many: 1 to [`limits::RESERVED_INODES_MAX`].
         count: u32,
     },
-    /// States that the close of the bytes that the next operation writes has returned, under write leases. Answers `Done`.
+    /// What earlier versions send in place of [`Operation::DeferredWrite`]. Answers `Done`.
     HeldBackWrite {
         /// The file.
         inode: InodeNumber,
@@ -383,6 +389,49 @@ pub enum Operation {
         uid: u32,
         /// Its group before.
         gid: u32,
+    },
+    /// Like [`Operation::HeldBack`], before an operation that removes a name: unlink, rmdir or rename. If the change is late and an inode
+    /// is no longer as the sender saw it, the command is rejected with [`FsError::Stale`]. Responds with `Done`.
+    DeferredRemoval {
+        /// As for `HeldBack`.
+        at: Timestamp,
+        /// As for `HeldBack`.
+        inode: InodeNumber,
+        /// As for `HeldBack`.
+        other: Option<InodeNumber>,
+        /// The tenure in which the change was made. Within it the inode may differ: a program elsewhere that still has a removed file
+        /// open may write to it, as on a local filesystem.
+        tenure: Tenure,
+        /// The inodes that it removes or replaces, and the files that it moves.
+        seen: Vec<SeenState>,
+    },
+    /// States that the next operation writes data that was queued under write leases. If it is late and the file is no longer as the
+    /// sender saw it, the command is rejected with [`FsError::Stale`]: the newer data stays. Responds with `Done`.
+    DeferredWrite {
+        /// The file.
+        inode: InodeNumber,
+        /// The tenure in which the data was queued.
+        tenure: Tenure,
+        /// The version of the content over which it was written.
+        content_version: u64,
+        /// Whether the file must have a name before this command, so that closed data does not vanish with a file that another
+        /// session has removed.
+        is_named: bool,
+    },
+    /// Records that the sender may hold write leases, so that a later leader waits for it. The leader appends this to the sender's
+    /// command, and so it has no result.
+    RecordWriteLeases {
+        /// Inodes that exist before the command.
+        inodes: Vec<InodeNumber>,
+        /// The inodes of these kinds that the command creates are recorded too.
+        new_kinds: Vec<crate::FileKind>,
+    },
+    /// Changes the given ones of the [`WriteBackSettings`]. Responds with `Done`.
+    SetWriteBack {
+        /// The eviction time, within [`WriteBackSettings::EVICTION_S`].
+        eviction_s: Option<u32>,
+        /// Whether appends may be deferred.
+        defers_appends: Option<bool>,
     },
 }
 
@@ -440,117 +489,22 @@ impl Operation {
             Operation::ReserveInodes { count } if !(1..=limits::RESERVED_INODES_MAX).contains(count) => {
                 Err(FsError::InvalidArgument)
             }
+            Operation::DeferredRemoval { seen, .. } if seen.len() > 2 => Err(FsError::InvalidArgument),
+            Operation::RecordWriteLeases { inodes, new_kinds }
+                if inodes.len() > limits::WRITE_LEASES_MAX || new_kinds.len() > 2 =>
+            {
+                Err(FsError::InvalidArgument)
+            }
+            Operation::SetWriteBack {
+                eviction_s: Some(seconds),
+                ..
+            } if !WriteBackSettings::EVICTION_S.contains(seconds) => Err(FsError::InvalidArgument),
             Operation::Locks { .. } if self.locks().len() > 2 * limits::FILE_LOCKS_MAX => {
                 Err(FsError::NoLocks)
             }
             _ => Ok(()),
         }
     }
-}
-
-/// A range of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileRange {
-    /// The offset of the first byte.
-    pub offset: u64,
-    /// Number of bytes; not 0.
-    pub length: u64,
-}
-
-impl FileRange {
-    /// Returns the offset after the last byte.
-    ///
-    /// # Errors
-    /// [`FsError::InvalidArgument`] without any bytes, [`FsError::FileTooLarge`] if no file can have them.
-    pub fn end(&self) -> Result<u64, FsError> {
-        if self.length == 0 {
-            return Err(FsError::InvalidArgument);
-        }
-        self.offset
-            .checked_add(self.length)
-            .filter(|end| *end <= limits::FILE_BYTES_MAX)
-            .ok_or(FsError::FileTooLarge)
-    }
-}
-
-/// What a create does if the name exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum IfExists {
-    /// It fails with [`FsError::Exists`] (O_EXCL, mkdir, mknod, symlink, link).
-    Refuse,
-    /// It takes the existing inode instead, as open(O_CREAT) does: `Entry` with `created: false`.
-    Open,
-}
-
-/// Whether the sending session holds open an inode that loses its last name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Held {
-    /// The session holds it open, and will release it.
-    Open,
-    /// The session does not hold it open, and refuses cached opens of it from now on.
-    NotOpen,
-}
-
-/// The flags of renameat2(2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RenameMode {
-    /// Replaces the inode that has the new name, if that is allowed.
-    Replace,
-    /// Fails with [`FsError::Exists`] if the new name exists (RENAME_NOREPLACE).
-    NoReplace,
-    /// Exchanges the two inodes (RENAME_EXCHANGE).
-    Exchange,
-    /// Like `Replace`; the old name then has a character device 0:0, by which an overlay filesystem knows that a name was
-    /// removed (RENAME_WHITEOUT).
-    Whiteout,
-}
-
-/// The flags of setxattr(2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum XattrMode {
-    /// Creates or replaces the attribute.
-    Set,
-    /// Fails with [`FsError::Exists`] if the attribute exists (XATTR_CREATE).
-    Create,
-    /// Fails with [`FsError::NoAttribute`] if the attribute does not exist (XATTR_REPLACE).
-    Replace,
-}
-
-/// What happens to set-user-id, set-group-id and file capabilities.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Privileges {
-    /// They are kept.
-    Keep,
-    /// They are dropped (FUSE_HANDLE_KILLPRIV_V2).
-    Drop,
-}
-
-/// The source of a timestamp.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SetTime {
-    /// The command's own time stamp (UTIME_NOW).
-    Now,
-    /// This point in time.
-    At(Timestamp),
-}
-
-/// The attributes to change; `None` leaves one as it is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AttributeChanges {
-    /// The low twelve bits of the mode.
-    pub mode: Option<u16>,
-    /// User id of the owner.
-    pub uid: Option<u32>,
-    /// Id of the group.
-    pub gid: Option<u32>,
-    /// The new size (truncate(2), ftruncate(2)): content beyond it is cut off, a new part is a hole.
-    pub size: Option<u64>,
-    /// Time of the last access.
-    pub atime: Option<SetTime>,
-    /// Time of the last change of content.
-    pub mtime: Option<SetTime>,
-    /// Whether privileges are dropped: always by chown, by truncation if the caller is not privileged.
-    pub privileges: Option<Privileges>,
 }
 
 #[cfg(test)]

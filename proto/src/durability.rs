@@ -1,6 +1,7 @@
 //! When a change that a program has made is durable.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -35,4 +36,34 @@ impl FromStr for Durability {
             _ => Err("`close` or `fsync`"),
         }
     }
+}
+
+/// The directory in the root of the cluster in which mounts store closed files that could not take their place.
+pub const RECOVERY_DIRECTORY: &str = "quorumfs-recovered";
+
+/// The settings of a cluster for deferred changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteBackSettings {
+    /// How long a holder of write leases may be silent before it loses them, in seconds.
+    pub eviction_s: u32,
+    /// Whether mounts with [`Durability::Fsync`] may defer O_APPEND writes.
+    pub defers_appends: bool,
+}
+
+impl WriteBackSettings {
+    /// The valid eviction times. A mount must have stopped deferring before its eviction, which takes the length of a read lease,
+    /// and its session ends after a minute of silence in any case.
+    pub const EVICTION_S: RangeInclusive<u32> = 3..=60;
+
+    /// The settings of a cluster that was bootstrapped before they existed: its appends stay durable on return.
+    pub const UPGRADED: WriteBackSettings = WriteBackSettings {
+        eviction_s: 15,
+        defers_appends: false,
+    };
+
+    /// The settings of a new cluster.
+    pub const NEW: WriteBackSettings = WriteBackSettings {
+        defers_appends: true,
+        ..WriteBackSettings::UPGRADED
+    };
 }

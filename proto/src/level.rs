@@ -28,5 +28,8 @@ pub const JOURNALS: u32 = 10;
 pub const DURABILITY: u32 = 11;
 /// `Operation::HeldBackPermissions`.
 pub const PERMISSIONS: u32 = 12;
+/// Write leases are recorded in the log (`Operation::RecordWriteLeases`, `LogBody::WriteLeases`), and none are granted below this
+/// level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and `Operation::SetWriteBack`. Quotas do not reject deferred changes.
+pub const WRITE_LEASES: u32 = 13;
 /// The highest that this program knows.
-pub const NEWEST: u32 = PERMISSIONS;
+pub const NEWEST: u32 = WRITE_LEASES;

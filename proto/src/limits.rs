@@ -34,9 +34,18 @@ pub const COMMAND_OPERATIONS_MAX: usize = 256;
 /// Most inode numbers that one operation reserves.
 pub const RESERVED_INODES_MAX: u32 = 1024;
 
-/// Most bytes of content that a mount holds back after their close. A recall waits for them, so they must reach the cluster within
-/// [`LEASE_MS`]: at 40 Mbit/s they do.
+/// Maximum bytes of file data in the write-back queue of a mount. Every node reserves this much for each holder of write leases.
 pub const JOURNAL_BYTES_MAX: u64 = 8 << 20;
+
+/// Maximum number of entries in the write-back queue of a mount: some tens of milliseconds of work on a fast network.
+pub const JOURNAL_ENTRIES_MAX: usize = 2048;
+
+/// Maximum number of write leases of one session. They all fit into one log entry and one recall.
+pub const WRITE_LEASES_MAX: usize = 16 << 10;
+
+/// For this time after a session has removed a name, its listings get write leases: `rm -r` lists a directory, and then removes what
+/// is in it. Other listings get none, because recording a lease costs a log entry. It exceeds the age at which removals are committed.
+pub const REMOVING_MS: u64 = 1_500;
 
 /// Most files in one command whose times of access are stated.
 pub const COMMAND_ACCESSED_MAX: usize = 1024;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attributes::{Attributes, FileKind};
 use crate::chunk::Extent;
-use crate::durability::Durability;
+use crate::durability::{Durability, WriteBackSettings};
 use crate::ids::InodeNumber;
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
@@ -96,6 +96,8 @@ pub enum Query {
     Past(PastQuery),
     /// Asks for the durability of mounts that do not choose one: [`Answer::Durability`].
     Durability,
+    /// Asks for the settings for deferred changes: [`Answer::WriteBack`].
+    WriteBack,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -154,6 +156,8 @@ pub enum Answer {
     Deleted(DeletedEntries),
     /// The durability of mounts that do not choose one.
     Durability(Durability),
+    /// The settings for deferred changes.
+    WriteBack(WriteBackSettings),
 }
 
 impl Answer {
@@ -242,6 +246,14 @@ impl Query {
         TypedQuery {
             query: Query::Durability,
             take: take!(Durability),
+        }
+    }
+
+    /// Asks for the settings for deferred changes.
+    pub fn write_back() -> TypedQuery<WriteBackSettings> {
+        TypedQuery {
+            query: Query::WriteBack,
+            take: take!(WriteBack),
         }
     }
 

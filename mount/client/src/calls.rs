@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use futures::future::OptionFuture;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope};
 use quorumfs_proto::{ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, limits};
@@ -53,7 +54,8 @@ impl Protocol for Calls {
         let lease = cluster.lease();
         lease.describe(request);
         request.takes_leases = lease.holder().is_some();
-        request.holds_names = lease.journal().is_some();
+        request.accepts_partial_listings = request.takes_leases;
+        request.takes_write_leases = lease.journal().is_some();
         request.holds_changes = lease.journal().is_some_and(JournalHolder::holds_all_changes);
         request.hello = cluster.hello().filter(|hello| hello.session != *announced);
         if let Some(hello) = &request.hello {
@@ -92,34 +94,23 @@ impl Protocol for Calls {
         cluster.lease().granted(sent_at, response.lease.as_ref()?)
     }
 
-    /// The next stream may lead to another leader, which does not know of any leases and lets all clients wait until they
-    /// have lapsed. So everything that was learned under them is forgotten at once, and changes that are held back are the
-    /// first that the next leader hears of.
+    /// The next stream may lead to another leader, which does not know of any read leases and lets all clients wait until they
+    /// have expired. So everything that was learned under them is forgotten immediately. The write leases stay in force at the
+    /// leader until this client has committed its deferred changes and returned them.
     fn ended(cluster: &Arc<Cluster>) {
         let lease = cluster.lease();
         let Some(holder) = lease.holder() else {
             return;
         };
         let given_up = lease.give_up();
-        let journal = lease.journal().filter(|journal| journal.has_entries());
-        lease.set_comes_first(journal.is_some());
-        let committed = journal.map(JournalHolder::commit);
+        // The commit runs in a task of its own.
+        drop(lease.journal().map(JournalHolder::commit));
         let forgotten = holder.forget_all();
         let cluster = Arc::clone(cluster);
         quorumfs_tasks::spawn(async move {
-            // The next leader is told of both.
-            let forget = async {
-                cluster.lease().forget(given_up, forgotten).await;
-                cluster.request_keep_alive();
-            };
-            let commit = async {
-                if let Some(committed) = committed {
-                    committed.await;
-                    cluster.lease().set_comes_first(false);
-                    cluster.request_keep_alive();
-                }
-            };
-            tokio::join!(forget, commit);
+            cluster.lease().forget(given_up, forgotten).await;
+            // The next leader is told of it.
+            cluster.request_keep_alive();
         });
     }
 
@@ -212,6 +203,9 @@ impl LeaderLink<Calls> {
         };
         let session = SessionId(lease.session());
         let number = recall.number;
+        if !lease.begin_answer(number) {
+            return;
+        }
         let returned = move |released| CallRequest {
             call: codec::encode(&ClientRequest::ReturnLeases {
                 session,
@@ -220,40 +214,41 @@ impl LeaderLink<Calls> {
             }),
             ..CallRequest::default()
         };
+        let commit = || OptionFuture::from(lease.journal().map(JournalHolder::commit));
         let mut forgotten = match &recall.scope {
             RecallScope::Inodes(recalled) => holder.recall(recall.index, recalled),
             RecallScope::Writes(none) if none.is_empty() => holder.commit_all().map(|()| Vec::new()).boxed(),
             RecallScope::Writes(inodes) => {
-                let released = lease.give_up_writes(number, inodes);
-                let committed = lease.journal().map(JournalHolder::commit);
-                Box::pin(async move {
-                    if let Some(committed) = committed {
-                        committed.await;
-                    }
-                    released
-                })
+                lease.give_up_writes(number, inodes);
+                commit().map(|_| Vec::new()).boxed()
+            }
+            RecallScope::IdleWrites(inodes) => {
+                let idle = lease.give_up_idle_writes(number, inodes);
+                // An idle directory may lead to new inodes with deferred changes.
+                let committed = OptionFuture::from((!idle.is_empty()).then(commit));
+                committed.map(|_| idle).boxed()
             }
             RecallScope::All => {
                 let given_up = lease.give_up();
-                let committed = lease.journal().map(JournalHolder::commit);
+                let committed = commit();
                 let forgotten = holder.forget_all();
                 let cluster = self.shared_cluster();
                 Box::pin(async move {
-                    if let Some(committed) = committed {
-                        committed.await;
-                    }
+                    committed.await;
                     cluster.lease().forget(given_up, forgotten).await;
                     Vec::new()
                 })
             }
         };
         // Mostly nothing has to be waited for, and then this costs no task.
+        let link = self.clone();
+        let answer = move |released| {
+            link.cluster().lease().end_answer(number);
+            link.send(returned(released));
+        };
         match (&mut forgotten).now_or_never() {
-            Some(released) => self.send(returned(released)),
-            None => {
-                let link = self.clone();
-                quorumfs_tasks::spawn(async move { link.send(returned(forgotten.await)) });
-            }
+            Some(released) => answer(released),
+            None => drop(quorumfs_tasks::spawn(async move { answer(forgotten.await) })),
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorumfs_proto::chunk::FilePlace;
+use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::statistics::ClientStatistics;
 use quorumfs_proto::{
     Answer, ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Outcome, Query,
@@ -300,15 +301,15 @@ impl Client {
         self.inner.cluster.lease().on_changed_locks(handler);
     }
 
-    /// Whether this session has a write lease on `inode`: no other client can see or change it before the holder of
-    /// [`Client::take_writes`] has committed, unless the lease lapses.
-    pub fn writes(&self, inode: InodeNumber) -> bool {
-        self.inner.cluster.lease().writes(inode)
+    /// Returns this session's write lease on `inode`: no other client can see or change the inode before the holder of
+    /// [`Client::take_writes`] has committed, unless this session is evicted.
+    pub fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
+        self.inner.cluster.lease().write_lease(inode)
     }
 
-    /// Returns a feature level that the cluster has reached; 0 until a lease has told one.
-    pub fn feature_level(&self) -> u32 {
-        self.inner.cluster.lease().feature_level()
+    /// Returns the terms under which write leases were granted last.
+    pub fn write_terms(&self) -> Option<WriteTerms> {
+        self.inner.cluster.lease().write_terms()
     }
 
     /// Returns the time of the leader's clock, for changes that this client stamps itself. It is never before the

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 
 use crate::{Client, FreshChunk};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::lease::{RecalledInode, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Answer, TakeAnswer, TypedQuery};
 use quorumfs_proto::{
     ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
@@ -36,11 +36,10 @@ pub trait LeaseHolder: Send + Sync + 'static {
 
 /// Who holds changes back under write leases. No call may block.
 pub trait JournalHolder: Send + Sync + 'static {
-    /// Whether any change is held back.
-    fn has_entries(&self) -> bool;
     /// Whether it holds back all kinds of changes, not only new files.
     fn holds_all_changes(&self) -> bool;
-    /// Commits all that is held back, because write leases were given up. The future resolves when it is decided.
+    /// Commits all that is held back, because write leases were given up. The future resolves when it is decided, however long that
+    /// takes; the commit goes on if the future is dropped.
     fn commit(&self) -> BoxFuture<'static, ()>;
 }
 
@@ -165,14 +164,14 @@ pub trait Cluster: Send + Sync + 'static {
     /// Takes write leases from now on, under which `holder` holds changes back. Only the first call has an effect.
     fn take_writes(&self, _holder: Box<dyn JournalHolder>) {}
 
-    /// Whether this session has a write lease on `inode`.
-    fn writes(&self, _inode: InodeNumber) -> bool {
-        false
+    /// Returns this session's write lease on `inode`, and notes that it is in use.
+    fn write_lease(&self, _inode: InodeNumber) -> Option<WriteLease> {
+        None
     }
 
-    /// Returns a feature level that the cluster has reached.
-    fn feature_level(&self) -> u32 {
-        0
+    /// Returns the terms under which write leases were granted last.
+    fn write_terms(&self) -> Option<WriteTerms> {
+        None
     }
 
     /// Sets who is told of changes of locks. Some changes are not told. Only the first call has an effect.
@@ -260,12 +259,12 @@ impl Cluster for Client {
         Client::take_writes(self, holder);
     }
 
-    fn writes(&self, inode: InodeNumber) -> bool {
-        Client::writes(self, inode)
+    fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
+        Client::write_lease(self, inode)
     }
 
-    fn feature_level(&self) -> u32 {
-        Client::feature_level(self)
+    fn write_terms(&self) -> Option<WriteTerms> {
+        Client::write_terms(self)
     }
 
     fn on_changed_locks(&self, handler: LockHandler) {

@@ -2,6 +2,7 @@
 //!
 //! [`quorumfs_leases::holder`] decides; this module adds the lock, and a clock that also advances while the machine sleeps.
 
+use std::collections::HashSet;
 use std::ops::Add;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,6 +12,7 @@ use futures::future::BoxFuture;
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use quorumfs_leases::holder::{SessionLease, WriteLeases};
+use quorumfs_proto::lease::{Allowance, Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::{InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 
@@ -62,8 +64,6 @@ pub(crate) struct Lease {
     holder: OnceLock<Box<dyn LeaseHolder>>,
     /// Holds changes back. Without it the client takes no write leases.
     journal: OnceLock<Box<dyn JournalHolder>>,
-    /// Whether changes are held back of which no leader knows any more.
-    comes_first: AtomicBool,
     /// Is told of changes of locks.
     locks: OnceLock<LockHandler>,
 }
@@ -73,8 +73,8 @@ struct State {
     session: u64,
     lease: SessionLease,
     writes: WriteLeases,
-    /// The highest that a leader has told; it never falls.
-    feature_level: u32,
+    /// The numbers of the recalls that are not answered yet.
+    answering: HashSet<u64>,
 }
 
 impl Lease {
@@ -118,19 +118,39 @@ impl Lease {
         }
     }
 
-    /// Whether the session may hold back changes of `inode`.
-    pub(crate) fn writes(&self, inode: InodeNumber) -> bool {
+    /// Returns the write lease on `inode`, if the session may defer changes of it.
+    pub(crate) fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
         let mut state = self.state.lock();
         let now = BootTime::now().0;
-        let State { lease, writes, .. } = &mut *state;
-        let held = lease.held(now);
-        held.is_some_and(|(_, number)| writes.use_for(number, inode, now))
+        let (_, number) = state.lease.held(now)?;
+        state.writes.use_for(number, inode, now)
     }
 
-    /// Gives up the write leases on `inodes`, as the recall `number` asks, and idle ones. Returns the latter.
-    pub(crate) fn give_up_writes(&self, number: u64, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
+    /// Notes that the recall `number` has arrived. Returns false if it is being answered already: the leader repeats a recall for as
+    /// long as a commit takes.
+    pub(crate) fn begin_answer(&self, number: u64) -> bool {
+        self.state.lock().answering.insert(number)
+    }
+
+    /// Ends what [`Lease::begin_answer`] has begun.
+    pub(crate) fn end_answer(&self, number: u64) {
+        self.state.lock().answering.remove(&number);
+    }
+
+    /// Returns the terms of the write leases.
+    pub(crate) fn write_terms(&self) -> Option<WriteTerms> {
+        self.state.lock().writes.terms()
+    }
+
+    /// Gives up the write leases on `inodes`, as the recall `number` asks.
+    pub(crate) fn give_up_writes(&self, number: u64, inodes: &[InodeNumber]) {
+        self.state.lock().writes.recalled(number, inodes);
+    }
+
+    /// Gives up those write leases on `inodes` that are not in use, as the recall `number` asks, and returns them.
+    pub(crate) fn give_up_idle_writes(&self, number: u64, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let mut state = self.state.lock();
-        state.writes.recalled(number, inodes, BootTime::now().0)
+        state.writes.give_up_idle(number, inodes, BootTime::now().0)
     }
 
     /// Takes what the answer to a request sent at `sent_at` granted. Returns the number of the lease under which the state
@@ -140,19 +160,29 @@ impl Lease {
         // The clock is read under the lock, so no other grant comes between the two.
         let mut state = self.state.lock();
         let now = BootTime::now().0;
-        state.feature_level = state.feature_level.max(grant.feature_level);
         let number = state.lease.granted(sent_at.0, length, grant.term, now);
         if let Some(number) = number {
+            let leases = grant.writes.iter().zip(&grant.write_quotas);
+            let leases = Vec::from_iter(leases.map(|(inode, quota)| WriteLease {
+                inode: InodeNumber(*inode),
+                quota: (*quota != 0).then_some(InodeNumber(*quota)),
+            }));
+            let terms = WriteTerms {
+                tenure: Tenure {
+                    session: SessionId(state.session),
+                    evictions: grant.evictions,
+                },
+                allowance: Allowance {
+                    bytes: grant.allowance_bytes,
+                    inodes: grant.allowance_inodes,
+                },
+                defers_appends: grant.defers_appends,
+            };
             state
                 .writes
-                .granted(number, &grant.writes, grant.next_recall, now);
+                .granted(number, (&leases, terms), grant.next_recall, now);
         }
         number.filter(|_| grant.covers)
-    }
-
-    /// Returns a feature level that the cluster has reached.
-    pub(crate) fn feature_level(&self) -> u32 {
-        self.state.lock().feature_level
     }
 
     /// Returns the session.
@@ -160,13 +190,7 @@ impl Lease {
         self.state.lock().session
     }
 
-    /// Notes whether changes are held back of which no leader knows any more.
-    pub(crate) fn set_comes_first(&self, comes_first: bool) {
-        self.comes_first.store(comes_first, Ordering::Release);
-    }
-
-    /// Says in `request` how long a new leader must wait for this client: until everything has lapsed that was granted to it;
-    /// and as long as it can if changes are held back that must come before changes of others.
+    /// Says in `request` how long a new leader must wait for this client: until all read leases have expired that were granted to it.
     pub(crate) fn describe(&self, request: &mut CallRequest) {
         let in_ms = |left: Duration| u32::try_from(left.as_millis() + 1).unwrap_or(u32::MAX);
         let (state, now) = (self.state.lock(), BootTime::now().0);
@@ -174,10 +198,6 @@ impl Lease {
         request.lease_term = state.lease.term(now);
         request.leases_lapse_in_ms = in_ms(state.lease.lapses_in(now));
         request.earlier_leases_lapse_in_ms = in_ms(state.lease.earlier_lapses_in(now));
-        if self.comes_first.load(Ordering::Acquire) {
-            request.leases_lapse_in_ms = u32::MAX;
-            request.earlier_leases_lapse_in_ms = u32::MAX;
-        }
     }
 
     /// Returns the time until everything has lapsed that was granted to this client.

@@ -5,6 +5,8 @@
 //! may arrive in two parts. The kernel holds the inode's lock meanwhile, so the second part is this mount's next append
 //! to the file, directly after the answer to the first.
 //!
+//! A sole writer may defer a short append instead (`journal::content`).
+//!
 //! The kernel shows the length of a write(2) while the call waits for an answer, but not that of other calls.
 //!
 //! Rule: an append that may be a first part ([`may_continue`]) is answered and held; if the next append fits into the
@@ -72,7 +74,7 @@ impl<C: Cluster> Filesystem<C> {
                 Some(AppendStage::Open) | None => Ok(()),
             };
         }
-        self.make_way_for(node.inode).await?;
+        let direct = self.begin_direct_commit(node, Scope::Everything).await?;
         let may_continue = may_continue(data.len(), more_bytes);
         if may_continue {
             self.within_call_time(interruptible(
@@ -82,7 +84,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         let _lock = lock_commits(node).await?;
         // Earlier writes may determine the end of the file. A failure is recorded for the handles.
-        let _recorded = self.commit_locked(node, Scope::Everything).await;
+        let _recorded = self.commit_up_to(node, self.last_in_order(node, &direct)).await;
         if may_continue {
             let mut state = node.state.lock();
             state.held_append = Some(HeldAppend {
@@ -99,7 +101,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         while !data.is_empty() {
             let part = data.split_to(data.len().min(APPEND_BYTES_MAX));
-            interruptible(self.append_once(node, part, privileges)).await?;
+            interruptible(self.append_once(node, &[part], privileges)).await?;
         }
         Ok(())
     }
@@ -153,7 +155,7 @@ impl<C: Cluster> Filesystem<C> {
             true => held.first,
             false => joined(&held.first, &held.second),
         };
-        let appended = self.append_once(node, data, held.privileges).await;
+        let appended = self.append_once(node, &[data], held.privileges).await;
         if let Err(error) = appended {
             tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit appended bytes; they are lost");
             let mut state = node.state.lock();
@@ -164,37 +166,41 @@ impl<C: Cluster> Filesystem<C> {
         appended
     }
 
-    /// Appends `data` in one command and ends the held append. The caller holds the commit lock.
-    async fn append_once(
+    /// Appends `pieces`, each of which fits into a chunk, in one command, and ends the held append. The caller holds the commit lock.
+    pub(super) async fn append_once(
         &self,
         node: &OpenInode<C>,
-        data: Bytes,
+        pieces: &[Bytes],
         privileges: Privileges,
     ) -> Result<(), FsError> {
-        let length = data.len() as u32;
-        for _ in 0..APPEND_CHUNK_ATTEMPTS_MAX {
+        'attempts: for _ in 0..APPEND_CHUNK_ATTEMPTS_MAX {
             self.keeps_locks(node)?;
-            let chunk = self.cluster.new_chunk(data.clone(), None);
-            let (named, stored) = if length <= INLINE_BYTES_MAX {
-                (chunk.inline(), Vec::new())
-            } else {
-                match self.cluster.put_chunk(&chunk).await {
-                    Err(FsError::ChunkDead) => continue,
-                    put => put?,
+            let (mut chunks, mut stored, mut extents, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+            for piece in pieces {
+                let (chunk, length) = (self.cluster.new_chunk(piece.clone(), None), piece.len() as u32);
+                extents.push(Extent {
+                    file_offset: bytes,
+                    length,
+                    chunk: chunk.id(),
+                    chunk_offset: 0,
+                });
+                bytes += u64::from(length);
+                if length <= INLINE_BYTES_MAX {
+                    chunks.push(chunk.inline());
+                } else {
+                    match self.cluster.put_chunk(&chunk).await {
+                        Err(FsError::ChunkDead) => continue 'attempts,
+                        put => put?,
+                    }
+                    chunks.push(chunk.stored());
+                    stored.push(chunk);
                 }
-                (chunk.stored(), vec![chunk.clone()])
-            };
-            let extent = Extent {
-                file_offset: 0,
-                length,
-                chunk: chunk.id(),
-                chunk_offset: 0,
-            };
+            }
             let command = Command {
-                chunks: vec![named],
+                chunks,
                 operations: vec![Operation::Append {
                     inode: Target::Inode(node.inode),
-                    extents: vec![extent],
+                    extents: extents.clone(),
                     privileges,
                 }],
             };
@@ -207,16 +213,13 @@ impl<C: Cluster> Filesystem<C> {
                 if let Some(OperationResult::Appended { offset }) = outcome.results.first()
                     && let Some(attributes) = outcome.attributes_of(node.inode)
                 {
-                    let extent = Extent {
-                        file_offset: *offset,
-                        ..extent
-                    };
-                    state.extents.patch(attributes.content_version, &[extent]);
+                    extents.iter_mut().for_each(|extent| extent.file_offset += offset);
+                    state.extents.patch(attributes.content_version, &extents);
                     // In the same step as the held bytes are removed, which would otherwise count twice.
                     state.content_committed(attributes);
-                    state.last_appended = data.last().map(|byte| LastByte {
+                    state.last_appended = pieces.last().and_then(|piece| piece.last()).map(|byte| LastByte {
                         version: attributes.content_version,
-                        at: *offset + u64::from(length) - 1,
+                        at: *offset + bytes - 1,
                         byte: *byte,
                     });
                 }

@@ -4,108 +4,49 @@
 //! they take effect in the order of the writes; packs stay readable in the buffer until the command that names them is
 //! answered; a chunk is named only after its put was acknowledged (P2).
 //!
-//! A failed commit is not retried: its bytes are lost (as after a failed write-back in a kernel), the failure is
-//! recorded, and each handle reports it once (`Failures`).
+//! The commits here are direct: they do not go through the journal, and no close of their bytes has returned. One that fails is not
+//! retried: its bytes are lost (as after a failed write-back in a kernel), the failure is recorded, and each handle reports it
+//! (`Failures`). The command itself is made in `send`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures::FutureExt as _;
 use futures::future::{OptionFuture, join_all};
-use quorumfs_client::{has_time_limit, without_time_limit};
-use quorumfs_proto::chunk::{Extent, FilePlace};
-use quorumfs_proto::command::{Privileges, Signature, Target};
-use quorumfs_proto::{Command, FsError, InodeNumber, NewChunk, Operation, Outcome, SessionId, Timestamp};
+use quorumfs_client::without_time_limit;
+use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
 use tokio::time::timeout;
 
-use super::{Cluster, Durability, Filesystem, FreshContent, OpenInode, Put};
+use super::{Cluster, Durability, Filesystem, OpenInode, Put};
 use crate::commit_lock::{lock_after_append, lock_in_background};
-use crate::handles::{Closed, InodeState, Scope};
+use crate::handles::{InodeState, Scope};
 use crate::interrupt::{check_interrupted, interruptible};
-use crate::journal::{Entries, Waiting};
+use crate::journal::Waiting;
 use crate::write_buffer::Pack;
-
-/// Most times that the chunks of one command are replaced after the cluster declared them dead although their session
-/// is alive. Chunks of an ended session do not count: a session ends after a minute without contact, and a commit
-/// outlasts that (P6).
-const CHUNK_RETRIES_MAX: usize = 3;
 
 /// Most puts of one file that are under way. That keeps network and disks busy; more would only wait there, before the puts and
 /// commands of other programs.
 const FILE_PUTS_MAX: usize = 16;
-
-/// Appends operations to a command; they can refer to the results of earlier ones by index.
-pub(super) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
-
-/// Packs of one file that are committed together.
-pub(super) struct Part<'a, C: Cluster> {
-    pub(super) node: &'a OpenInode<C>,
-    pub(super) packs: &'a [Arc<Pack>],
-}
-
-/// What a commit says about the writes whose bytes it has.
-#[derive(Clone, Copy, Debug)]
-struct Stamp {
-    mtime: Option<Timestamp>,
-    privileges: Privileges,
-}
-
-impl<C: Cluster> Part<'_, C> {
-    /// Takes what the writes before this call have set; later ones count for the next commit.
-    fn take_stamp(&self) -> Stamp {
-        let mut state = self.node.state.lock();
-        let privileges = match self.packs {
-            [] => Privileges::Keep,
-            _ => std::mem::replace(&mut state.privileges, Privileges::Keep),
-        };
-        state.privileges_sent = privileges;
-        Stamp {
-            mtime: state.mtime,
-            privileges,
-        }
-    }
-}
-
-/// Counts how often the chunks of one command were replaced.
-#[derive(Default)]
-pub(super) struct ChunkRetries {
-    session: Option<SessionId>,
-    in_session: usize,
-}
-
-impl ChunkRetries {
-    /// Records that chunks of `session` are dead.
-    ///
-    /// # Errors
-    /// [`FsError::Io`] if too many of this session were.
-    pub(super) fn record(&mut self, session: SessionId) -> Result<(), FsError> {
-        if self.session.replace(session) != Some(session) {
-            self.in_session = 0;
-        }
-        self.in_session += 1;
-        match self.in_session {
-            0..=CHUNK_RETRIES_MAX => Ok(()),
-            _ => Err(FsError::Io),
-        }
-    }
-}
 
 impl<C: Cluster> Filesystem<C> {
     /// Commits the bytes written before the call.
     pub(super) async fn commit(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         if self.goes_with_journal(node.inode) {
             let committed = Box::pin(self.commit_with_journal(node, scope)).await;
-            committed.inspect_err(|_| node.state.lock().commit_later())?;
+            if committed.inspect_err(|_| node.state.lock().commit_later())? {
+                return Ok(());
+            }
         }
         match self
             .own
             .upgrade()
             .filter(|_| self.keeps_bytes() && self.options.call_timeout.is_some())
         {
-            None => self.commit_in_turn(node, scope).await,
+            None => self.commit_directly(node, scope).await,
             Some(filesystem) => {
                 let node = Arc::clone(node);
-                let committed = spawn_commit(async move { filesystem.commit_in_turn(&node, scope).await });
+                let committed = spawn_commit(async move { filesystem.commit_directly(&node, scope).await });
                 self.within_call_time(interruptible(committed)).await
             }
         }
@@ -127,29 +68,33 @@ impl<C: Cluster> Filesystem<C> {
         self.options.durability == Durability::Fsync
     }
 
-    /// Commits the journal; if possible with the bytes of `node`, in one command.
-    async fn commit_with_journal(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
-        if scope == Scope::Everything {
-            // First, so that no entry of another program waits for them. Their commit finds out how they ended.
-            self.seal(node, scope);
-            let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
-            self.within_call_time(interruptible(join_all(puts).map(Ok)))
-                .await?;
-            self.append_content(node, Waiting::Caller);
+    /// Commits the journal; if possible with the bytes of `node`, in one command. Returns whether that was possible.
+    async fn commit_with_journal(&self, node: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
+        if scope != Scope::Everything {
+            return Ok(false);
+        }
+        // First, so that no entry of another program waits for them. Their commit finds out how they ended.
+        self.seal(node, scope);
+        let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
+        self.within_call_time(interruptible(join_all(puts).map(Ok)))
+            .await?;
+        if !self.append_content(node, Waiting::Caller) {
+            return Ok(false);
         }
         self.commit_journal().await?;
-        match self.options.durability {
+        if self.options.durability == Durability::Close {
             // Attributes that were set meanwhile are durable with this close.
-            Durability::Close => self.make_way_for(node.inode).await,
-            Durability::Fsync => Ok(()),
+            self.make_way_for(node.inode).await?;
         }
+        Ok(true)
     }
 
-    async fn commit_in_turn(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
+    async fn commit_directly(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         let result = {
+            let direct = self.begin_direct_commit(node, scope).await?;
             let lock = self.within_call_time(lock_after_append(node)).await;
             let _lock = lock.inspect_err(|_| node.state.lock().commit_later())?;
-            self.commit_locked(node, scope).await
+            self.commit_up_to(node, self.last_in_order(node, &direct)).await
         };
         self.open.remove_if_idle(node);
         result
@@ -157,6 +102,13 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Commits in a background task, at most one per file at a time.
     pub(super) fn commit_in_background(self: &Arc<Self>, node: &OpenInode<C>, scope: Scope) {
+        if let Some(last) = self.queue_appends(node) {
+            drop(self.start_commits(last));
+            let state = node.state.lock();
+            if state.buffer.bytes_after(state.queued_through) == 0 {
+                return;
+            }
+        }
         {
             let mut state = node.state.lock();
             let queued = state.queued_commit;
@@ -167,17 +119,23 @@ impl<C: Cluster> Filesystem<C> {
         }
         let (filesystem, node) = (Arc::clone(self), Arc::clone(node));
         let committing = async move {
-            if filesystem.make_way_for(node.inode).await.is_err() {
-                let mut state = node.state.lock();
-                state.queued_commit = None;
-                state.commit_later();
+            let Ok(mut direct) = filesystem.begin_direct_commit(&node, scope).await else {
+                node.state.lock().queued_commit = None;
                 return;
-            }
-            {
+            };
+            let is_behind = {
                 let _lock = lock_in_background(&node).await;
-                let scope = node.state.lock().queued_commit.take().unwrap_or(scope);
+                direct.scope = node.state.lock().queued_commit.take().unwrap_or(scope);
+                let last = filesystem.last_in_order(&node, &direct);
+                let is_behind = last < node.state.lock().buffer.last_sequence();
                 // A failure is recorded for the handles.
-                let _recorded = filesystem.commit_locked(&node, scope).await;
+                let _recorded = filesystem.commit_up_to(&node, last).await;
+                is_behind
+            };
+            drop(direct);
+            if is_behind {
+                // Writers may wait for the room that these packs take.
+                filesystem.commit_in_background(&node, Scope::Sealed);
             }
             filesystem.open.remove_if_idle(&node);
         };
@@ -185,12 +143,6 @@ impl<C: Cluster> Filesystem<C> {
             true => quorumfs_tasks::spawn(without_time_limit(committing)),
             false => quorumfs_tasks::spawn(committing),
         };
-    }
-
-    /// Like `commit`; the caller holds the commit lock.
-    pub(super) async fn commit_locked(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
-        let last = self.seal(node, scope);
-        self.commit_up_to(node, last).await
     }
 
     /// Commits the packs up to the sequence `last`; the caller holds the commit lock.
@@ -214,10 +166,15 @@ impl<C: Cluster> Filesystem<C> {
         node: &OpenInode<C>,
         operation: Operation,
     ) -> Result<Outcome, FsError> {
-        self.make_way_for_all(std::slice::from_ref(&operation)).await?;
         let outcome = {
-            let _lock = self.within_call_time(lock_after_append(node)).await?;
-            self.commit_with_locked(node, operation).await
+            let direct = self.announce_direct_commit(node, Scope::Everything);
+            let locking = async {
+                self.make_way_for_all(std::slice::from_ref(&operation)).await?;
+                self.within_call_time(lock_after_append(node)).await
+            };
+            let _lock = locking.await.inspect_err(|_| node.state.lock().commit_later())?;
+            self.commit_with_locked(node, self.last_in_order(node, &direct), operation)
+                .await
         };
         self.open.remove_if_idle(node);
         outcome
@@ -226,10 +183,10 @@ impl<C: Cluster> Filesystem<C> {
     async fn commit_with_locked(
         &self,
         node: &OpenInode<C>,
+        last: u64,
         operation: Operation,
     ) -> Result<Outcome, FsError> {
         let add = |operations: &mut Vec<Operation>| operations.push(operation.clone());
-        let last = self.seal(node, Scope::Everything);
         // A failure is recorded for the handles.
         let _recorded = self.commit_held_append(node).await;
         loop {
@@ -268,26 +225,38 @@ impl<C: Cluster> Filesystem<C> {
     /// Seals the bytes of `scope`; returns the sequence of the last pack to commit.
     pub(super) fn seal(&self, node: &OpenInode<C>, scope: Scope) -> u64 {
         let mut state = node.state.lock();
-        if scope == Scope::Everything {
-            let packs = state.buffer.seal_all();
-            state.dirty_since = None;
-            self.start_puts(node.inode, &mut state, &packs);
-            self.dirty.update(node, &mut state);
+        match scope {
+            Scope::Everything => self.seal_locked(node, &mut state),
+            Scope::Sealed => state.buffer.last_sequence(),
         }
-        state.buffer.last_sequence()
+    }
+
+    /// Like [`Filesystem::seal`], for all bytes. `state` is the locked state of `node`.
+    pub(super) fn seal_locked(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) -> u64 {
+        let packs = state.buffer.seal_all();
+        state.dirty_since = None;
+        self.start_puts(node.inode, state, &packs);
+        self.dirty.update(node, state);
+        let last = state.buffer.last_sequence();
+        if let Some(queued) = &mut state.queued {
+            (queued.through, queued.acknowledged) = (queued.through.min(last), queued.acknowledged.min(last));
+        }
+        last
     }
 
     /// Starts the puts of these packs. Small packs are sent inside the command instead.
     pub(super) fn start_puts(&self, inode: InodeNumber, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {
             let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
-            let place = pack.place(inode);
+            let (place, drain_limit) = (pack.place(inode), Arc::clone(&self.commits.limit));
             let earlier = state.puts.values().nth_back(FILE_PUTS_MAX - 1).cloned();
             let limit = self.options.call_timeout.filter(|_| earlier.is_some());
             let in_turn = async move {
                 OptionFuture::from(earlier).await;
+                let (began, bytes) = (Instant::now(), payload.len() as u64);
                 let chunk = cluster.new_chunk(payload, place);
                 cluster.put_chunk(&chunk).await?;
+                drain_limit.measured(bytes, 0, began.elapsed());
                 Ok(chunk)
             };
             let put: Put<C> = match limit {
@@ -317,203 +286,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Sends one command: the packs, then the operations of `add`.
-    pub(super) async fn send(
-        &self,
-        node: &OpenInode<C>,
-        packs: &[Arc<Pack>],
-        add: AddOperations<'_>,
-    ) -> Result<Outcome, FsError> {
-        self.send_together(&[Part { node, packs }], &Entries::default(), add)
-            .await
-    }
-
-    /// Like [`Filesystem::send`], with packs of several files, after the entries `before` of the journal.
-    pub(super) async fn send_together(
-        &self,
-        parts: &[Part<'_, C>],
-        before: &Entries,
-        add: AddOperations<'_>,
-    ) -> Result<Outcome, FsError> {
-        let mut chunks = Vec::with_capacity(parts.len());
-        for part in parts {
-            chunks.push(self.put_chunks(part.node, part.packs).await?);
-        }
-        // Moved into this command, so that later writes set them for the next one.
-        let stamps: Vec<Stamp> = parts.iter().map(Part::take_stamp).collect();
-        let sent = self.send_writes(parts, chunks, &stamps, before, add).await;
-        for (part, stamp) in parts.iter().zip(stamps) {
-            let mut state = part.node.state.lock();
-            state.privileges_sent = Privileges::Keep;
-            if sent.is_err() && stamp.privileges == Privileges::Drop {
-                state.privileges = Privileges::Drop;
-            }
-        }
-        sent
-    }
-
-    async fn send_writes(
-        &self,
-        parts: &[Part<'_, C>],
-        mut chunks: Vec<Vec<C::Chunk>>,
-        stamps: &[Stamp],
-        before: &Entries,
-        add: AddOperations<'_>,
-    ) -> Result<Outcome, FsError> {
-        let mut retries = ChunkRetries::default();
-        loop {
-            for part in parts.iter().filter(|part| !part.packs.is_empty()) {
-                self.keeps_locks(part.node)?;
-            }
-            let mut command = Command {
-                chunks: Vec::new(),
-                operations: before.operations.clone(),
-            };
-            let mut stored = Vec::new();
-            let mut extents = Vec::with_capacity(parts.len());
-            for ((part, chunks), stamp) in parts.iter().zip(&chunks).zip(stamps) {
-                let written = part.packs.iter().zip(chunks);
-                let written = written.flat_map(|(pack, chunk)| pack.extents(chunk.id()));
-                extents.push(written.collect::<Vec<Extent>>());
-                if part.packs.is_empty() {
-                    continue;
-                }
-                for chunk in chunks {
-                    tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "it is being committed");
-                }
-                let closed = part.node.state.lock().closed;
-                if let Some(Closed { content_version, .. }) = closed {
-                    let inode = part.node.inode;
-                    command.operations.push(Operation::HeldBackWrite {
-                        inode,
-                        content_version,
-                    });
-                }
-                command.operations.push(Operation::Write {
-                    inode: Target::Inode(part.node.inode),
-                    extents: extents.last().cloned().unwrap_or_default(),
-                    mtime: stamp.mtime,
-                    privileges: stamp.privileges,
-                });
-                let (named, put) = name_chunks::<C>(part.packs, chunks);
-                command.chunks.extend(named);
-                stored.extend(put);
-            }
-            add(&mut command.operations);
-            let resizes = command.signatures().any(Signature::reshapes);
-            match self.send_command(command, &stored, before.through).await {
-                Ok(outcome) => {
-                    for (part, extents) in parts.iter().zip(&extents) {
-                        self.record_committed(part, extents, &outcome, resizes);
-                    }
-                    self.update_open_files(&outcome.touched);
-                    return Ok(outcome);
-                }
-                Err(FsError::ChunkDead) if chunks.iter().any(|chunks| !chunks.is_empty()) => {
-                    for (part, chunks) in parts.iter().zip(&mut chunks) {
-                        *chunks = self.replace_chunks(part, chunks, &mut retries).await?;
-                    }
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Returns the chunks of these packs, after their puts.
-    async fn put_chunks(&self, node: &OpenInode<C>, packs: &[Arc<Pack>]) -> Result<Vec<C::Chunk>, FsError> {
-        let mut chunks = Vec::with_capacity(packs.len());
-        for pack in packs {
-            let put = node.state.lock().puts.get(&pack.sequence).cloned();
-            let chunk = match put {
-                Some(put) => put.await,
-                None => Ok(self.cluster.new_chunk(pack.payload.clone(), None)),
-            };
-            match chunk {
-                // The session of the chunk has ended, or the time of a call; the bytes are still here.
-                Err(error)
-                    if error == FsError::ChunkDead || (error == FsError::TimedOut && !has_time_limit()) =>
-                {
-                    chunks.push(
-                        self.put_new_chunk(pack, pack.place(node.inode), &mut ChunkRetries::default())
-                            .await?,
-                    )
-                }
-                chunk => chunks.push(chunk?),
-            }
-        }
-        Ok(chunks)
-    }
-
-    /// Puts the packs of `part` as new chunks in place of `dead` ones.
-    async fn replace_chunks(
-        &self,
-        part: &Part<'_, C>,
-        dead: &[C::Chunk],
-        retries: &mut ChunkRetries,
-    ) -> Result<Vec<C::Chunk>, FsError> {
-        if let Some(dead) = dead.first() {
-            retries.record(dead.id().session)?;
-        }
-        let mut chunks = Vec::with_capacity(part.packs.len());
-        for pack in part.packs {
-            let place = pack.place(part.node.inode);
-            chunks.push(self.put_new_chunk(pack, place, retries).await?);
-        }
-        Ok(chunks)
-    }
-
-    /// Puts the bytes of `pack`, which will be at `place`, as a new chunk. Sessions may end meanwhile.
-    pub(super) async fn put_new_chunk(
-        &self,
-        pack: &Pack,
-        place: Option<FilePlace>,
-        retries: &mut ChunkRetries,
-    ) -> Result<C::Chunk, FsError> {
-        loop {
-            let chunk = self.cluster.new_chunk(pack.payload.clone(), place);
-            if pack.is_inline() {
-                return Ok(chunk);
-            }
-            match self.cluster.put_chunk(&chunk).await {
-                Err(FsError::ChunkDead) => retries.record(chunk.id().session)?,
-                put => return put.map(|()| chunk),
-            }
-        }
-    }
-
-    /// Records the committed packs: removes them from the buffer and updates what is cached of the file.
-    fn record_committed(&self, part: &Part<'_, C>, extents: &[Extent], outcome: &Outcome, resizes: bool) {
-        let Part { node, packs } = *part;
-        {
-            let mut state = node.state.lock();
-            self.remove_packs(node, &mut state, packs);
-            let known = state
-                .committed
-                .as_ref()
-                .map(|committed| committed.content_version);
-            if let Some(attributes) = outcome.attributes_of(node.inode) {
-                match resizes || !packs.is_empty() {
-                    true => state.content_committed(attributes),
-                    false => state.update_attributes(attributes),
-                }
-                let after = attributes.content_version;
-                if resizes {
-                    state.extents.clear();
-                } else if !packs.is_empty() {
-                    state.extents.patch(after, extents);
-                }
-                // A command with extents made this version itself, even if another answer has reported it before. One that
-                // changes no content shows what others did.
-                if !packs.is_empty() || (resizes && known.is_some_and(|known| known + 1 == after)) {
-                    self.page_versions.changed_here(node.inode, after - 1, after);
-                }
-            }
-        }
-        self.open.bound_extents(node);
-    }
-
     /// Drops packs whose commit failed and records the failure for every handle of the file.
-    fn discard_failed(&self, node: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
+    pub(super) fn discard_failed(&self, node: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
         if packs.is_empty() {
             return;
         }
@@ -521,14 +295,19 @@ impl<C: Cluster> Filesystem<C> {
         tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written bytes; they are lost");
         let mut state = node.state.lock();
         // The program has no stale handle: it has lost what it was told to be written.
-        let is_late = error == FsError::Stale && (state.closed.is_some() || state.is_lost);
+        let is_late = error == FsError::Stale && (state.queued.is_some() || state.is_lost);
         state.failures.record(if is_late { FsError::Io } else { error });
         self.remove_packs(node, &mut state, packs);
         drop(state);
         self.page_versions.forget(node.inode);
     }
 
-    fn remove_packs(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
+    pub(super) fn remove_packs(
+        &self,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        packs: &[Arc<Pack>],
+    ) {
         if let Some(youngest) = packs.last() {
             self.remove_packs_to(node, state, youngest.sequence);
         }
@@ -537,7 +316,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
     pub(super) fn remove_packs_to(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, last: u64) {
         state.buffer.remove_through(last);
-        state.closed.take_if(|closed| closed.through <= last);
+        state.queued.take_if(|queued| queued.through <= last);
         let later: BTreeMap<u64, Put<C>> = state.puts.split_off(&(last + 1));
         state.puts = later;
         self.dirty.update(node, state);
@@ -552,47 +331,7 @@ where
     quorumfs_tasks::spawn(without_time_limit(committing)).map(|ended| ended.unwrap_or(Err(FsError::Io)))
 }
 
-/// Returns the descriptions of `chunks` for a command, and the chunks whose content is not inside it.
-pub(super) fn name_chunks<C: Cluster>(
-    packs: &[Arc<Pack>],
-    chunks: &[C::Chunk],
-) -> (Vec<NewChunk>, Vec<C::Chunk>) {
-    let mut stored = Vec::new();
-    let named = packs
-        .iter()
-        .zip(chunks)
-        .map(|(pack, chunk)| {
-            if pack.is_inline() {
-                chunk.inline()
-            } else {
-                stored.push(chunk.clone());
-                chunk.stored()
-            }
-        })
-        .collect();
-    (named, stored)
-}
-
 /// Whether the cluster refused the command because of what it requests.
 fn is_refusal(error: FsError) -> bool {
     !error.is_undecided() && error != FsError::ChunkDead
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunks_are_replaced_for_every_ended_session_and_a_few_times_in_one() {
-        let mut retries = ChunkRetries::default();
-        for session in 1..20 {
-            assert_eq!(retries.record(SessionId(session)), Ok(()));
-        }
-        let results: Vec<_> = (0..CHUNK_RETRIES_MAX)
-            .map(|_| retries.record(SessionId(19)))
-            .collect();
-        let (last, before) = results.split_last().unwrap();
-        assert!(before.iter().all(Result::is_ok));
-        assert_eq!(*last, Err(FsError::Io));
-    }
 }

@@ -50,7 +50,7 @@ pub struct DirectoryItem {
     pub kind: FileKind,
     /// The offset at which the listing continues after this entry.
     pub cookie: u64,
-    /// The attributes, if requested; never for "." and "..".
+    /// The attributes, if requested; never for "." and "..", nor while another mount has a write lease on the inode.
     pub attributes: Option<Attributes>,
     /// Whether they are the newest. If not, they must not be kept.
     pub is_newest: bool,
@@ -244,6 +244,12 @@ impl<C: Cluster> Filesystem<C> {
             .await
         {
             Ok(DirectoryPage { entries, end }) if end || !entries.is_empty() => {
+                for entry in &entries {
+                    // The kernel opens such a file without a lookup.
+                    if let Some(found) = &entry.attributes {
+                        self.commits.file_names.note(found, inode, &entry.name);
+                    }
+                }
                 Ok(Page { after, entries, end })
             }
             Ok(_) => {

@@ -34,12 +34,9 @@ impl Failures {
         if self.reported { self.count } else { self.count - 1 }
     }
 
-    /// Reports the last failure to whoever syncs something else, if no handle has reported it.
-    pub fn take_unreported(&mut self) -> Result<(), FsError> {
-        match std::mem::replace(&mut self.reported, true) {
-            true => Ok(()),
-            false => Err(self.last),
-        }
+    /// Returns the last failure if no handle has reported it, and leaves it unreported.
+    pub(crate) fn unreported(&self) -> Result<(), FsError> {
+        if self.reported { Ok(()) } else { Err(self.last) }
     }
 
     /// Reports the last failure to a handle that has `seen` this many, if there are more; updates `seen`.

@@ -14,6 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::command::{AttributeChanges, Privileges};
+use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
 use quorumfs_rules::attributes::without_privileges;
 
@@ -23,7 +24,7 @@ use crate::caches::page_versions::DropId;
 use crate::failures::Failures;
 use crate::open_flags::OpenFlags;
 use crate::readahead::Readahead;
-use crate::write_buffer::WriteBuffer;
+use crate::write_buffer::{Pack, WriteBuffer};
 
 /// The number of an open file or directory of this mount.
 pub type Handle = u64;
@@ -82,8 +83,12 @@ pub struct InodeState<Put> {
     pub dirty_since: Option<Instant>,
     /// While dirty: the session that had a lock on the file, and has released it. No other may commit the bytes.
     pub locked_in: Option<SessionId>,
-    /// The uncommitted bytes whose close has returned.
-    pub closed: Option<Closed>,
+    /// The uncommitted bytes that the journal has.
+    pub queued: Option<Queued>,
+    /// The last pack that an entry of the journal has had.
+    pub queued_through: u64,
+    /// Number of pending commits that do not go through the journal.
+    pub direct_commits: u32,
     /// Whether the cluster has refused the creation of the file.
     pub is_lost: bool,
     /// The scope of the queued background commit.
@@ -94,14 +99,28 @@ pub struct InodeState<Put> {
     pub failures: Failures,
 }
 
-/// Bytes whose close has returned. Another mount may take them for old if this one is cut off, so they are committed only over the content
-/// that they were written over.
+/// Bytes that the journal has. After an eviction they are committed only over the content that they were written over.
 #[derive(Clone, Copy, Debug)]
-pub struct Closed {
-    /// The sequence of their last pack.
+pub struct Queued {
+    /// The sequence of their last pack, or [`Queued::UNSEALED`].
     pub through: u64,
+    /// The same for those whose close or append has returned. The programs of the others wait for the result.
+    pub acknowledged: u64,
+    /// The tenure in which the oldest were queued.
+    pub tenure: Tenure,
     /// The version of that content, after the commits of this mount.
     pub content_version: u64,
+    /// Whether the file had a name.
+    pub is_named: bool,
+    /// The size of the file with them.
+    pub size: u64,
+    /// Whether they are all appends.
+    pub are_appends: bool,
+}
+
+impl Queued {
+    /// Stands for the last pack while deferred appends are not sealed yet.
+    pub const UNSEALED: u64 = u64::MAX;
 }
 
 /// The last byte of a file at a version of its content.
@@ -193,9 +212,45 @@ impl<Put> InodeState<Put> {
     /// Like [`InodeState::update_attributes`], after a command of this mount has changed the content.
     pub fn content_committed(&mut self, attributes: &Attributes) {
         self.update_attributes(attributes);
-        if let Some(closed) = &mut self.closed {
-            closed.content_version = attributes.content_version;
+        // A gap means that another session has written, and the queued bytes must not go over that.
+        if let Some(queued) = &mut self.queued
+            && attributes.content_version == queued.content_version + 1
+        {
+            queued.content_version = attributes.content_version;
         }
+    }
+
+    /// Notes that the journal has the bytes up to the pack `through`.
+    pub fn queue(&mut self, tenure: Tenure, through: u64, is_acknowledged: bool, are_appends: bool) {
+        let (committed, size) = (self.committed.as_ref(), self.size());
+        let queued = self.queued.get_or_insert(Queued {
+            through,
+            acknowledged: 0,
+            tenure,
+            content_version: committed.map_or(0, |committed| committed.content_version),
+            is_named: committed.is_some_and(|committed| committed.links > 0),
+            size,
+            are_appends,
+        });
+        (queued.through, queued.size, queued.are_appends) = (through, size, are_appends);
+        if is_acknowledged {
+            queued.acknowledged = through;
+        }
+    }
+
+    /// Whether the close or the append of `pack` has returned.
+    pub fn is_acknowledged(&self, pack: &Pack) -> bool {
+        self.queued
+            .is_some_and(|queued| pack.sequence <= queued.acknowledged)
+    }
+
+    /// Returns the attributes with the size that programs saw when bytes were queued last, whatever others have done since.
+    pub fn queued_attributes(&self) -> Option<Attributes> {
+        let size = self.queued?.size.max(self.buffer.end());
+        Some(Attributes {
+            size,
+            ..self.attributes()?
+        })
     }
 
     /// Notes that a program has set attributes after the uncommitted writes, whose commit must not change them again.
@@ -250,6 +305,8 @@ pub struct OpenFile<Put> {
     /// The page drop that the first request of this handle proves to have happened.
     pub drop_id: Mutex<Option<DropId>>,
     failures_seen: Mutex<u64>,
+    /// The failures that a write through this handle has reported, or that precede its open.
+    failures_seen_by_writes: Mutex<u64>,
 }
 
 impl<Put> OpenFile<Put> {
@@ -261,6 +318,20 @@ impl<Put> OpenFile<Put> {
     pub fn take_failure(&self) -> Result<(), FsError> {
         let mut state = self.node.state.lock();
         state.failures.report(&mut self.failures_seen.lock())
+    }
+
+    /// Reports a failure to a write, so that a program that neither syncs nor closes does not go on while its bytes are dropped.
+    ///
+    /// # Errors
+    /// The last failed commit since the open, once, unless a sync or a close has reported it. The next of those still does.
+    pub fn take_failure_for_write(&self) -> Result<(), FsError> {
+        let failures = self.node.state.lock().failures;
+        let seen = std::mem::replace(&mut *self.failures_seen_by_writes.lock(), failures.count);
+        if seen == failures.count {
+            Ok(())
+        } else {
+            self.failure()
+        }
     }
 
     /// Like [`OpenFile::take_failure`], but leaves the failure unreported.
@@ -352,7 +423,9 @@ impl<Put> OpenFiles<Put> {
                     privileges_sent: Privileges::Keep,
                     dirty_since: None,
                     locked_in: None,
-                    closed: None,
+                    queued: None,
+                    queued_through: 0,
+                    direct_commits: 0,
                     is_lost: false,
                     queued_commit: None,
                     charged_bytes: 0,
@@ -390,10 +463,10 @@ impl<Put> OpenFiles<Put> {
 
     /// Turns a use into a handle.
     pub fn add(&self, node: Arc<SharedInode<Put>>, flags: OpenFlags, drop_id: Option<DropId>) -> Handle {
-        let seen = {
+        let (seen, count) = {
             let mut state = node.state.lock();
             state.page_writers += u32::from(flags.writes_pages());
-            state.failures.seen_by_new_handle()
+            (state.failures.seen_by_new_handle(), state.failures.count)
         };
         let mut tables = self.tables.lock();
         tables.last_handle += 1;
@@ -404,6 +477,7 @@ impl<Put> OpenFiles<Put> {
             readahead: Mutex::default(),
             drop_id: Mutex::new(drop_id),
             failures_seen: Mutex::new(seen),
+            failures_seen_by_writes: Mutex::new(count),
         };
         tables.files.insert(handle, Arc::new(file));
         handle
@@ -497,56 +571,4 @@ fn remove_entry_if_idle<Put>(tables: &mut Tables<Put>, inode: InodeNumber) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn files_with_a_failure(inode: InodeNumber) -> OpenFiles<()> {
-        let files = OpenFiles::default();
-        let node = files.acquire(inode);
-        node.state.lock().failures.record(FsError::NoSpace);
-        files.release(&node);
-        assert!(files.is_empty());
-        files
-    }
-
-    fn open(files: &OpenFiles<()>, inode: InodeNumber) -> Arc<OpenFile<()>> {
-        let handle = files.add(files.acquire(inode), OpenFlags::from(libc::O_RDWR), None);
-        files.get(handle).unwrap()
-    }
-
-    #[test]
-    fn an_unreported_failure_is_reported_to_the_next_handles() {
-        let files = files_with_a_failure(InodeNumber(7));
-        let (first, second) = (open(&files, InodeNumber(7)), open(&files, InodeNumber(7)));
-        assert_eq!(first.take_failure(), Err(FsError::NoSpace));
-        assert_eq!(first.take_failure(), Ok(()));
-        assert_eq!(
-            second.take_failure(),
-            Err(FsError::NoSpace),
-            "it was open before the failure was reported"
-        );
-        assert_eq!(open(&files, InodeNumber(7)).take_failure(), Ok(()));
-        assert_eq!(
-            open(&files, InodeNumber(8)).take_failure(),
-            Ok(()),
-            "another file"
-        );
-    }
-
-    #[test]
-    fn unreported_failures_are_bounded() {
-        let files = files_with_a_failure(InodeNumber(1));
-        for inode in 2..=UNREPORTED_FILES_MAX as u64 + 1 {
-            let node = files.acquire(InodeNumber(inode));
-            node.state.lock().failures.record(FsError::Io);
-            files.release(&node);
-        }
-        assert_eq!(files.tables.lock().unreported.len(), UNREPORTED_FILES_MAX);
-        assert_eq!(
-            open(&files, InodeNumber(1)).take_failure(),
-            Ok(()),
-            "the oldest is dropped"
-        );
-        assert_eq!(open(&files, InodeNumber(2)).take_failure(), Err(FsError::Io));
-    }
-}
+mod tests;

@@ -1,54 +1,70 @@
-//! The journal: what programs of this mount have seen, and the cluster has not.
+//! The journal, or write-back queue: changes that programs of this mount have seen, and the cluster has not.
 //!
 //! A call runs its operation on what the mount knows (`prediction`), appends it, and answers from there. Entries are changes of
-//! names and attributes, and the sealed bytes of closed files. They are committed in order, many in one command (`commits`).
-//! [`Durability`](crate::Durability) decides only which calls may return before that (`holding`).
+//! names and attributes (`holding`), and the sealed bytes of closed files (`content`). They are committed in order, many in one command
+//! (`commits`). [`Durability`](crate::Durability) decides only which calls may return before that.
 //!
 //! Invariants:
 //! - An entry changes only what is this mount's own: what it has a write lease on, or has created since the last recall. So a
 //!   commit waits for no other journal, and whoever asks for any of it recalls a lease first.
 //! - Each recall commits all entries that were made before it, whatever it names.
+//! - The journal holds no more than the leases allow, and no more than the mount commits in about a second (`drain_limit`).
 //! - What [`LeaseView`] keeps of an inode is the state of the cluster with all entries, or nothing.
-//! - A crash leaves a prefix of the entries. One that the cluster refuses is reported, and does not hold up the later ones.
+//! - A crash leaves a prefix of the entries.
+//! - No entry is dropped. Without space it stays, and so do the later ones. If the cluster rejects it, which takes an eviction, its
+//!   data is saved and the later entries destroy nothing (`rejection`).
 //!
 //! This file is pure, and does not know what the content of an entry is.
 
 mod commits;
+mod content;
+mod drain_limit;
 mod holding;
 mod numbers;
 mod prediction;
+mod recovery;
+mod rejection;
+mod removing;
+mod reports;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
-use quorumfs_proto::{InodeNumber, Name, Operation, Query, Timestamp};
+use quorumfs_proto::lease::Allowance;
+use quorumfs_proto::{InodeNumber, Name, Operation, Outcome, Query, Timestamp};
 
 pub(crate) use self::commits::{Commits, Entries, Holder};
-pub(crate) use self::holding::Waiting;
+pub(crate) use self::content::Waiting;
 pub(crate) use self::numbers::Numbers;
 use crate::caches::lease_view::LeaseView;
 use crate::counted::Counted;
 
-/// Most entries: beyond it a call waits until all are committed. Some tens of milliseconds of work.
-const ENTRIES_MAX: usize = 2048;
+/// The innermost directory whose quota counts an inode; `None` outside all quotas.
+type Quota = Option<InodeNumber>;
 
 /// A change of names or attributes.
 #[derive(Debug)]
 struct Change {
-    /// [`Operation::HeldBack`], and the operation.
+    /// The statement that the operation was deferred, and the operation.
     operations: [Operation; 2],
     inodes: Vec<InodeNumber>,
     names: Vec<(InodeNumber, Name)>,
-    created: Option<InodeNumber>,
+    /// The inode that it creates, moves, links, removes or changes.
+    subject: InodeNumber,
+    /// The new inode.
+    created: Option<(InodeNumber, Quota)>,
+    /// The inode that it removes or replaces.
+    removed: Option<InodeNumber>,
+    /// The files that it removes, replaces or moves, with their content versions.
+    versions: Vec<(InodeNumber, u64)>,
 }
 
 /// Something to commit.
 #[derive(Clone, Debug)]
 enum Entry<File> {
     Change(Arc<Change>),
-    /// The bytes of a file, up to the pack `last`.
+    /// The bytes of a file, up to the pack `last`. `bytes` counts those that no earlier entry has.
     Content {
         file: File,
         last: u64,
@@ -72,10 +88,18 @@ pub(crate) struct Journal<File> {
     inodes: Counted<InodeNumber>,
     names: Counted<(InodeNumber, Name)>,
     /// With the number of the creation.
-    created: HashMap<InodeNumber, u64>,
+    created: HashMap<InodeNumber, (u64, Quota)>,
     /// The same for new files until their first close, also after the commit of their creation.
-    unclosed: HashMap<InodeNumber, u64>,
+    unclosed: HashMap<InodeNumber, (u64, Quota)>,
+    /// The content versions that files with a deferred removal or rename have if no other session has written to them.
+    versions: HashMap<InodeNumber, u64>,
+    /// Files with deferred appends that are not entries yet, with their bytes. One entry for each append would make a chunk of each
+    /// line of a log.
+    appending: HashMap<InodeNumber, (File, u64)>,
+    /// Bytes of the entries and of the deferred appends.
     content_bytes: u64,
+    /// When a program last removed a name, deferred or not.
+    removed_at: Option<Instant>,
     /// The time of the last change.
     last_at: Timestamp,
     /// [`LeaseView::clears`] when the last entry was made: after another one the leases may have lapsed.
@@ -96,7 +120,10 @@ impl<File> Default for Journal<File> {
             names: Counted::default(),
             created: HashMap::new(),
             unclosed: HashMap::new(),
+            versions: HashMap::new(),
+            appending: HashMap::new(),
             content_bytes: 0,
+            removed_at: None,
             last_at: Timestamp::default(),
             clears: 0,
             closed_until: None,
@@ -121,13 +148,13 @@ impl<File> Journal<File> {
 
     /// Whether no other session can know of `inode`.
     pub(crate) fn is_private(&self, inode: InodeNumber) -> bool {
-        let number = self.created.get(&inode).or_else(|| self.unclosed.get(&inode));
-        number.is_some_and(|number| *number > self.exposed)
+        self.quota_of_private(inode).is_some()
     }
 
-    /// Notes that others may get to know all that was created so far.
-    fn expose(&mut self) {
-        self.exposed = self.last();
+    /// Returns the quota of `inode`, if no other session can know of it.
+    fn quota_of_private(&self, inode: InodeNumber) -> Option<Quota> {
+        let (number, quota) = self.created.get(&inode).or_else(|| self.unclosed.get(&inode))?;
+        (*number > self.exposed).then_some(*quota)
     }
 
     /// Notes that a file was closed.
@@ -135,29 +162,73 @@ impl<File> Journal<File> {
         self.unclosed.remove(&inode);
     }
 
-    /// Whether an entry with so many bytes may be appended that was decided on `view`.
-    fn accepts(&mut self, view: &LeaseView, bytes: u64) -> bool {
+    /// Whether something may be deferred that was decided on `view` and adds `growth`. The journal may have `entries_max` entries, and
+    /// grow the filesystem by `allowance`.
+    fn accepts(
+        &mut self,
+        view: &LeaseView,
+        growth: Allowance,
+        (allowance, entries_max): (Allowance, usize),
+    ) -> bool {
         if self.clears != view.clears() {
-            self.expose();
+            self.exposed = self.last();
         }
-        (self.is_empty() || self.clears == view.clears())
-            && self.entries.len() < ENTRIES_MAX
-            && self.content_bytes + bytes <= JOURNAL_BYTES_MAX
+        let queued = Allowance {
+            bytes: self.content_bytes,
+            inodes: self.created.len() as u64,
+        };
+        ((self.is_empty() && self.appending.is_empty()) || self.clears == view.clears())
+            && self.entries.len() < entries_max
+            && allowance.covers(queued.with(growth, u64::saturating_add))
             && self.closed_until.is_none_or(|until| until <= Instant::now())
     }
 
-    fn append(&mut self, view: &LeaseView, entry: Entry<File>) {
+    fn append(&mut self, entry: Entry<File>) {
         match &entry {
             Entry::Change(change) => {
                 self.inodes.add(change.inodes.iter().copied());
                 self.names.add(change.names.iter().cloned());
                 let number = self.last() + 1;
-                self.created.extend(change.created.map(|inode| (inode, number)));
+                self.created
+                    .extend(change.created.map(|(inode, quota)| (inode, (number, quota))));
+                for (inode, version) in &change.versions {
+                    self.versions.entry(*inode).or_insert(*version);
+                }
             }
             Entry::Content { bytes, .. } => self.content_bytes += bytes,
         }
-        self.clears = view.clears();
         self.entries.push_back((Instant::now(), entry));
+    }
+
+    /// Forgets that a file has deferred appends without an entry, and returns it.
+    fn take_appending(&mut self, inode: InodeNumber) -> Option<File> {
+        let (file, bytes) = self.appending.remove(&inode)?;
+        self.content_bytes -= bytes;
+        Some(file)
+    }
+
+    /// Returns the operations with which `change` is sent.
+    fn operations_of(&self, change: &Change) -> [Operation; 2] {
+        let mut operations = change.operations.clone();
+        if let Operation::DeferredRemoval { seen, .. } = &mut operations[0] {
+            for seen in seen {
+                seen.content_version = *self.versions.get(&seen.inode).unwrap_or(&seen.content_version);
+            }
+        }
+        operations
+    }
+
+    /// Notes the `outcome` of a command of this mount that has changed the content of the files `written`, once for each mention.
+    pub(crate) fn content_changed(&mut self, written: &[InodeNumber], outcome: &Outcome) {
+        for inode in written {
+            if let Some(expected) = self.versions.get_mut(inode)
+                && let Some(after) = outcome.attributes_of(*inode)
+                && after.content_version
+                    <= *expected + written.iter().filter(|other| *other == inode).count() as u64
+            {
+                *expected = after.content_version.max(*expected);
+            }
+        }
     }
 
     /// Forgets the entries up to the number `through`: the cluster has decided them.
@@ -170,7 +241,12 @@ impl<File> Journal<File> {
                 Entry::Change(change) => {
                     self.inodes.subtract(&change.inodes);
                     self.names.subtract(&change.names);
-                    change.created.and_then(|inode| self.created.remove(&inode));
+                    change.created.and_then(|(inode, _)| self.created.remove(&inode));
+                    if !self.versions.is_empty() {
+                        for inode in change.inodes.iter().filter(|inode| !self.inodes.contains(inode)) {
+                            self.versions.remove(inode);
+                        }
+                    }
                 }
                 Entry::Content { bytes, .. } => self.content_bytes -= bytes,
             }
@@ -180,9 +256,15 @@ impl<File> Journal<File> {
     /// Whether an answer of the cluster to `query` may lack entries. That of a name that `view` does not know may also lack those of
     /// the inode that it finds.
     pub(crate) fn concerns(&self, view: &LeaseView, query: &Query) -> bool {
+        !self.is_empty()
+            && (self.clears != view.clears()
+                || self.changes_answer(view, query)
+                || (query.subject().is_none() && !matches!(query, Query::Locks { .. })))
+    }
+
+    /// Whether an entry changes the very name or inode that `query` asks about.
+    pub(crate) fn changes_answer(&self, view: &LeaseView, query: &Query) -> bool {
         match query {
-            _ if self.is_empty() => false,
-            _ if self.clears != view.clears() => true,
             Query::Lookup { parent, name } => {
                 self.created.contains_key(parent)
                     || self.names.contains(&(*parent, name.clone()))
@@ -191,7 +273,7 @@ impl<File> Journal<File> {
                         .is_some_and(|inode| self.changes(inode))
             }
             Query::Locks { inode } => self.changes(*inode),
-            _ => query.subject().is_none_or(|inode| self.changes(inode)),
+            _ => query.subject().is_some_and(|inode| self.changes(inode)),
         }
     }
 }

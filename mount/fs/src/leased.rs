@@ -21,7 +21,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture, join};
 use parking_lot::Mutex;
 use quorumfs_client::{LeaseHolder, take_answer};
 use quorumfs_proto::lease::RecalledInode;
@@ -97,17 +97,26 @@ impl<C: Cluster> LeaseHolder for Holder<C> {
         let Some(filesystem) = self.0.upgrade() else {
             return std::future::ready(Vec::new()).boxed();
         };
-        let mut released = filesystem.leased.lock().view.recall(index, recalled);
-        match filesystem.edge.get() {
-            Some(edge) => edge
-                .recall(index, recalled)
-                .map(move |forgotten| {
-                    released.retain(|inode| forgotten.contains(inode));
-                    released
-                })
-                .boxed(),
-            None => std::future::ready(released).boxed(),
-        }
+        let (mut released, is_deferred) = {
+            let leased = &mut *filesystem.leased.lock();
+            let is_deferred = recalled
+                .iter()
+                .any(|recalled| leased.journal.changes(recalled.inode));
+            (leased.view.recall(index, recalled), is_deferred)
+        };
+        // A deferred removal needs no write lease on its file. No other session may get one before it is committed, or the two journals
+        // could wait for each other.
+        let committed = OptionFuture::from(is_deferred.then(|| filesystem.drain_journal()));
+        let forgotten = OptionFuture::from(filesystem.edge.get().map(|edge| edge.recall(index, recalled)));
+        let both = join(forgotten, committed).map(move |(forgotten, _)| {
+            released.retain(|inode| {
+                forgotten
+                    .as_ref()
+                    .is_none_or(|forgotten| forgotten.contains(inode))
+            });
+            released
+        });
+        both.boxed()
     }
 
     fn forget_all(&self) -> BoxFuture<'static, bool> {
@@ -190,6 +199,7 @@ impl<C: Cluster> Filesystem<C> {
         let leased = &mut *self.leased.lock();
         let lease = decided.lease.filter(|_| undecided == Some(leased.undecided));
         leased.journal.forget(through);
+        leased.journal.content_changed(&effects.written, &outcome);
         // The outcome lacks the later entries. What the cache has with them stays true, unless more than entries has changed it.
         let later = outcome
             .touched
@@ -223,7 +233,14 @@ impl<C: Cluster> Filesystem<C> {
 
     pub(crate) async fn query(&self, query: Query) -> Result<Answer, FsError> {
         match self.cached_answer(&query) {
-            Some(known) => known,
+            Some(known) => {
+                if let (Query::ReadDirectory { inode, after: 0, .. }, Ok(Answer::Entries(page))) =
+                    (&query, &known)
+                {
+                    Box::pin(self.lease_for_removals(*inode, page)).await;
+                }
+                known
+            }
             // Boxed, so that an answer from memory does not move it.
             None => Box::pin(self.query_cluster(query)).await,
         }
@@ -234,7 +251,9 @@ impl<C: Cluster> Filesystem<C> {
         let mut leased = self.leased.lock();
         // Others cannot see an inode on which this session has a write lease, or that only this session knows.
         let is_own = || match query {
-            Query::Attributes { inode } => leased.journal.is_private(*inode) || self.cluster.writes(*inode),
+            Query::Attributes { inode } => {
+                leased.journal.is_private(*inode) || self.cluster.write_lease(*inode).is_some()
+            }
             _ => false,
         };
         match leased.changing.concerns(query) && !is_own() {
@@ -249,7 +268,13 @@ impl<C: Cluster> Filesystem<C> {
             leased.journal.concerns(&leased.view, &query)
         };
         if is_concerned {
-            self.commit_journal().await?;
+            if let Err(error) = self.commit_journal().await {
+                let leased = self.leased.lock();
+                // While the journal waits for space, all that it does not change can still be read.
+                if error != FsError::NoSpace || leased.journal.changes_answer(&leased.view, &query) {
+                    return Err(error);
+                }
+            }
             if let Some(known) = self.cached_answer(&query) {
                 return known;
             }

@@ -52,6 +52,7 @@ mod read;
 pub mod readahead;
 mod recent_lookups;
 mod seek;
+mod send;
 mod snapshots;
 mod together;
 mod unlinked;
@@ -180,7 +181,7 @@ pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
     leased: Mutex<Leased<C>>,
     /// Makes the kernel forget what is recalled.
     edge: OnceLock<Box<dyn LeaseHolder>>,
-    commits: Commits<Put<C>>,
+    commits: Commits,
     chunks: ChunkCache,
     page_versions: PageVersions,
     page_cache: OnceLock<Arc<dyn PageCache>>,
@@ -282,7 +283,7 @@ impl<C: Cluster> Filesystem<C> {
         let committed = self.commit_all().await;
         self.commit_access_times(true).await;
         self.release_unlinked().await;
-        committed.and(self.take_refusal())
+        committed.and(self.report_to_unmount())
     }
 
     /// Commits all changes and written bytes, and returns the first failure. Programs are still told of theirs.

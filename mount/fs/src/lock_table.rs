@@ -151,6 +151,11 @@ impl LockTable {
                 .is_some_and(|(_, taken_in)| *taken_in != session())
     }
 
+    /// Whether a program of this mount may have a lock on the file.
+    pub fn is_locked(&self, inode: InodeNumber) -> bool {
+        self.handles.lock().values().any(|(locked, _)| *locked == inode)
+    }
+
     /// Like [`LockTable::has_lost`], for any handle of the file.
     pub fn has_lost_on(&self, inode: InodeNumber, session: impl FnOnce() -> SessionId) -> bool {
         let handles = self.handles.lock();

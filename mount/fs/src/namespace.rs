@@ -36,7 +36,8 @@ impl<C: Cluster> Filesystem<C> {
                 let attributes = {
                     // Must live until the inode is recorded; before that, its use here is not reported.
                     let _pending = self.unlinked.begin_call();
-                    let attributes = self.find_name(parent, name).await?;
+                    let attributes = self.find_name(parent, name.clone()).await?;
+                    self.commits.file_names.note(&attributes, parent, &name);
                     self.recent_lookups.add(attributes.inode);
                     attributes
                 };
@@ -193,7 +194,7 @@ impl<C: Cluster> Filesystem<C> {
                 from_parent: Target::Inode(from_parent),
                 from_name,
                 to_parent: Target::Inode(to_parent),
-                to_name,
+                to_name: to_name.clone(),
                 mode,
                 held: Held::Open,
             })
@@ -201,6 +202,9 @@ impl<C: Cluster> Filesystem<C> {
         let Some(OperationResult::Renamed { inode, other }) = outcome.results.first() else {
             return Ok(MovedDirectories::default());
         };
+        if let Some(moved) = outcome.attributes_of(*inode) {
+            self.commits.file_names.note(moved, to_parent, &to_name);
+        }
         if let Some(other) = other
             && mode != RenameMode::Exchange
             && outcome
@@ -233,14 +237,19 @@ impl<C: Cluster> Filesystem<C> {
             // The rename reports the error.
             Err(_) => None,
         };
-        match node.filter(|node| !self.hold_back_content(node)) {
-            Some(node) => self.commit_before_change(&node).await,
-            None => Ok(()),
+        let Some(node) = node else {
+            return Ok(());
+        };
+        if !self.hold_back_content(&node) {
+            self.commit_before_change(&node).await?;
         }
+        // A file that has lost bytes must not replace a good one before its program has heard of that.
+        node.state.lock().failures.unreported()
     }
 
     /// Records the inode whose last name was removed, if any.
     fn record_removal(&self, outcome: &Outcome) {
+        self.note_removal();
         if let Some(OperationResult::Removed { inode, last: true }) = outcome.results.first() {
             self.record_unlinked(*inode);
         }

@@ -192,7 +192,7 @@ impl<C: Cluster> Filesystem<C> {
         let lists = self.inherit_permissions(parent, &mut inode, new.umask).await?;
         let create = Operation::Create {
             parent: Target::Inode(parent),
-            name: entry_name,
+            name: entry_name.clone(),
             inode,
             existing: IfExists::Refuse,
         };
@@ -218,6 +218,7 @@ impl<C: Cluster> Filesystem<C> {
         let (attributes, _) = entry_of(&made?)?;
         // The kernel may keep the name, and open the file by it later.
         self.recent_lookups.add(attributes.inode);
+        self.commits.file_names.note(&attributes, parent, &entry_name);
         let opened = self.open_created(&attributes, flags);
         Ok((attributes, opened))
     }
@@ -267,7 +268,9 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.file_of_request(handle)?;
         let committed = self.commit(&file.node, Scope::Everything).await;
-        file.take_failure().and(committed).and(self.take_refusal())
+        file.take_failure()
+            .and(committed)
+            .and(self.report_to_sync(file.node.inode))
     }
 
     /// Ends a handle, after its last descriptor is closed. Its locks count no more when this function returns, before the
@@ -312,12 +315,9 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns when the names in this directory are durable, and with `durability=fsync` all other changes.
     ///
     /// # Errors
-    /// Why one of them did not take effect.
+    /// Why they are not durable; [`FsError::Io`] if a deferred change in this directory was rejected.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
-        if self.options.durability == Durability::Close {
-            let _told_by_its_file = self.take_any_refusal();
-        }
         self.make_way_for(inode).await?;
-        self.take_any_refusal()
+        self.report_to_sync(inode)
     }
 }

@@ -167,6 +167,8 @@ impl<C: Cluster> Filesystem<C> {
         // First, so that outcomes recorded just before are seen below.
         let mut unaffected = self.unlinked.pending.lock().unaffected(inodes);
         unaffected.retain(|inode| !self.unlinked.holds(*inode));
+        // If a deferred link or rename of it comes too late, its data must still be there to be saved.
+        unaffected.retain(|inode| !self.leased.lock().journal.changes(*inode));
         let not_held = self.revoke_closed(&self.recent_lookups.not_recent(&unaffected));
         // The others are released as soon as possible, not at the cluster's next question.
         let free: HashSet<InodeNumber> = not_held.iter().copied().collect();

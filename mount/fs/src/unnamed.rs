@@ -18,8 +18,8 @@ use quorumfs_proto::{
     Attributes, Command, FsError, InodeNumber, Name, Operation, OperationResult, Sha256, Timestamp, XattrName,
 };
 
-use super::commit::{ChunkRetries, name_chunks};
 use super::namespace::entry_of;
+use super::send::{ChunkRetries, name_chunks};
 use super::{Cluster, Filesystem, FreshContent, Handle, NewFile, OpenFlags};
 use crate::commit_lock::lock_after_append;
 use crate::handles::Scope;

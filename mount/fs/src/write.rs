@@ -18,7 +18,7 @@ use quorumfs_proto::limits::FILE_BYTES_MAX;
 
 use super::{Cluster, Filesystem, Handle, OpenInode, Order, Put};
 use crate::caches::page_tail::PageWrite;
-use crate::handles::{OpenFile, Scope};
+use crate::handles::{InodeState, OpenFile, Queued, Scope};
 use crate::interrupt::interruptible;
 use crate::write_buffer::Due;
 
@@ -38,11 +38,11 @@ pub enum WritePosition {
 
 impl<C: Cluster> Filesystem<C> {
     /// Writes `data` and returns its length. An append is committed when this returns, each MiB in one command, unless
-    /// it may be the first part of a longer one, and so is a write with O_DIRECT.
+    /// it is deferred or may be the first part of a longer one, and so is a write with O_DIRECT.
     ///
     /// # Errors
     /// [`FsError::ReadOnly`]; [`FsError::Stale`] if there is no such handle; [`FsError::NotPermitted`] if it is not
-    /// open for writing; [`FsError::FileTooLarge`].
+    /// open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier writes.
     pub async fn write(
         self: &Arc<Self>,
         handle: Handle,
@@ -67,7 +67,16 @@ impl<C: Cluster> Filesystem<C> {
         if length == 0 {
             return Ok(0);
         }
+        file.take_failure_for_write()?;
+        if self.commits.is_stalled() {
+            return Err(FsError::NoSpace);
+        }
+        // Only a handle that bypasses the kernel's pages may defer: the kernel puts the bytes of others where it believes the end to be.
+        let may_defer = file.flags.append && !file.flags.direct;
         match position {
+            WritePosition::End { .. } if may_defer && self.defer_append(&file.node, &data, privileges) => {
+                self.page_versions.forget(file.node.inode);
+            }
             WritePosition::End { more_bytes, .. } => {
                 Box::pin(self.append(&file.node, data, privileges, more_bytes)).await?;
             }
@@ -164,19 +173,19 @@ impl<C: Cluster> Filesystem<C> {
         .await?;
         let due = {
             let mut state = node.state.lock();
+            if state
+                .queued
+                .is_some_and(|queued| queued.through == Queued::UNSEALED)
+            {
+                // The journal has admitted the appends before this write, and not the write.
+                self.seal_locked(node, &mut state);
+            }
             if let Some(sent) = page_write {
                 let size = state.size();
                 let end = offset + data.len() as u64;
                 state.tail.record_write(size, offset, end, sent);
             }
-            let full = state.buffer.write(offset, data);
-            state.mtime = Some(self.cluster.now());
-            state.dirty_since.get_or_insert_with(Instant::now);
-            if privileges == Privileges::Drop {
-                state.privileges = Privileges::Drop;
-            }
-            self.start_puts(node.inode, &mut state, &full);
-            self.dirty.update(node, &mut state);
+            self.add_to_buffer(node, &mut state, offset, data, privileges);
             state.buffer.due()
         };
         match due {
@@ -185,6 +194,25 @@ impl<C: Cluster> Filesystem<C> {
             Due::Everything => self.commit_in_background(node, Scope::Everything),
         }
         Ok(())
+    }
+
+    /// Writes `data` to the buffer of `node`, whose locked state is `state`, and starts the puts of full chunks.
+    pub(super) fn add_to_buffer(
+        &self,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        offset: u64,
+        data: Bytes,
+        privileges: Privileges,
+    ) {
+        let full = state.buffer.write(offset, data);
+        state.mtime = Some(self.cluster.now());
+        state.dirty_since.get_or_insert_with(Instant::now);
+        if privileges == Privileges::Drop {
+            state.privileges = Privileges::Drop;
+        }
+        self.start_puts(node.inode, state, &full);
+        self.dirty.update(node, state);
     }
 
     /// Starts commits of all dirty files, to make room.

@@ -95,6 +95,16 @@ impl Pack {
         })
     }
 
+    /// Returns the parts of the file that the pack has.
+    pub fn parts(&self) -> impl Iterator<Item = DirtyPart> + '_ {
+        self.ranges.iter().map(|range| DirtyPart {
+            offset: range.file_offset,
+            bytes: self
+                .payload
+                .slice(range.pack_offset as usize..(range.pack_offset + range.length) as usize),
+        })
+    }
+
     fn footprint_bytes(&self) -> u64 {
         self.payload.len() as u64 + self.ranges.len() as u64 * RANGE_OVERHEAD_BYTES
     }
@@ -145,12 +155,28 @@ impl WriteBuffer {
 
     /// Uncommitted bytes; bytes written again while their pack is sealed count twice.
     pub fn bytes(&self) -> u64 {
-        self.active_bytes
-            + self
-                .sealed
-                .iter()
-                .map(|pack| pack.payload.len() as u64)
-                .sum::<u64>()
+        self.bytes_after(0)
+    }
+
+    /// Like [`WriteBuffer::bytes`], without the packs up to `sequence`.
+    pub fn bytes_after(&self, sequence: u64) -> u64 {
+        let later = self
+            .sealed
+            .iter()
+            .rev()
+            .take_while(|pack| pack.sequence > sequence);
+        self.active_bytes + later.map(|pack| pack.payload.len() as u64).sum::<u64>()
+    }
+
+    /// Whether all uncommitted bytes are in packs.
+    pub fn is_sealed(&self) -> bool {
+        self.active.is_empty()
+    }
+
+    /// Returns the packs up to `sequence`, oldest first.
+    pub fn packs_through(&self, sequence: u64) -> Vec<Arc<Pack>> {
+        let packs = self.sealed.iter().take_while(|pack| pack.sequence <= sequence);
+        packs.cloned().collect()
     }
 
     /// The end of the last uncommitted byte; 0 if there is none.

@@ -198,10 +198,12 @@ pub fn answer_entries(
                     let keep = keep_attributes.min(keep_name);
                     (attr, if item.is_newest { keep } else { Duration::ZERO })
                 }
-                // "." and "..": the kernel uses only their number and kind.
                 None => {
-                    let number = view.inodes.to_kernel(item.inode);
-                    (convert::bare_attr(number, item.kind), Duration::ZERO)
+                    let mut attr = convert::bare_attr(view.inodes.to_kernel(item.inode), item.kind);
+                    // The kernel lists an entry with an impossible size, and keeps nothing of it. The protocol's own way, a node
+                    // id of 0, is closed: fuser would send it as the inode number too, and the C library skips such entries.
+                    attr.size = u64::MAX;
+                    (attr, Duration::ZERO)
                 }
             };
             if reply.add(attr.ino, offset, name, &keep, &attr, GENERATION) {

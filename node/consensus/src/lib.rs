@@ -556,6 +556,7 @@ fn takes_space(command: &LogCommand) -> bool {
         LogBody::Rewrite { .. } => true,
         LogBody::OpenSession { .. }
         | LogBody::EndSession { .. }
+        | LogBody::WriteLeases { .. }
         | LogBody::ForgetSession { .. }
         | LogBody::ReclaimUnlinked { .. }
         | LogBody::Refuse { .. }

@@ -158,6 +158,29 @@ pub enum LogBody {
         /// The rows, from [`super::View::garbage`].
         rows: Vec<Bytes>,
     },
+    /// Changes the record of a session's write leases. Has no effect on a session that has ended.
+    WriteLeases {
+        /// The holder.
+        session: SessionId,
+        /// The change.
+        change: LeaseRecordChange,
+    },
+}
+
+/// A change of the recorded write leases of a session. The order of the variants is part of the encoding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseRecordChange {
+    /// Adds these inodes. The result is an outcome without results, which tells the log index.
+    Add(Vec<InodeNumber>),
+    /// Replaces everything that was recorded up to a log index.
+    Retain {
+        /// The log index.
+        through: u64,
+        /// The inodes that the session still holds.
+        inodes: Vec<InodeNumber>,
+    },
+    /// Removes all, and begins the next [`quorumfs_proto::lease::Tenure`] of the session.
+    Evict,
 }
 
 /// A session's answer about inodes that lost their last name in a range of the log: those it holds.
@@ -274,6 +297,7 @@ impl fmt::Display for LogCommand {
             LogBody::CountForQuotas { .. } => f.write_str("count for quotas"),
             LogBody::Snapshot(action) => write!(f, "snapshots: {action:?}"),
             LogBody::PruneHistory { rows } => write!(f, "prune the history of {} rows", rows.len()),
+            LogBody::WriteLeases { session, .. } => write!(f, "record the write leases of session {session}"),
             LogBody::SetToken { id, token: None } => write!(f, "remove token {:016x}", id.0),
             LogBody::SetToken { id, .. } => write!(f, "set token {:016x}", id.0),
         }

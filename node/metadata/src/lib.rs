@@ -56,13 +56,15 @@ mod unlinked;
 mod usage;
 mod versions;
 mod view;
+mod write_leases;
 
 #[cfg(test)]
 mod tests;
 
 pub use check::{CheckCursor, Checked};
 pub use command::{
-    Applied, ApplyResult, Crowded, Effects, InlineChunk, LogBody, LogCommand, SessionKey, UnlinkedAnswer,
+    Applied, ApplyResult, Crowded, Effects, InlineChunk, LeaseRecordChange, LogBody, LogCommand, SessionKey,
+    UnlinkedAnswer,
 };
 pub use fault::{Failure, StorageFault};
 pub use fragments::{Run, RunTerms, Runs};
@@ -78,6 +80,7 @@ pub use tokens::{Token, TokenId, TokenScope};
 pub use unlinked::{Freeing, UnlinkedPage};
 pub use usage::{CountedTrees, Usage};
 pub use view::View;
+pub use write_leases::RecordedLeases;
 
 #[doc = include_str!("../FORMAT.md")]
 pub mod format {}

@@ -37,6 +37,7 @@ impl View {
             | Query::Quotas { .. }
             | Query::PathLocks { .. }
             | Query::Durability
+            | Query::WriteBack
             | Query::Space => false,
         }
     }

@@ -19,6 +19,7 @@ use super::tokens::{Token, TokenId};
 mod past;
 mod records;
 mod versions;
+mod write_leases;
 
 pub(super) use past::{History, HistoryKey, SnapshotCounter, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
@@ -28,6 +29,7 @@ pub(super) use records::{
 };
 pub use versions::Record;
 pub(super) use versions::{decode, encode};
+pub(super) use write_leases::WriteLeases;
 
 /// The version of the tables as a whole; stored in the first row of `meta`.
 pub(super) const FORMAT: u32 = 2;
@@ -67,10 +69,12 @@ pub(super) enum Table {
     PathLocks = 25,
     Snapshots = 26,
     History = 27,
+    WriteLeases = 28,
+    Evictions = 29,
 }
 
 impl Table {
-    pub(super) const COUNT: usize = 28;
+    pub(super) const COUNT: usize = 30;
     pub(super) const ALL: [Table; Table::COUNT] = [
         Table::Meta,
         Table::Inodes,
@@ -100,6 +104,8 @@ impl Table {
         Table::PathLocks,
         Table::Snapshots,
         Table::History,
+        Table::WriteLeases,
+        Table::Evictions,
     ];
 
     pub(super) fn number(self) -> u8 {
@@ -140,6 +146,8 @@ impl Table {
             Table::PathLocks => "path_locks",
             Table::Snapshots => "snapshots",
             Table::History => "history",
+            Table::WriteLeases => "write_leases",
+            Table::Evictions => "evictions",
         })
     }
 }
@@ -284,6 +292,12 @@ row_of_meta!(
     DefaultDurability,
     b"durability",
     quorumfs_proto::Durability
+);
+row_of_meta!(
+    /// The settings for deferred changes. Absent in an upgraded cluster that has not changed them.
+    WriteBack,
+    b"write_back",
+    quorumfs_proto::durability::WriteBackSettings
 );
 row_of_meta!(
     /// Bytes set aside in all files: extents without content. Absent if there never were any.
@@ -433,6 +447,13 @@ rows_by_number!(
 rows_by_number!(
     /// How long living sessions were silent when a leader last looked, in milliseconds.
     Silences,
+    SessionId,
+    u64
+);
+
+rows_by_number!(
+    /// How often living sessions were evicted.
+    Evictions,
     SessionId,
     u64
 );

@@ -79,6 +79,7 @@ impl View {
             Query::PathLocks { path } => Ok(Answer::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.answer_past(query),
             Query::Durability => Ok(Answer::Durability(self.durability()?)),
+            Query::WriteBack => Ok(Answer::WriteBack(self.write_back()?)),
         }
     }
 

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use quorumfs_proto::InodeNumber;
+use quorumfs_proto::lease::{WriteLease, WriteTerms};
 
 use crate::{Map, Time};
 
@@ -85,61 +86,78 @@ impl SessionLease {
     }
 }
 
-/// Inodes that were not written for this time are given up with the next recall.
-const IDLE: Duration = Duration::from_millis(500);
-/// Most write leases of a session; beyond it the idle ones are forgotten.
-const WRITES_MAX: usize = 16 << 10;
+/// A write lease that was not used for this time is returned when the leader asks.
+const IDLE: Duration = Duration::from_millis(600);
 
-/// The write leases of a session: the inodes whose changes it may hold back.
+/// The write leases of a session: the inodes whose changes it may defer. The leader bounds their number.
+///
+/// They can be used only while the read lease is held under which they were granted. So a mount that has lost contact stops deferring
+/// long before it can be evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "comparable", derive(Hash))]
 pub struct WriteLeases {
     /// The number of the session's lease under which they were granted.
     lease: u64,
     /// With the time of their last use.
-    inodes: Map<InodeNumber, Time>,
+    inodes: Map<InodeNumber, (WriteLease, Time)>,
+    terms: Option<WriteTerms>,
     /// A grant that is older than the last recall is void: the two may arrive in any order.
     next_recall_min: u64,
 }
 
 impl WriteLeases {
     /// Takes what the leader granted together with the lease of this number.
-    pub fn granted(&mut self, lease: u64, inodes: &[u64], next_recall: u64, now: Time) {
-        if inodes.is_empty() || next_recall < self.next_recall_min || lease < self.lease {
+    pub fn granted(
+        &mut self,
+        lease: u64,
+        (granted, mut terms): (&[WriteLease], WriteTerms),
+        next_recall: u64,
+        now: Time,
+    ) {
+        if granted.is_empty() || next_recall < self.next_recall_min || lease < self.lease {
             return;
         }
-        if lease > self.lease {
-            self.lease = lease;
-            self.inodes.clear();
+        match self.terms {
+            // Responses may overtake each other, so the allowance grows only when no earlier lease is left.
+            Some(before)
+                if lease == self.lease && before.tenure == terms.tenure && !self.inodes.is_empty() =>
+            {
+                terms.allowance = terms.allowance.with(before.allowance, u64::min);
+            }
+            _ => self.inodes.clear(),
         }
-        if self.inodes.len() >= WRITES_MAX {
-            self.inodes.retain(|_, used| now < *used + IDLE);
-        }
-        let granted = inodes.iter().map(|inode| (InodeNumber(*inode), now));
+        (self.lease, self.terms) = (lease, Some(terms));
+        let granted = granted.iter().map(|write| (write.inode, (*write, now)));
         self.inodes.extend(granted);
     }
 
-    /// Whether the session may hold back changes of `inode` while it holds the lease with this number.
-    pub fn use_for(&mut self, lease: u64, inode: InodeNumber, now: Time) -> bool {
-        match self.inodes.get_mut(&inode) {
-            Some(used) if lease == self.lease => {
-                *used = now;
-                true
-            }
-            _ => false,
-        }
+    /// Returns the terms of the last grant.
+    pub fn terms(&self) -> Option<WriteTerms> {
+        self.terms
     }
 
-    /// Gives up the leases on `inodes`, which the recall `number` names, and those that are idle. Returns the latter.
-    pub fn recalled(&mut self, number: u64, inodes: &[InodeNumber], now: Time) -> Vec<InodeNumber> {
+    /// Returns the write lease on `inode`, if the session may defer changes of it while it holds the lease with this number.
+    pub fn use_for(&mut self, lease: u64, inode: InodeNumber, now: Time) -> Option<WriteLease> {
+        let (write, used) = self.inodes.get_mut(&inode).filter(|_| lease == self.lease)?;
+        *used = now;
+        Some(*write)
+    }
+
+    /// Gives up the leases on `inodes`, which the recall `number` names.
+    pub fn recalled(&mut self, number: u64, inodes: &[InodeNumber]) {
         self.next_recall_min = self.next_recall_min.max(number + 1);
         for inode in inodes {
             self.inodes.remove(inode);
         }
-        let idle = self.inodes.iter().filter(|(_, used)| now >= **used + IDLE);
-        let idle: Vec<InodeNumber> = idle.map(|(inode, _)| *inode).collect();
-        for inode in &idle {
-            self.inodes.remove(inode);
+    }
+
+    /// Gives up those of `inodes` that are not in use, as the recall `number` asks, and returns them.
+    pub fn give_up_idle(&mut self, number: u64, inodes: &[InodeNumber], now: Time) -> Vec<InodeNumber> {
+        let is_idle =
+            |inode: &&InodeNumber| self.inodes.get(inode).is_none_or(|(_, used)| now >= *used + IDLE);
+        let idle = Vec::from_iter(inodes.iter().filter(is_idle).copied());
+        if !idle.is_empty() {
+            self.recalled(number, &idle);
         }
         idle
     }
@@ -152,6 +170,9 @@ impl WriteLeases {
 
 #[cfg(test)]
 mod tests {
+    use quorumfs_proto::SessionId;
+    use quorumfs_proto::lease::{Allowance, Tenure};
+
     use super::*;
 
     fn at(seconds: u64) -> Time {
@@ -176,22 +197,70 @@ mod tests {
         assert_eq!(lease.held(at(90)).unwrap().1, first + 1);
     }
 
+    fn grant(writes: &mut WriteLeases, inodes: &[u64], bytes: u64, next_recall: u64, now: Time) {
+        let lease = |inode: &u64| WriteLease {
+            inode: InodeNumber(*inode),
+            quota: None,
+        };
+        let terms = WriteTerms {
+            tenure: Tenure {
+                session: SessionId(1),
+                evictions: 0,
+            },
+            allowance: Allowance { bytes, inodes: 9 },
+            defers_appends: false,
+        };
+        let granted = Vec::from_iter(inodes.iter().map(lease));
+        writes.granted(1, (&granted, terms), next_recall, now);
+    }
+
     #[test]
     fn a_write_lease_ends_with_its_recall_whichever_arrives_first() {
-        let (one, other) = (InodeNumber(1), InodeNumber(2));
+        let one = InodeNumber(1);
         let mut writes = WriteLeases::default();
-        writes.granted(1, &[1, 2], 10, at(0));
-        assert!(writes.use_for(1, one, at(1)));
-        assert!(!writes.use_for(2, one, at(1)), "granted under an earlier lease");
-        assert_eq!(writes.recalled(10, &[one], at(1)), [other], "it was idle");
-        assert!(!writes.use_for(1, one, at(1)));
-        writes.granted(1, &[1], 10, at(1));
-        assert!(
-            !writes.use_for(1, one, at(1)),
+        grant(&mut writes, &[1, 2], 100, 10, at(0));
+        assert!(writes.use_for(1, one, at(1)).is_some());
+        assert_eq!(
+            writes.use_for(2, one, at(1)),
+            None,
+            "granted under an earlier lease"
+        );
+        writes.recalled(10, &[one]);
+        assert_eq!(writes.use_for(1, one, at(1)), None);
+        grant(&mut writes, &[1], 100, 10, at(1));
+        assert_eq!(
+            writes.use_for(1, one, at(1)),
+            None,
             "that was granted before the recall"
         );
-        writes.granted(1, &[1], 11, at(1));
-        assert!(writes.use_for(1, one, at(1)));
+        grant(&mut writes, &[1], 100, 11, at(1));
+        assert!(writes.use_for(1, one, at(1)).is_some());
+    }
+
+    #[test]
+    fn idle_and_unknown_write_leases_are_returned() {
+        let [used, idle, unknown] = [1, 2, 3].map(InodeNumber);
+        let mut writes = WriteLeases::default();
+        grant(&mut writes, &[1, 2], 100, 10, at(0));
+        writes.use_for(1, used, at(1));
+        assert_eq!(
+            writes.give_up_idle(10, &[used, idle, unknown], at(1)),
+            [idle, unknown]
+        );
+        assert_eq!(writes.use_for(1, idle, at(1)), None);
+        assert!(writes.use_for(1, used, at(1)).is_some());
+    }
+
+    #[test]
+    fn the_allowance_grows_only_after_all_leases_were_returned() {
+        let mut writes = WriteLeases::default();
+        let bytes = |writes: &WriteLeases| writes.terms().unwrap().allowance.bytes;
+        grant(&mut writes, &[1], 100, 10, at(0));
+        grant(&mut writes, &[2], 500, 10, at(0));
+        assert_eq!(bytes(&writes), 100);
+        writes.recalled(10, &[InodeNumber(1), InodeNumber(2)]);
+        grant(&mut writes, &[2], 500, 11, at(0));
+        assert_eq!(bytes(&writes), 500);
     }
 
     #[test]

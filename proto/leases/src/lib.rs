@@ -13,12 +13,12 @@
 //! So no call that begins after another one has shown the new state is answered with the old one (P5), and the exact
 //! inodes of a change are known, because the change was applied before anybody is asked.
 //!
-//! A session that changes a directory or a file may get a *write lease* on it, which lets it hold back further changes
-//! for a moment ([`table::LeaseTable::grant_write`]).
+//! All these *read leases* of a session expire together, at a deadline that each answer of the leader moves on ([`holder`]). A new
+//! leader does not know which ones earlier leaders granted: it withholds answers until every session has reported, or until they
+//! have expired.
 //!
-//! All leases of a session lapse together, at a deadline that each answer of the leader moves on ([`holder`]). A new
-//! leader does not know what earlier leaders granted: it withholds answers until every session has reported, or until
-//! the leases of an earlier leader have lapsed.
+//! A session that changes a directory or a file may get a *write lease* on it, which lets it defer further changes for a moment
+//! ([`table::LeaseTable::grant_write`]). A write lease is recorded in the log, and lasts until it is returned or its holder is evicted.
 //!
 //! An answer may overtake, or be overtaken by, the recall of what it shows. Both carry log indices, and whoever keeps
 //! something compares them ([`changes`]).

@@ -21,6 +21,8 @@ use smallvec::SmallVec;
 use crate::changes::RecentChanges;
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
+use reserves::Reserves;
+use sharing::Sharing;
 use writes::Writes;
 
 /// Bounds of a [`LeaseTable`].
@@ -38,6 +40,10 @@ pub struct LeaseOptions {
     pub contended_recalls: u32,
     /// See [`LeaseOptions::contended_recalls`].
     pub contended_for: Duration,
+    /// For this time after another session has used a directory, no write lease is granted on it.
+    pub shared_for: Duration,
+    /// The interval at which a holder is asked whether it still uses a write lease.
+    pub idle_check: Duration,
 }
 
 /// A session's lease on one inode. Void if its epoch is older than [`Session::valid_from`].
@@ -124,6 +130,8 @@ pub struct LeaseTable {
     pending: Map<InodeNumber, SmallVec<[Pending; 1]>>,
     contention: Map<InodeNumber, Contention>,
     writes: Writes,
+    reserves: Reserves,
+    sharing: Sharing,
     /// Sessions that may hold leases of an earlier leader, and until when.
     inherited: Map<SessionId, Time>,
 }
@@ -145,6 +153,8 @@ impl LeaseTable {
             pending: Map::new(),
             contention: Map::new(),
             writes: Writes::default(),
+            reserves: Reserves::default(),
+            sharing: Sharing::default(),
             inherited: Map::new(),
         }
     }
@@ -178,7 +188,8 @@ impl LeaseTable {
         self.grants_count = 0;
         self.pending.clear();
         self.contention.clear();
-        self.writes.begin_term();
+        self.writes.begin_term(self.through);
+        self.reserves.release(|_| true);
         let until = now + self.options.length;
         self.inherited = living.map(|session| (session, until)).collect();
     }
@@ -200,6 +211,8 @@ impl LeaseTable {
         if let Some(holder) = self.sessions.get_mut(&session) {
             holder.until = now;
         }
+        self.end_writes(session);
+        self.sharing.forget(session);
     }
 
     /// Moves the deadline of `session` on: it gets a decided answer to a call that arrived at `arrived`. Returns false if
@@ -378,6 +391,7 @@ impl LeaseTable {
 
     /// Notes that `session` has answered a recall, and has given up the directories `released`, too.
     pub fn returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
+        self.writes_returned(session, number, released);
         let Some(holder) = self.sessions.get_mut(&session) else {
             return;
         };
@@ -406,10 +420,7 @@ impl LeaseTable {
                     }
                 }
             }
-            RecallScope::Writes(recalled) => {
-                self.writes
-                    .returned(session, (number, recalled), released, self.through);
-            }
+            RecallScope::Writes(_) | RecallScope::IdleWrites(_) => {}
         }
     }
 
@@ -417,6 +428,7 @@ impl LeaseTable {
     pub fn open_recalls(&self, session: SessionId) -> Vec<Recall> {
         let holder = self.sessions.get(&session);
         let open = holder.into_iter().flat_map(|holder| holder.open.values());
+        let open = open.chain(self.writes.open_recalls(session));
         open.map(|open| open.recall.clone()).collect()
     }
 
@@ -482,8 +494,8 @@ impl LeaseTable {
         }
         if let Some(lapsed) = self.sessions.remove(&session) {
             let open = lapsed.open.values().flat_map(|open| match &open.recall.scope {
-                RecallScope::All | RecallScope::Writes(_) => &[][..],
                 RecallScope::Inodes(inodes) => inodes,
+                _ => &[][..],
             });
             let inodes = open.map(|recalled| recalled.inode);
             end_pending(&mut self.pending, inodes, |pending| pending.session == session);
@@ -516,8 +528,6 @@ impl LeaseTable {
             !grants.is_empty()
         });
         self.grants_count = left;
-        self.writes
-            .retain(|grant| is_valid(sessions, grant, now), self.through);
     }
 }
 
@@ -578,8 +588,12 @@ fn end_pending(
     }
 }
 
+mod holders;
+mod reserves;
+mod sharing;
 mod writes;
 
+pub use reserves::QuotaRoom;
 pub use writes::ANY_DIRECTORY;
 
 #[cfg(test)]

@@ -38,3 +38,14 @@ pub struct SeenInode {
     /// The version of its content, if that matters.
     pub content_version: Option<u64>,
 }
+
+/// The state of an inode on which a deferred change was decided.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeenState {
+    /// Its number.
+    pub inode: InodeNumber,
+    /// Its content version: of a file before the command, of a directory before the operation.
+    pub content_version: u64,
+    /// Its link count before the operation.
+    pub links: u32,
+}

@@ -63,6 +63,9 @@ impl Operation {
             Operation::HeldBack { inode, .. } => it.shown(inode).since(level::LOCKS),
             Operation::HeldBackWrite { inode, .. } => it.shown(inode).since(level::JOURNALS),
             Operation::HeldBackPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),
+            Operation::DeferredRemoval { inode, .. } | Operation::DeferredWrite { inode, .. } => {
+                it.shown(inode).since(level::WRITE_LEASES)
+            }
             // The others change nothing that leases keep true.
             Operation::ReleaseUnlinked { .. } => it,
             Operation::Locks { .. } => it.since(level::LOCKS),
@@ -73,6 +76,9 @@ impl Operation {
             Operation::Snapshot(_) => it.since(level::SNAPSHOTS),
             Operation::ReserveInodes { .. } => it.since(level::JOURNALS),
             Operation::SetDurability(_) => it.since(level::DURABILITY),
+            Operation::RecordWriteLeases { .. } | Operation::SetWriteBack { .. } => {
+                it.since(level::WRITE_LEASES)
+            }
         }
     }
 }
@@ -193,7 +199,7 @@ impl Command {
     pub fn held_back_inodes(&self) -> Vec<InodeNumber> {
         let mut inodes = Vec::new();
         for (held, operation) in self.with_held_back() {
-            if let Operation::HeldBack { other, .. } = operation {
+            if let Operation::HeldBack { other, .. } | Operation::DeferredRemoval { other, .. } = operation {
                 inodes.extend(other);
             } else if let Some(held) = held {
                 inodes.push(held);
@@ -203,10 +209,10 @@ impl Command {
         inodes
     }
 
-    /// Whether the command moves or removes directories that it finds by name: which these are, is known when it is applied.
-    /// Of an operation that was held back it is certain before.
-    pub fn finds_directories(&self) -> bool {
-        self.with_held_back()
-            .any(|(held, operation)| held.is_none() && operation.signature().moves_directories)
+    /// Whether all that needs space in the command was deferred, and so admitted against the allowance of the sender's write leases.
+    pub fn is_within_allowance(&self) -> bool {
+        let mut operations = self.with_held_back();
+        self.is_held_back()
+            && operations.all(|(held, operation)| held.is_some() || !operation.signature().needs_space)
     }
 }

@@ -2,14 +2,35 @@
 
 use std::ops::Range;
 
-use super::{Command, Operation};
+use super::{Command, NameUse, Operation, Signature};
 use crate::ids::InodeNumber;
+use crate::lease::Allowance;
 
 impl Command {
     /// Whether the command uses no more space than is used before it, or next to none. Such a command is accepted even if
     /// the disks are full.
     pub fn frees_space(&self) -> bool {
         self.chunks.is_empty() && !self.signatures().any(|signature| signature.needs_space)
+    }
+
+    /// Returns an upper bound of the file data and the inodes that the command creates.
+    pub fn growth_max(&self) -> Allowance {
+        let bytes = self.operations.iter().map(|operation| match operation {
+            Operation::Allocate {
+                range, clears: false, ..
+            }
+            | Operation::CopyRange { range, .. } => range.length,
+            _ => operation
+                .extents()
+                .iter()
+                .map(|extent| u64::from(extent.length))
+                .sum(),
+        });
+        let names = self.signatures().flat_map(Signature::names);
+        Allowance {
+            bytes: bytes.fold(0, u64::saturating_add),
+            inodes: names.filter(|(.., used)| *used != NameUse::Removed).count() as u64,
+        }
     }
 
     /// Returns the ranges of files that the command writes to; `None` if it does something else that needs space.

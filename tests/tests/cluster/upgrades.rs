@@ -81,9 +81,12 @@ fn upgrade_all_at_once(release: &str, name: &str, end: fn(&Cluster<'_>)) {
     fs::write(new.path("after"), "the new one").expect("write");
     assert_eq!(fs::read(old.path("after")).expect("read"), b"the new one");
     let (_, shown) = cluster.wait_status(1, &old.directory().display().to_string());
-    assert_eq!(
-        shown.contains("unmount, and mount again"),
-        release == FIRST,
+    // No earlier mount may defer changes, so each is reported as slow.
+    assert!(shown.contains("unmount, and mount again"), "{shown}");
+    assert!(
+        !shown
+            .lines()
+            .any(|line| line.contains(&new.directory().display().to_string()) && line.contains("mount again")),
         "{shown}"
     );
     assert_same_metadata(&cluster);

@@ -12,7 +12,7 @@ use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::table::{ANY_DIRECTORY, LeaseOptions, LeaseTable};
 use quorumfs_leases::wanted::Holding;
 use quorumfs_metadata::Effects;
-use quorumfs_proto::lease::{Recall, RecallScope};
+use quorumfs_proto::lease::{Recall, RecallScope, Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::{InodeNumber, SessionId};
 
 use crate::LEASE_NUMBER;
@@ -54,6 +54,9 @@ impl Default for Leases {
             changes_max: 1 << 16,
             contended_recalls: 8,
             contended_for: Duration::from_millis(100),
+            // No test waits for a directory to become unshared, or for a lease to become idle.
+            shared_for: Duration::ZERO,
+            idle_check: LENGTH,
         });
         table.begin_term(1, std::iter::empty(), 0, Time::ZERO);
         Leases {
@@ -84,7 +87,7 @@ impl Leases {
     }
 
     /// Ends the leases of `session` without a recall.
-    pub(crate) fn lapse(&self, session: SessionId) -> BoxFuture<'static, bool> {
+    pub(crate) fn evict(&self, session: SessionId) -> BoxFuture<'static, bool> {
         self.table.lock().close(session, self.began.elapsed());
         self.writes.lock().entry(session).and_modify(WriteLeases::clear);
         self.holders.lock()[&session].forget_all()
@@ -99,25 +102,37 @@ impl Leases {
     pub(crate) fn holding(&self, session: SessionId) -> Holding {
         match self.journals.lock().get(&session) {
             None => Holding::Nothing,
-            Some(holder) if holder.holds_all_changes() => Holding::AllChanges,
+            Some(holder) if holder.holds_all_changes() => Holding::Appends,
             Some(_) => Holding::NewFiles,
         }
     }
 
-    pub(crate) fn writes(&self, session: SessionId, inode: InodeNumber) -> bool {
+    pub(crate) fn write_lease(&self, session: SessionId, inode: InodeNumber) -> Option<WriteLease> {
         let mut writes = self.writes.lock();
-        let own = writes.get_mut(&session);
-        own.is_some_and(|own| own.use_for(LEASE_NUMBER, inode, self.began.elapsed()))
+        writes
+            .get_mut(&session)?
+            .use_for(LEASE_NUMBER, inode, self.began.elapsed())
     }
 
-    pub(crate) fn grant_write(&self, session: SessionId, inode: InodeNumber, as_of: u64) {
-        let now = self.began.elapsed();
+    pub(crate) fn write_terms(&self, session: SessionId) -> Option<WriteTerms> {
+        self.writes.lock().get(&session)?.terms()
+    }
+
+    /// Grants a write lease outside quotas. There is no other leader, so it need not be recorded.
+    pub(crate) fn grant_write(&self, tenure: Tenure, inode: InodeNumber, as_of: u64) {
+        let (now, session) = (self.began.elapsed(), tenure.session);
         // Both locks, so that no recall comes in between.
         let (mut writes, mut table) = (self.writes.lock(), self.table.lock());
         if let Some(own) = writes.get_mut(&session)
-            && table.grant_write(session, inode, as_of, now)
+            && table.grant_write(session, inode, (as_of, Some(as_of)), (&[], as_of), now)
         {
-            own.granted(LEASE_NUMBER, &[inode.0], table.next_recall(), now);
+            let terms = WriteTerms {
+                tenure,
+                allowance: table.allowance(session),
+                defers_appends: true,
+            };
+            let granted = [WriteLease { inode, quota: None }];
+            own.granted(LEASE_NUMBER, (&granted, terms), table.next_recall(), now);
         }
     }
 
@@ -150,13 +165,12 @@ impl Leases {
                 let RecallScope::Writes(inodes) = &recall.scope else {
                     unreachable!("no other was asked for");
                 };
-                let released = match self.writes.lock().get_mut(&holder) {
-                    Some(own) => own.recalled(recall.number, inodes, now),
-                    None => Vec::new(),
-                };
+                if let Some(own) = self.writes.lock().get_mut(&holder) {
+                    own.recalled(recall.number, inodes);
+                }
                 let committed = self.journals.lock()[&holder].commit();
                 committed.await;
-                self.table.lock().returned(holder, recall.number, &released);
+                self.table.lock().returned(holder, recall.number, &[]);
             }
             tokio::time::sleep(SETTLE_INTERVAL).await;
         }

@@ -16,17 +16,18 @@ use quorumfs_client::{
     Cluster, Covered, FreshContent, JournalHolder, LeaseHolder, LockHandler, UnlinkedHandler,
 };
 use quorumfs_leases::shown::ShownInodes;
-use quorumfs_leases::wanted::{WantedWrites, directory_of_query};
+use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{
-    Applied, ApplyResult, Effects, Failure, LogBody, LogCommand, MetadataOptions, MetadataStore, Position,
-    SessionKey, UnlinkedAnswer, View, level,
+    Applied, ApplyResult, Effects, Failure, LeaseRecordChange, LogBody, LogCommand, MetadataOptions,
+    MetadataStore, Position, SessionKey, UnlinkedAnswer, View, level,
 };
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{Extent, FilePlace};
+use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::query::{Answer, Space};
 use quorumfs_proto::{
-    ChunkBody, ChunkId, Command, FsError, InodeNumber, Lane, NewChunk, Operation, Outcome, Query, RequestId,
-    SessionId, Sha256, Timestamp,
+    ChunkBody, ChunkId, Command, FileKind, FsError, InodeNumber, Lane, NewChunk, Operation, OperationResult,
+    Outcome, Query, RequestId, SessionId, Sha256, Timestamp,
 };
 
 /// The number of every session's lease, which never lapses.
@@ -70,6 +71,8 @@ pub struct MemoryCluster {
     pub queries: AtomicU64,
     /// The error that all puts return, if set.
     pub put_fault: Mutex<Option<FsError>>,
+    /// Whether commands that need space fail with [`FsError::NoSpace`].
+    pub is_full: AtomicBool,
     /// Whether the next mutation with chunks fails with [`FsError::ChunkDead`].
     pub kill_chunks: AtomicBool,
     /// Held for writing, it blocks all puts.
@@ -176,6 +179,7 @@ impl MemoryCluster {
             gets: AtomicU64::new(0),
             queries: AtomicU64::new(0),
             put_fault: Mutex::new(None),
+            is_full: AtomicBool::new(false),
             kill_chunks: AtomicBool::new(false),
             put_gate: tokio::sync::RwLock::new(()),
         })
@@ -281,6 +285,9 @@ impl MemoryCluster {
         if let Err(error) = command.validate(session) {
             return (Err(error), Vec::new());
         }
+        if self.is_full.load(Ordering::SeqCst) && !command.frees_space() {
+            return (Err(FsError::NoSpace), Vec::new());
+        }
         if !command.chunks.is_empty() && self.kill_chunks.swap(false, Ordering::SeqCst) {
             return (Err(FsError::ChunkDead), Vec::new());
         }
@@ -354,9 +361,11 @@ impl MemoryCluster {
         }
     }
 
-    /// Lets the leases of a session lapse, as when its mount is stopped for some seconds. It gets new ones afterwards.
-    pub async fn lapse(&self, session: u64) {
-        self.leases.lapse(SessionId(session)).await;
+    /// Evicts a session, as when its mount is stopped for longer than the eviction time. It gets new leases afterwards.
+    pub async fn evict(&self, session: u64) {
+        let (session, change) = (SessionId(session), LeaseRecordChange::Evict);
+        self.state.lock().apply(LogBody::WriteLeases { session, change });
+        self.leases.evict(session).await;
     }
 
     /// Ends the session, as the leader does when it has not heard of it for long.
@@ -395,6 +404,15 @@ impl Connection {
         self.session.store(session, Ordering::SeqCst);
     }
 
+    /// Grants a write lease, unless quotas exist: their allowances are the business of a real leader.
+    fn grant_write(&self, inode: InodeNumber, as_of: u64) {
+        let view = self.cluster.state.lock().view();
+        if !view.has_quotas() {
+            let tenure = view.tenure(self.session()).expect("readable");
+            self.cluster.leases.grant_write(tenure, inode, as_of);
+        }
+    }
+
     /// Yields a varying number of times, so that other tasks interleave.
     async fn pause(&self) {
         for _ in 0..self.pauses.fetch_add(1, Ordering::Relaxed) * 7 % 5 {
@@ -414,10 +432,11 @@ impl Cluster for Connection {
         self.pause().await;
         let leases = &self.cluster.leases;
         let wanted = WantedWrites::by(&command, leases.holding(self.session()));
-        // The directories that it finds by name are among them.
-        let needed = match command.finds_directories() {
-            true => ShownInodes::Any,
-            false => ShownInodes::by_refusal(&command),
+        // Names are not locked here, so any inode may have them when the command is applied.
+        let needed = if command.finds_by_name() {
+            ShownInodes::Any
+        } else {
+            ShownInodes::These(command.concerned_inodes(|_, _| None))
         };
         leases.begin_call(self.session(), &needed).await;
         let (value, recalls) = self.cluster.apply(self.session(), command);
@@ -430,8 +449,16 @@ impl Cluster for Connection {
         let (as_of, shown) = (outcome.index, ShownInodes::by_outcome(outcome));
         let covers = leases.cover(self.session(), &shown, as_of).await;
         if covers {
-            let inodes = wanted.inodes(outcome).into_iter();
-            inodes.for_each(|inode| leases.grant_write(self.session(), inode, as_of));
+            let created = outcome.touched.iter().filter(|touched| {
+                let (inode, created) = (touched.inode, true);
+                touched.kind == FileKind::Directory
+                    && outcome
+                        .results
+                        .contains(&OperationResult::Entry { inode, created })
+            });
+            for inode in wanted.existing().chain(created.map(|created| created.inode)) {
+                self.grant_write(inode, as_of);
+            }
         }
         self.pause().await;
         Covered {
@@ -455,9 +482,12 @@ impl Cluster for Connection {
         };
         let leases = &self.cluster.leases;
         let covers = leases.cover(self.session(), &shown, as_of).await;
-        let written = directory_of_query(&query, leases.holding(self.session()));
-        if let Some(directory) = written.filter(|_| covers) {
-            leases.grant_write(self.session(), directory, as_of);
+        if let Query::ReadDirectory { inode, .. } = query
+            && covers
+            && !inode.is_past()
+            && leases.holding(self.session()) >= Holding::AllChanges
+        {
+            self.grant_write(inode, as_of);
         }
         self.pause().await;
         Covered {
@@ -482,12 +512,12 @@ impl Cluster for Connection {
         self.cluster.leases.take_writes(self.session(), holder);
     }
 
-    fn writes(&self, directory: InodeNumber) -> bool {
-        self.cluster.leases.writes(self.session(), directory)
+    fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
+        self.cluster.leases.write_lease(self.session(), inode)
     }
 
-    fn feature_level(&self) -> u32 {
-        quorumfs_proto::level::NEWEST
+    fn write_terms(&self) -> Option<WriteTerms> {
+        self.cluster.leases.write_terms(self.session())
     }
 
     fn session(&self) -> SessionId {

@@ -3,45 +3,69 @@
 //! That happens when somebody asks for what is in it: `fsync`, a change that cannot be held back, another mount. Otherwise after
 //! [`crate::FsOptions::dirty_age_ms`], or when much has come together.
 
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use quorumfs_client::{JournalHolder, has_time_limit};
-use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX};
-use quorumfs_proto::{FsError, Operation};
+use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
+use quorumfs_proto::{FsError, InodeNumber, Operation};
 use tokio::time::timeout;
 
-use super::{Change, ENTRIES_MAX, Entry};
-use crate::commit::{Part, spawn_commit};
+use super::drain_limit::DrainLimit;
+use super::recovery::FileNames;
+use super::rejection::Incident;
+use super::reports::Reports;
+use super::{Change, Entry};
+use crate::commit::spawn_commit;
 use crate::commit_lock::lock_after_append;
-use crate::handles::SharedInode;
 use crate::interrupt::interruptible;
+use crate::send::Part;
+use crate::write_buffer::Pack;
 use crate::{Cluster, Durability, Filesystem, OpenInode};
 
-/// Most chunks in one command of several files.
+/// Maximum number of chunks in one command of several files.
 const CHUNKS_TOGETHER_MAX: usize = 128;
+/// Maximum number of entries in one command. Each takes two operations, and the leader may add one.
+const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 1) / 2;
+/// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a log entry.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The state of the commits.
-#[derive(Debug)]
-pub(crate) struct Commits<Put> {
+#[derive(Debug, Default)]
+pub(crate) struct Commits {
     /// Held while entries are committed; taken before any commit lock.
-    turn: tokio::sync::Mutex<()>,
-    /// Why a change was refused after its call had returned, until a sync has reported it.
-    refusal: Mutex<Option<FsError>>,
-    /// The same for the content of files; a sync reports those that no handle has.
-    refused: Mutex<Vec<Arc<SharedInode<Put>>>>,
+    turn: tokio::sync::Mutex<Turn>,
+    /// Whether the oldest entry waits for disk space.
+    is_stalled: AtomicBool,
+    /// How many entries were rejected so far.
+    pub(super) rejections: AtomicU64,
+    pub(super) reports: Mutex<Reports>,
+    /// How much the journal may hold.
+    pub(crate) limit: Arc<DrainLimit>,
+    /// Where files were seen last, for the case that their data must be saved.
+    pub(crate) file_names: FileNames,
 }
 
-impl<Put> Default for Commits<Put> {
-    fn default() -> Commits<Put> {
-        Commits {
-            turn: tokio::sync::Mutex::default(),
-            refusal: Mutex::default(),
-            refused: Mutex::default(),
-        }
+/// What only the committing task uses.
+#[derive(Debug, Default)]
+struct Turn {
+    incident: Incident,
+    /// When the last attempt failed for lack of space.
+    stalled_at: Option<Instant>,
+}
+
+impl Commits {
+    /// Whether the oldest entry waits for disk space, and all later changes with it.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Relaxed)
+    }
+
+    pub(super) fn rejections(&self) -> u64 {
+        self.rejections.load(Relaxed)
     }
 }
 
@@ -58,34 +82,42 @@ pub(crate) struct Entries {
 pub(crate) struct Holder<C: Cluster>(pub(crate) Weak<Filesystem<C>>, pub(crate) Durability);
 
 impl<C: Cluster> JournalHolder for Holder<C> {
-    fn has_entries(&self) -> bool {
-        let filesystem = self.0.upgrade();
-        filesystem.is_some_and(|filesystem| !filesystem.leased.lock().journal.is_empty())
-    }
-
     fn holds_all_changes(&self) -> bool {
         self.1 == Durability::Fsync
     }
 
     fn commit(&self) -> BoxFuture<'static, ()> {
-        let committing = self.0.upgrade().and_then(|filesystem| {
-            let last = {
-                let journal = &mut filesystem.leased.lock().journal;
-                journal.expose();
-                (!journal.is_empty()).then(|| journal.last())?
-            };
-            Some(filesystem.start_commits(last))
-        });
-        futures::future::OptionFuture::from(committing).map(drop).boxed()
+        let committing = self.0.upgrade().map(|filesystem| filesystem.drain_journal());
+        OptionFuture::from(committing).map(drop).boxed()
     }
 }
 
 impl<C: Cluster> Filesystem<C> {
     /// Commits the entries up to `last` in a task. Programs have seen them: whoever waits may give up, but the commit does not. What
     /// is not decided is tried again later.
-    pub(super) fn start_commits(&self, last: u64) -> impl Future<Output = Result<(), FsError>> + use<C> {
+    pub(crate) fn start_commits(&self, last: u64) -> impl Future<Output = Result<(), FsError>> + use<C> {
         let filesystem = self.own.upgrade();
         spawn_commit(async move { filesystem.ok_or(FsError::Io)?.commit_through(last).await })
+    }
+
+    /// Commits all deferred changes in a task, however often that must be tried. The future resolves when they are decided.
+    pub fn drain_journal(&self) -> impl Future<Output = ()> + Send + use<C> {
+        let (last, own) = (self.expose(&mut self.leased.lock().journal), self.own.clone());
+        let draining = last.map(|last| {
+            spawn_commit(async move {
+                while own
+                    .upgrade()
+                    .ok_or(FsError::Io)?
+                    .commit_through(last)
+                    .await
+                    .is_err()
+                {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Ok(())
+            })
+        });
+        OptionFuture::from(draining).map(drop)
     }
 
     /// Waits until all entries are decided that were made before this call. The caller holds no commit lock. Failures of content
@@ -93,9 +125,11 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// Why it is not known whether they are committed: [`FsError::TimedOut`], after which that goes on, or [`FsError::Io`].
+    /// [`FsError::NoSpace`] if they wait for disk space.
     pub(crate) async fn commit_journal(&self) -> Result<(), FsError> {
         let last = {
-            let journal = &self.leased.lock().journal;
+            let journal = &mut self.leased.lock().journal;
+            self.queue_other_appends(journal, None);
             if journal.is_empty() {
                 return Ok(());
             }
@@ -134,45 +168,80 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Returns why an entry did not take effect whose call had returned for good, once. With [`Durability::Close`] there is none: each
-    /// is of a file whose close tells.
-    pub(crate) fn take_refusal(&self) -> Result<(), FsError> {
-        match self.options.durability {
-            Durability::Close => Ok(()),
-            Durability::Fsync => self.take_any_refusal(),
-        }
+    /// Returns [`FsError::Io`] if a deferred change of `inode` was rejected, for a sync of it.
+    pub(crate) fn report_to_sync(&self, inode: InodeNumber) -> Result<(), FsError> {
+        self.commits.reports.lock().sync(inode, Instant::now())
     }
 
-    /// Returns why any entry did not take effect since the last call.
-    pub(crate) fn take_any_refusal(&self) -> Result<(), FsError> {
-        let refusal = self.commits.refusal.lock().take();
-        let files = std::mem::take(&mut *self.commits.refused.lock());
-        let unreported = files
-            .iter()
-            .map(|file| file.state.lock().failures.take_unreported());
-        unreported.fold(refusal.map_or(Ok(()), Err), Result::and)
+    /// Returns [`FsError::Io`] if any deferred change was rejected since the last call.
+    pub(crate) fn report_to_unmount(&self) -> Result<(), FsError> {
+        self.commits.reports.lock().unmount()
     }
 
     async fn commit_through(&self, last: u64) -> Result<(), FsError> {
-        let _turn = self.commits.turn.lock().await;
+        let turn = &mut *self.commits.turn.lock().await;
         loop {
-            let (entries, decided, was_sent) = {
+            let (entries, decided, was_sent, oldest_at) = {
                 let journal = &self.leased.lock().journal;
                 if journal.decided >= last {
                     return Ok(());
                 }
-                // Those that came later are in order, too. Each takes two operations.
-                let entries = journal.entries.iter().take(COMMAND_OPERATIONS_MAX / 2);
+                // Those that came later are in order, too.
+                let entries = journal.entries.iter().take(ENTRIES_TOGETHER_MAX);
                 let entries = Vec::from_iter(entries.map(|(_, entry)| entry.clone()));
-                (entries, journal.decided, journal.decided < journal.sent)
+                (
+                    entries,
+                    journal.decided,
+                    journal.decided < journal.sent,
+                    journal.entries[0].0,
+                )
             };
-            let count = self.commit_entries(&entries, decided, was_sent).await?;
+            if turn.stalled_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE) {
+                return Err(FsError::NoSpace);
+            }
+            turn.incident.end_after(decided);
+            let began = Instant::now();
+            let committed = self
+                .commit_entries(&entries, decided, was_sent, &mut turn.incident)
+                .await;
+            self.note_space(turn, committed == Err(FsError::NoSpace));
+            let count = match committed {
+                // The session has ended meanwhile. The entries are now sent one by one, which shows whether they took effect.
+                Err(FsError::Io) if !was_sent && decided < self.leased.lock().journal.sent => continue,
+                committed => committed?,
+            };
             self.leased.lock().journal.forget(decided + count as u64);
+            let mut inline_bytes = 0;
             for entry in &entries[..count] {
-                if let Entry::Content { file, .. } = entry {
+                if let Entry::Content { file, bytes, .. } = entry {
                     self.open.remove_if_idle(file);
+                    // Larger ones were put before, and measured then.
+                    inline_bytes += Some(*bytes)
+                        .filter(|bytes| *bytes <= INLINE_BYTES_MAX.into())
+                        .unwrap_or(0);
                 }
             }
+            let dirty_age = Duration::from_millis(self.options.dirty_age_ms);
+            self.commits
+                .limit
+                .committed_after(oldest_at.elapsed().saturating_sub(dirty_age));
+            self.commits
+                .limit
+                .measured(inline_bytes, count as u64, began.elapsed());
+        }
+    }
+
+    /// Notes whether the last attempt has failed for lack of space.
+    fn note_space(&self, turn: &mut Turn, is_full: bool) {
+        turn.stalled_at = is_full.then(Instant::now);
+        match (self.commits.is_stalled.swap(is_full, Relaxed), is_full) {
+            (false, true) => tracing::error!(
+                "there is no space for deferred changes; this mount keeps them and retries, and its other changes fail with \
+                 ENOSPC meanwhile. Free space on the nodes, raise a full quota of the root directory, or delete files through \
+                 another mount or with `quorumfs rm`"
+            ),
+            (true, false) => tracing::info!("deferred changes are being committed again"),
+            _ => {}
         }
     }
 
@@ -183,12 +252,13 @@ impl<C: Cluster> Filesystem<C> {
         entries: &[Entry<OpenInode<C>>],
         decided: u64,
         was_sent: bool,
+        incident: &mut Incident,
     ) -> Result<usize, FsError> {
         let _lock = match &entries[0] {
             Entry::Change(_) => None,
             Entry::Content { file, .. } => Some(lock_after_append(file).await?),
         };
-        if !was_sent && entries.len() > 1 {
+        if !was_sent && !incident.is_open() && !self.commits.is_stalled() && entries.len() > 1 {
             match self.commit_together(entries, decided).await {
                 Err(error) if error.is_undecided() => return Err(error),
                 // Sent alone, to find out which was refused.
@@ -196,18 +266,12 @@ impl<C: Cluster> Filesystem<C> {
                 committed => return committed,
             }
         }
+        let number = decided + 1;
         match &entries[0] {
-            Entry::Change(change) => self.commit_change(change, decided + 1, was_sent).await?,
+            Entry::Change(change) => self.commit_change(change, number, was_sent, incident).await?,
             Entry::Content { file, last, .. } => {
-                // Failures are recorded for the handles. A sync of anything vouches for all closes before it, too.
-                if self.commit_up_to(file, *last).await.is_err()
-                    && self.options.durability == Durability::Fsync
-                {
-                    let mut files = self.commits.refused.lock();
-                    if files.len() < ENTRIES_MAX {
-                        files.push(Arc::clone(file));
-                    }
-                }
+                self.commit_content(file, *last, (number, was_sent), incident)
+                    .await?;
             }
         }
         Ok(1)
@@ -215,14 +279,16 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Sends as many of `entries` as one command has room for, and returns their number. The caller holds the commit lock of the first.
     async fn commit_together(&self, entries: &[Entry<OpenInode<C>>], decided: u64) -> Result<usize, FsError> {
-        let (mut together, mut content, mut locks) = (Entries::default(), Vec::new(), Vec::new());
+        let (mut changes, mut locks) = (Vec::new(), Vec::new());
+        let mut content: Vec<(&OpenInode<C>, Vec<Arc<Pack>>)> = Vec::new();
         let (mut count, mut chunks, mut inline_bytes) = (0, 0, 0);
         for entry in entries {
             match entry {
-                Entry::Change(change) => together.operations.extend(change.operations.iter().cloned()),
+                Entry::Change(change) => changes.push(change),
                 Entry::Content { file, last, .. } => {
-                    if count > 0 {
-                        // Somebody commits it, or it was closed twice.
+                    // Repeated closes of one file share its write.
+                    let earlier = content.iter().position(|(other, _)| Arc::ptr_eq(other, file));
+                    if count > 0 && earlier.is_none() {
                         let Ok(lock) = file.commit_lock.try_lock() else {
                             break;
                         };
@@ -230,8 +296,9 @@ impl<C: Cluster> Filesystem<C> {
                     }
                     let state = file.state.lock();
                     let packs = state.buffer.next_batch(*last);
-                    chunks += packs.len();
-                    let inline = packs.iter().filter(|pack| pack.is_inline());
+                    let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
+                    chunks += new.len();
+                    let inline = new.iter().filter(|pack| pack.is_inline());
                     inline_bytes += inline.map(|pack| pack.payload.len()).sum::<usize>();
                     if state.held_append.is_some()
                         || packs.last().is_some_and(|youngest| youngest.sequence < *last)
@@ -240,24 +307,36 @@ impl<C: Cluster> Filesystem<C> {
                     {
                         break;
                     }
-                    content.push((file, packs));
+                    match earlier {
+                        Some(at) => content[at].1 = packs,
+                        None => content.push((file, packs)),
+                    }
                 }
             }
             count += 1;
         }
         let parts = Vec::from_iter(content.iter().map(|(node, packs)| Part { node, packs }));
-        if together.operations.is_empty() && parts.iter().all(|part| part.packs.is_empty()) {
+        if changes.is_empty() && parts.iter().all(|part| part.packs.is_empty()) {
             return Ok(count);
         }
-        together.through = decided + count as u64;
+        let together = self.entries_of(changes.into_iter().map(Arc::as_ref), decided + count as u64);
         // Content comes last: its file may be created by the same command, and a change of its attributes counts.
-        let sent = self.send_together(&parts, &together, &|_| {}).await;
-        let is_fenced = |part: &Part<'_, C>| !part.packs.is_empty() && self.keeps_locks(part.node).is_err();
-        match sent {
+        match self.send_together(&parts, &together, &|_| {}).await {
             Ok(_) => Ok(count),
             // This mount has refused it, for the sake of one file: the other entries can be committed.
-            Err(FsError::Io) if parts.iter().any(is_fenced) => Ok(0),
+            Err(FsError::Io) if parts.iter().any(|part| self.may_commit(part).is_err()) => Ok(0),
             Err(error) => Err(self.note_sent(together.through, error)),
+        }
+    }
+
+    fn entries_of<'a>(&self, changes: impl IntoIterator<Item = &'a Change>, through: u64) -> Entries {
+        let journal = &self.leased.lock().journal;
+        let operations = changes
+            .into_iter()
+            .flat_map(|change| journal.operations_of(change));
+        Entries {
+            operations: operations.collect(),
+            through,
         }
     }
 
@@ -271,42 +350,63 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Commits the oldest entry, which has this `number`.
-    async fn commit_change(&self, change: &Change, number: u64, was_sent: bool) -> Result<(), FsError> {
-        let alone = Entries {
-            operations: change.operations.to_vec(),
-            through: number,
+    async fn commit_change(
+        &self,
+        change: &Change,
+        number: u64,
+        was_sent: bool,
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        let error = if incident.is_open() && change.removed.is_some() {
+            None
+        } else {
+            match self
+                .send_together(&[], &self.entries_of([change], number), &|_| {})
+                .await
+            {
+                Ok(_) => {
+                    self.follow_diversion(change, incident);
+                    return Ok(());
+                }
+                Err(error) if error.is_undecided() => return Err(self.note_sent(number, error)),
+                Err(FsError::NoSpace) if self.options.durability == Durability::Fsync => {
+                    return Err(FsError::NoSpace);
+                }
+                Err(error) => Some(error),
+            }
         };
-        let error = match self.send_together(&[], &alone, &|_| {}).await {
-            Ok(_) => return Ok(()),
-            Err(error) if error.is_undecided() => return Err(self.note_sent(number, error)),
-            Err(error) => error,
-        };
-        {
-            // What programs have seen is not true, nor what builds on it.
-            let mut leased = self.leased.lock();
-            leased.view.clear();
-            leased.numbers.give_up();
+        let rejected = self.reject_change(change, error, was_sent, incident).await;
+        rejected.map_err(|error| self.note_sent(number, error))
+    }
+
+    /// Commits the packs of `file` up to `last`, which are the oldest entry. The caller holds the commit lock.
+    async fn commit_content(
+        &self,
+        file: &OpenInode<C>,
+        last: u64,
+        (number, was_sent): (u64, bool),
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        loop {
+            let packs = file.state.lock().buffer.next_batch(last);
+            let Some(oldest) = packs.first() else {
+                return Ok(());
+            };
+            if incident.forbids(file, &packs) {
+                return self.reject_content(file, None, was_sent, incident).await;
+            }
+            let Err(error) = self.send(file, &packs, &|_| {}).await else {
+                continue;
+            };
+            let is_acknowledged = file.state.lock().is_acknowledged(oldest);
+            if is_acknowledged && (error.is_undecided() || error == FsError::NoSpace) {
+                return Err(self.note_sent(number, error));
+            }
+            if is_acknowledged || (error == FsError::Stale && self.options.durability == Durability::Fsync) {
+                return self.reject_content(file, Some(error), was_sent, incident).await;
+            }
+            // Its program waits for the result, and hears of the failure.
+            self.discard_failed(file, &packs, error);
         }
-        if was_sent {
-            // It took effect when it was sent first.
-            tracing::debug!(%error, "a change that was sent twice is refused");
-            return Ok(());
-        }
-        let [_, operation] = &change.operations;
-        let (reported, why) = match error {
-            FsError::NoSpace => (error, "the disks are full"),
-            _ => (
-                FsError::Io,
-                "the mount was cut off, and another one changed the same names or permissions",
-            ),
-        };
-        tracing::warn!(%error, ?operation, "a change did not take effect: {why}");
-        if let Some(file) = change.created.and_then(|inode| self.open.find(inode)) {
-            let mut state = file.state.lock();
-            state.is_lost = true;
-            state.failures.record(reported);
-        }
-        *self.commits.refusal.lock() = Some(reported);
-        Ok(())
     }
 }

@@ -8,28 +8,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::command::{NameUse, Signature, Target};
+use quorumfs_proto::lease::{Allowance, WriteTerms};
 use quorumfs_proto::limits::RESERVED_INODES_MAX;
-use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
 
-use super::Entry;
 use super::prediction::{Known, predict};
-use crate::handles::{Closed, Scope};
+use super::{Entry, Journal, Quota};
 use crate::leased::Leased;
 use crate::{Cluster, Durability, Filesystem, OpenInode};
 
 /// As many entries as one command has room for: they are committed without waiting for more.
-const ENOUGH: u64 = 120;
+pub(super) const ENOUGH: u64 = 120;
 /// How long nothing is held back after an unmount was announced. It may fail, and then the mount goes on.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
-
-/// Who waits for content in the journal.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Waiting {
-    /// Nobody: its call returns.
-    Nobody,
-    /// Its call does.
-    Caller,
-}
 
 impl<C: Cluster> Filesystem<C> {
     /// Lets `operation` take effect here and appends it, if its call may return before the commit, and nobody else can tell.
@@ -63,7 +54,19 @@ impl<C: Cluster> Filesystem<C> {
         if creates && numbers.begin_reserving() {
             self.reserve_numbers();
         }
-        if !journal.accepts(view, 0) {
+        let terms = self.cluster.write_terms()?;
+        self.queue_other_appends(journal, None);
+        let growth = Allowance {
+            bytes: 0,
+            inodes: creates.into(),
+        };
+        if !journal.accepts(view, growth, self.journal_limits(&terms)?) {
+            return None;
+        }
+        // After an eviction, another mount could remove the only name that it sees of a file that the cluster has.
+        if let Operation::Link { inode, .. } = operation
+            && !journal.created.contains_key(&inode.number()?)
+        {
             return None;
         }
         let now = now.max(journal.last_at.plus_nanoseconds(1));
@@ -71,17 +74,17 @@ impl<C: Cluster> Filesystem<C> {
             view,
             lease,
             // Under the lock: a recall comes before, or finds the entry.
-            is_own: &|inode| journal.is_private(inode) || self.cluster.writes(inode),
+            own: &|inode| self.own_quota(journal, inode),
             changing,
             number: numbers.next().filter(|_| creates),
             now,
-            feature_level: &|| self.cluster.feature_level(),
+            tenure: terms.tenure,
         };
         let (outcome, change) = predict(known, operation)?;
-        if let Some(created) = change.created {
+        if let Some((created, quota)) = change.created {
             numbers.used();
             if opens {
-                journal.unclosed.insert(created, journal.last() + 1);
+                journal.unclosed.insert(created, (journal.last() + 1, quota));
             }
         }
         if let Operation::SetAttributes { inode, changes } = operation
@@ -91,7 +94,8 @@ impl<C: Cluster> Filesystem<C> {
             node.state.lock().attributes_set(changes);
         }
         journal.last_at = now;
-        journal.append(view, Entry::Change(Arc::new(change)));
+        journal.clears = view.clears();
+        journal.append(Entry::Change(Arc::new(change)));
         let last = journal.last();
         drop(leased);
         if last.is_multiple_of(ENOUGH) && self.options.durability == Durability::Fsync {
@@ -99,6 +103,22 @@ impl<C: Cluster> Filesystem<C> {
         }
         self.update_open_files(&outcome.touched);
         Some(outcome)
+    }
+
+    /// Returns the quota of `inode`, if only this mount can change the inode now.
+    pub(super) fn own_quota(&self, journal: &Journal<OpenInode<C>>, inode: InodeNumber) -> Option<Quota> {
+        let private = journal.quota_of_private(inode);
+        private.or_else(|| Some(self.cluster.write_lease(inode)?.quota))
+    }
+
+    /// Returns how much the journal may add to the filesystem, and how many entries it may have; `None` while it cannot be committed.
+    pub(super) fn journal_limits(&self, terms: &WriteTerms) -> Option<(Allowance, usize)> {
+        let limit = &self.commits.limit;
+        let allowance = Allowance {
+            bytes: terms.allowance.bytes.min(limit.bytes()),
+            ..terms.allowance
+        };
+        (!self.commits.is_stalled()).then(|| (allowance, limit.entries()))
     }
 
     fn reserve_numbers(&self) {
@@ -123,65 +143,11 @@ impl<C: Cluster> Filesystem<C> {
         });
     }
 
-    /// Holds back the bytes written to `node`, if its close may return before their commit. Returns false if they must be committed.
-    pub(crate) fn hold_back_content(&self, node: &OpenInode<C>) -> bool {
-        self.options.durability == Durability::Fsync && self.append_content(node, Waiting::Nobody)
-    }
-
-    /// Appends the bytes written to `node`, if there are any; returns false if the journal does not take them.
-    pub(crate) fn append_content(&self, node: &OpenInode<C>, waiting: Waiting) -> bool {
-        if node.state.lock().is_clean() {
-            return true;
-        }
-        let (last, lease) = (self.seal(node, Scope::Everything), self.lease_number());
-        let mut leased = self.leased.lock();
-        let mut state = node.state.lock();
-        // A commit may have ended meanwhile; and the end of a handle follows its close.
-        let is_appended = state.closed.is_some_and(|closed| closed.through >= last);
-        if state.is_clean() || (is_appended && state.held_append.is_none()) {
-            return true;
-        }
-        let Leased { view, journal, .. } = &mut *leased;
-        let Some(known) = lease.and_then(|lease| view.attributes(lease, node.inode)) else {
-            return false;
-        };
-        state.update_attributes(&known);
-        let bytes = state.buffer.bytes();
-        if !journal.accepts(view, bytes) || state.held_append.is_some() {
-            return false;
-        }
-        let is_private = journal.is_private(node.inode);
-        // A program must learn that a quota refuses what it wrote. And a crash must not leave a file empty that was truncated to be
-        // written anew.
-        let must_wait =
-            state.committed.as_ref().is_some_and(Attributes::has_quota) || (!is_private && known.size == 0);
-        if !(is_private || self.cluster.writes(node.inode)) || (must_wait && waiting == Waiting::Nobody) {
-            return false;
-        }
-        let file = Arc::clone(node);
-        journal.append(view, Entry::Content { file, last, bytes });
-        if waiting == Waiting::Caller {
-            return true;
-        }
-        let content_version = match (state.closed, &state.committed) {
-            (Some(earlier), _) => earlier.content_version,
-            (None, committed) => committed.as_ref().unwrap_or(&known).content_version,
-        };
-        state.closed = Some(Closed {
-            through: last,
-            content_version,
-        });
-        if journal.last().is_multiple_of(ENOUGH) || !state.puts.is_empty() {
-            drop(self.start_commits(journal.last()));
-        }
-        true
-    }
-
     /// Whether a change of `inode` that is not held back must wait for the journal.
     pub(crate) fn follows_journal(&self, inode: InodeNumber) -> bool {
         let journal = &self.leased.lock().journal;
         match self.options.durability {
-            Durability::Fsync => !journal.is_empty(),
+            Durability::Fsync => !journal.is_empty() || !journal.appending.is_empty(),
             Durability::Close => journal.changes(inode) || journal.decided < journal.overdue,
         }
     }
@@ -213,7 +179,7 @@ impl<C: Cluster> Filesystem<C> {
             .any(|(.., used)| used == NameUse::Given)
         {
             // The new name may lie where others look.
-            self.leased.lock().journal.expose();
+            self.expose(&mut self.leased.lock().journal);
         }
         let follows = |signature: Signature<'_>| {
             let mut targets = signature.inodes().filter_map(Target::number).peekable();
@@ -222,24 +188,36 @@ impl<C: Cluster> Filesystem<C> {
                 || targets.peek().is_none()
                 || targets.any(|inode| self.follows_journal(inode))
         };
-        match signatures().any(follows) {
-            true => self.commit_journal().await,
-            false => Ok(()),
+        if !signatures().any(follows) {
+            return Ok(());
         }
+        let rejections = self.commits.rejections();
+        self.commit_journal().await?;
+        // The call was made in the belief that the entries before it had taken effect, just like a later entry.
+        if rejections != self.commits.rejections() && operations.iter().any(may_destroy) {
+            return Err(FsError::Io);
+        }
+        Ok(())
     }
 
     /// Commits the journal, and holds nothing back for some seconds: the mount is about to be unmounted.
     ///
     /// # Errors
-    /// As [`Filesystem::commit_journal`].
+    /// As [`Filesystem::commit_journal`]; [`FsError::Io`], once, if a deferred change was rejected since the mount began.
     pub async fn prepare_to_leave(&self) -> Result<(), FsError> {
         let close = || self.leased.lock().journal.closed_until = Some(Instant::now() + LEAVING_TIME);
         loop {
             close();
-            if self.leased.lock().journal.is_empty() {
-                return Ok(());
+            if self.expose(&mut self.leased.lock().journal).is_none() {
+                return self.report_to_unmount();
             }
             self.commit_journal().await?;
         }
     }
+}
+
+/// Whether `operation` may remove, replace or truncate something.
+fn may_destroy(operation: &Operation) -> bool {
+    let signature = operation.signature();
+    signature.reshapes() || signature.names().any(|(.., used)| used == NameUse::Removed)
 }

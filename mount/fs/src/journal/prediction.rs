@@ -2,14 +2,15 @@
 //!
 //! A prediction holds only if nobody else can change what it has read, or see what it has changed. Refusals are not predicted.
 
-use quorumfs_proto::command::{NewInode, Target};
+use quorumfs_proto::command::{NewInode, RenameMode, SeenState, Target};
+use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{
-    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Timestamp, level,
+    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Timestamp,
 };
 use quorumfs_rules::attributes::stamp;
 use quorumfs_rules::{Books, Entry, Rows};
 
-use super::Change;
+use super::{Change, Quota};
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::leased::Changing;
@@ -18,14 +19,14 @@ use crate::leased::Changing;
 pub(super) struct Known<'a> {
     pub(super) view: &'a mut LeaseView,
     pub(super) lease: LeaseNumber,
-    /// Whether only this mount can change an inode now.
-    pub(super) is_own: &'a dyn Fn(InodeNumber) -> bool,
+    /// Returns the quota of an inode, if only this mount can change the inode now.
+    pub(super) own: &'a dyn Fn(InodeNumber) -> Option<Quota>,
     /// What the commands of this mount change that are under way.
     pub(super) changing: &'a Changing,
     /// The number for a new inode.
     pub(super) number: Option<InodeNumber>,
     pub(super) now: Timestamp,
-    pub(super) feature_level: &'a dyn Fn() -> u32,
+    pub(super) tenure: Tenure,
 }
 
 /// The cluster must decide.
@@ -51,6 +52,8 @@ struct Prediction<'a> {
     /// The inodes that it has found by their names.
     found: Vec<InodeNumber>,
     names: Vec<(InodeNumber, Name, Option<Entry>)>,
+    /// The quota of the directories whose names it has read.
+    quota: Option<Quota>,
 }
 
 /// Lets `operation` take effect on the view; returns what programs see of it, and what the cluster must be told.
@@ -60,6 +63,7 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         inodes: Vec::new(),
         found: Vec::new(),
         names: Vec::new(),
+        quota: None,
     };
     let result = quorumfs_rules::apply(&mut prediction, operation)?.ok()?;
     if !prediction
@@ -74,21 +78,42 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         OperationResult::Renamed { inode, other } => (inode, other),
         _ => return None,
     };
-    let statement = prediction.statement(operation, inode, other);
-    let view = prediction.known.view;
+    let removed = match operation {
+        Operation::Unlink { .. } | Operation::RemoveDirectory { .. } => Some(inode),
+        Operation::Rename { mode, .. } if *mode != RenameMode::Exchange => {
+            other.filter(|other| *other != inode)
+        }
+        _ => None,
+    };
+    let before = prediction
+        .inodes
+        .iter()
+        .filter_map(|loaded| loaded.before.as_ref());
+    let is_moved_file = |before: &Attributes| {
+        matches!(operation, Operation::Rename { .. }) && before.kind != FileKind::Directory
+    };
+    let seen = Vec::from_iter(before.filter(|before| Some(before.inode) == removed || is_moved_file(before)));
+    let files = seen.iter().filter(|seen| seen.kind != FileKind::Directory);
     let mut change = Change {
-        operations: [statement, operation.clone()],
+        operations: [
+            prediction.statement(operation, inode, other, &seen),
+            operation.clone(),
+        ],
         inodes: Vec::new(),
         names: Vec::new(),
+        subject: inode,
         created: None,
+        removed,
+        versions: Vec::from_iter(files.map(|file| (file.inode, file.content_version))),
     };
+    let view = prediction.known.view;
     let mut touched = Vec::new();
     for Loaded { before, after } in prediction.inodes {
         match before {
             Some(_) => view.set_attributes(&after),
             None => {
                 view.add_new(&after);
-                change.created = Some(after.inode);
+                change.created = Some((after.inode, prediction.quota.flatten()));
             }
         }
         change.inodes.push(after.inode);
@@ -111,11 +136,31 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
 
 impl Prediction<'_> {
     /// Returns what tells the cluster on what `operation` was decided; `inode` and `other` are those of its result.
-    fn statement(&self, operation: &Operation, inode: InodeNumber, other: Option<InodeNumber>) -> Operation {
+    /// `seen` are the inodes that must be unchanged if the operation comes late, as they were before it.
+    fn statement(
+        &self,
+        operation: &Operation,
+        inode: InodeNumber,
+        other: Option<InodeNumber>,
+        seen: &[&Attributes],
+    ) -> Operation {
         let at = self.known.now;
+        if !seen.is_empty() {
+            let state = |seen: &&Attributes| SeenState {
+                inode: seen.inode,
+                content_version: seen.content_version,
+                links: seen.links,
+            };
+            return Operation::DeferredRemoval {
+                at,
+                inode,
+                other,
+                tenure: self.known.tenure,
+                seen: seen.iter().map(state).collect(),
+            };
+        }
         if let Operation::SetAttributes { changes, .. } = operation
             && (changes.mode.is_some() || changes.uid.or(changes.gid).is_some())
-            && (self.known.feature_level)() >= level::PERMISSIONS
             // This mount's own change may come first.
             && !self.known.changing.announced.contains(&inode)
             && let [
@@ -147,7 +192,18 @@ impl Prediction<'_> {
             FileKind::Directory => after.links > 0,
             _ => before.links == 1,
         };
-        (self.known.is_own)(before.inode) || (self.found.contains(&before.inode) && keeps_the_rest)
+        (self.found.contains(&before.inode) && keeps_the_rest) || (self.known.own)(before.inode).is_some()
+    }
+
+    /// Checks that `inode` is this mount's own, and counts towards the same quota as the rest. Only the cluster knows whether something
+    /// fits into another quota.
+    fn require_own(&mut self, inode: InodeNumber) -> Result<(), Unknown> {
+        let quota = (self.known.own)(inode).ok_or(Unknown)?;
+        if *self.quota.get_or_insert(quota) == quota {
+            Ok(())
+        } else {
+            Err(Unknown)
+        }
     }
 
     fn load(&mut self, inode: InodeNumber) -> Result<&mut Loaded, Unknown> {
@@ -193,9 +249,9 @@ impl Rows for Prediction<'_> {
     }
 
     fn entry(&mut self, directory: InodeNumber, name: &Name) -> Result<Option<Entry>, Unknown> {
+        self.require_own(directory)?;
         let known = &mut self.known;
         match known.view.name(known.lease, directory, name) {
-            _ if !(known.is_own)(directory) => Err(Unknown),
             NameState::Unknown => Err(Unknown),
             NameState::Absent => Ok(None),
             NameState::Present(inode, kind) => {
@@ -219,7 +275,7 @@ impl Rows for Prediction<'_> {
     fn keep_books(&mut self, books: Books<'_>) -> Result<(), Unknown> {
         match books {
             Books::NewName(name) if !name.is_of_snapshots() => Ok(()),
-            // Neither can be refused: there are no write leases where a quota could.
+            Books::CountsIn { inode, .. } if !self.found.contains(&inode) => self.require_own(inode),
             Books::LastName(..) | Books::CountsIn { .. } => Ok(()),
             _ => Err(Unknown),
         }

@@ -12,6 +12,8 @@ pub struct Effects {
     pub names: Vec<(InodeNumber, Name, usize, NameUse)>,
     /// Inodes that are known by number.
     pub inodes: Vec<InodeNumber>,
+    /// The files whose content it changes, once for each operation.
+    pub written: Vec<InodeNumber>,
     /// Operations that create directories which are empty after the command.
     pub directories: Vec<usize>,
     /// Operations whose effects are in the cache.
@@ -26,6 +28,7 @@ impl Effects {
         let mut effects = Effects {
             names: Vec::new(),
             inodes: Vec::new(),
+            written: Vec::new(),
             directories: Vec::new(),
             held: Vec::new(),
             in_created: false,
@@ -46,6 +49,8 @@ impl Effects {
             self.directories.push(at);
         }
         let signature = operation.signature();
+        self.written
+            .extend(signature.content.and_then(|(file, _)| file.number()));
         for (parent, name, change) in signature.names() {
             self.add_name(parent, name, at, change);
         }

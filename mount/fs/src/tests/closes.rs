@@ -13,21 +13,21 @@ use super::held::{Mount, close, create, directory_of, mount_with, write};
 use super::support::{ROOT, pattern, read, read_write};
 use crate::{Durability, Filesystem, FsOptions};
 
-fn two_mounts() -> (Arc<MemoryCluster>, Mount, Mount) {
+pub(super) fn two_mounts() -> (Arc<MemoryCluster>, Mount, Mount) {
     let cluster = MemoryCluster::new();
     let [one, other] = [1, 2].map(|session| mount_with(&cluster, session, Durability::Fsync));
     (cluster, one, other)
 }
 
 /// Writes at the start of a file, and returns whether the close has left that to the journal.
-async fn overwrite(mount: &Mount, file: InodeNumber, content: &[u8]) -> bool {
+pub(super) async fn overwrite(mount: &Mount, file: InodeNumber, content: &[u8]) -> bool {
     let handle = mount.open(file, read_write()).await.unwrap().handle;
     write(mount, handle, content).await;
     close(mount, handle).await.unwrap();
     mount.dirty_bytes() > 0
 }
 
-async fn content(mount: &Mount, file: InodeNumber) -> Bytes {
+pub(super) async fn content(mount: &Mount, file: InodeNumber) -> Bytes {
     let handle = mount.open(file, libc::O_RDONLY.into()).await.unwrap().handle;
     let content = read(mount, handle, 0, 100).await;
     close(mount, handle).await.unwrap();
@@ -35,7 +35,7 @@ async fn content(mount: &Mount, file: InodeNumber) -> Bytes {
 }
 
 /// Makes a file that `mount` has a write lease on.
-async fn leased_file(mount: &Mount) -> InodeNumber {
+pub(super) async fn leased_file(mount: &Mount) -> InodeNumber {
     let (file, handle) = create(mount, ROOT, "file").await;
     close(mount, handle).await.unwrap();
     assert!(!overwrite(mount, file, b"first").await);
@@ -72,7 +72,7 @@ async fn p5_the_close_of_a_new_file_waits_once_others_may_know_it() {
                 let moved = one.rename(directory, b"new", ROOT, b"shared", RenameMode::Replace);
                 moved.await.unwrap();
             }
-            "lapse" => cluster.lapse(1).await,
+            "lapse" => cluster.evict(1).await,
             _ => {}
         }
         one.attributes(file, None).await.unwrap();
@@ -111,11 +111,10 @@ async fn p1_a_late_close_does_not_undo_what_another_mount_has_written_since() {
     let (cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;
     assert!(overwrite(&one, file, b"older").await);
-    cluster.lapse(1).await;
+    cluster.evict(1).await;
     overwrite(&other, file, b"newer").await;
     other.fsync_directory(ROOT).await.unwrap();
     assert_eq!(one.fsync_directory(ROOT).await, Err(FsError::Io));
-    assert_eq!(one.fsync_directory(ROOT).await, Ok(()), "it is told once");
     assert_eq!(content(&one, file).await, "newer");
     assert_eq!(content(&other, file).await, "newer");
 }
@@ -140,9 +139,10 @@ async fn a_late_chmod_takes_effect_unless_another_mount_has_changed_the_permissi
                 .unwrap();
         }
         assert!(one.leased.lock().journal.changes(file));
-        cluster.lapse(1).await;
+        cluster.evict(1).await;
         other.set_attributes(file, None, newer).await.unwrap();
-        assert_eq!(one.fsync_directory(ROOT).await, told);
+        let handle = one.open(file, libc::O_RDONLY.into()).await.unwrap().handle;
+        assert_eq!(one.fsync(handle).await, told);
         for mount in [one, other] {
             assert_eq!(mount.attributes(file, None).await.unwrap().mode, mode);
         }
@@ -154,7 +154,7 @@ async fn a_late_close_takes_effect_if_nobody_else_has_written() {
     let (cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;
     assert!(overwrite(&one, file, b"later").await);
-    cluster.lapse(1).await;
+    cluster.evict(1).await;
     assert_eq!(content(&other, file).await, "first");
     one.fsync_directory(ROOT).await.unwrap();
     assert_eq!(content(&other, file).await, "later");
@@ -168,7 +168,7 @@ async fn a_new_file_whose_name_was_taken_meanwhile_says_eio() {
         let directory = directory_of(&one, "d").await;
         let (_, handle) = create(&one, directory, "name").await;
         write(&one, handle, b"lost").await;
-        cluster.lapse(1).await;
+        cluster.evict(1).await;
         let (kept, second) = create(&other, directory, "name").await;
         close(&other, second).await.unwrap();
         assert_eq!(
@@ -189,7 +189,7 @@ async fn a_new_file_outlasts_the_session_that_held_it_back() {
     write(&one, handle, b"kept").await;
     close(&one, handle).await.unwrap();
     assert!(one.dirty_bytes() > 0, "it is held back");
-    cluster.lapse(1).await;
+    cluster.evict(1).await;
     cluster.end_session(1);
     cluster.reclaim();
     one.cluster().renew(3);

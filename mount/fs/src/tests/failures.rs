@@ -1,11 +1,13 @@
 //! A failed commit is reported to some handle.
 
 use quorumfs_proto::FsError;
+use quorumfs_proto::command::{Privileges, RenameMode};
 
 use super::support::{
-    close, create, create_with, mount_with, pattern, read_write, without_commits_by_age, write,
+    ROOT, close, contents, create, create_with, mount, mount_with, pattern, read_write,
+    without_commits_by_age, write,
 };
-use crate::{Durability, FsOptions};
+use crate::{Durability, FsOptions, Order, WritePosition};
 use quorumfs_memory::MemoryCluster;
 
 #[tokio::test]
@@ -43,23 +45,65 @@ async fn a_background_failure_is_reported_to_a_handle_opened_after_it() {
 }
 
 #[tokio::test]
-async fn a_sync_tells_what_earlier_closes_of_other_files_have_lost() {
+async fn a_closed_file_waits_for_space_and_is_not_lost() {
     let cluster = MemoryCluster::new();
     let options = FsOptions {
         durability: Durability::Fsync,
         ..without_commits_by_age()
     };
     let fs = mount_with(&cluster, 1, options);
-    let (_, lost) = create_with(&fs, "lost", b"old").await;
+    let (_, kept) = create_with(&fs, "kept", b"old").await;
     let (_, other) = create(&fs, "other").await;
-    write(&fs, lost, 0, &pattern(100_000, 1)).await;
-    *cluster.put_fault.lock() = Some(FsError::QuotaExceeded);
+    write(&fs, kept, 0, &pattern(100_000, 1)).await;
+    *cluster.put_fault.lock() = Some(FsError::NoSpace);
     // The close does not wait for the cluster, so it cannot tell.
     let gate = cluster.put_gate.write().await;
-    close(&fs, lost).await;
+    close(&fs, kept).await;
     drop(gate);
-    assert_eq!(fs.fsync(other).await, Err(FsError::QuotaExceeded));
-    assert_eq!(fs.fsync(other).await, Ok(()), "it was reported before");
+    assert_eq!(
+        fs.fsync(other).await,
+        Err(FsError::NoSpace),
+        "not all earlier changes are durable"
+    );
+    *cluster.put_fault.lock() = None;
+    fs.drain_journal().await;
+    assert_eq!(fs.fsync(other).await, Ok(()));
+    assert_eq!(contents(&mount(&cluster, 2), "kept").await, pattern(100_000, 1));
+}
+
+#[tokio::test]
+async fn the_next_write_after_a_failed_commit_fails_and_so_does_the_close() {
+    let cluster = MemoryCluster::new();
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    let (_, handle) = create(&fs, "file").await;
+    *cluster.put_fault.lock() = Some(FsError::NoSpace);
+    write(&fs, handle, 0, &pattern(100_000, 1)).await;
+    assert_eq!(fs.commit_all().await, Err(FsError::NoSpace));
+    let more = || {
+        fs.write(
+            handle,
+            WritePosition::At(0),
+            "more".into(),
+            Privileges::Keep,
+            Order::default(),
+        )
+    };
+    assert_eq!(more().await, Err(FsError::NoSpace));
+    assert_eq!(more().await, Ok(4), "a program that goes on may find space again");
+    assert_eq!(fs.flush(handle).await, Err(FsError::NoSpace));
+}
+
+#[tokio::test]
+async fn a_file_that_has_lost_bytes_does_not_replace_another() {
+    let cluster = MemoryCluster::new();
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    create_with(&fs, "target", b"good").await;
+    let (_, handle) = create(&fs, "new").await;
+    *cluster.put_fault.lock() = Some(FsError::NoSpace);
+    write(&fs, handle, 0, &pattern(100_000, 1)).await;
+    let renamed = fs.rename(ROOT, b"new", ROOT, b"target", RenameMode::Replace);
+    assert_eq!(renamed.await, Err(FsError::NoSpace));
+    assert_eq!(contents(&fs, "target").await, b"good");
 }
 
 #[tokio::test]

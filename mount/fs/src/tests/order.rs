@@ -23,6 +23,8 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
     let fs = mount_with(&cluster, 1, options);
     let (data, data_handle) = create_with(&fs, "data", b"old").await;
     let (done, done_handle) = create_with(&fs, "done", b"old").await;
+    // As if earlier commits had shown a fast network.
+    fs.commits.limit.measured(8 * MIB, 0, Duration::from_secs(1));
     let before = cluster.commands.lock().len();
     let slow = cluster.put_gate.write().await;
     write(&fs, data_handle, 0, &pattern(3 * MIB as usize, 1)).await;
@@ -61,7 +63,7 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
         .iter()
         .skip(before)
         .flat_map(|command| &command.operations)
-        .filter(|operation| !matches!(operation, Operation::HeldBackWrite { .. }))
+        .filter(|operation| !matches!(operation, Operation::DeferredWrite { .. }))
         .map(|operation| match operation {
             Operation::Write { inode, .. } if *inode == Target::Inode(done) => "done",
             Operation::Write { .. } => "data",

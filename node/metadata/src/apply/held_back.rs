@@ -1,15 +1,19 @@
 //! Operations that a session has shown to its programs before the cluster decides them.
 //!
-//! A session holds back changes under its write leases. While it has them, what it knew when it decided an operation is still
-//! true. If they have lapsed, another session may have changed the same names: then the operation must not take effect on
-//! what that session has made.
+//! A session defers changes under its write leases. While it has them, what it knew when it decided an operation is still true. After
+//! an eviction, another session may have changed the same inodes: then the operation must not destroy what that session has made.
 
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp};
+use quorumfs_proto::command::SeenState;
+use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::{
+    Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp,
+};
 use quorumfs_rules::Rows as _;
 use quorumfs_rules::names::directory;
 
 use super::super::fault::Failure;
 use super::super::limits::level;
+use super::super::tables::{DirentKey, Dirents};
 use super::transaction::{HeldBack, Transaction};
 
 impl Transaction<'_> {
@@ -77,6 +81,83 @@ impl Transaction<'_> {
         match self.inode(inode)?.attributes.content_version == version {
             true => Ok(OperationResult::Done),
             false => Err(FsError::Stale.into()),
+        }
+    }
+
+    /// Checks a condition of a late [`Operation::DeferredRemoval`].
+    pub(super) fn require_unchanged(&mut self, seen: &SeenState) -> Result<(), Failure> {
+        let Attributes {
+            kind,
+            content_version,
+            links,
+            ..
+        } = self.inode(seen.inode)?.attributes;
+        let loaded = self.load(seen.inode)?;
+        // A mount predicts the version of a directory, but not how many writes its own data will take.
+        let version = if kind == FileKind::Directory {
+            content_version
+        } else {
+            loaded.version_before
+        };
+        if loaded.is_new() || (version, links) == (seen.content_version, seen.links) {
+            Ok(())
+        } else {
+            Err(FsError::Stale.into())
+        }
+    }
+
+    /// Applies [`Operation::DeferredWrite`].
+    pub(super) fn require_unwritten(
+        &mut self,
+        inode: InodeNumber,
+        tenure: Tenure,
+        version: u64,
+        is_named: bool,
+    ) -> Result<OperationResult, Failure> {
+        if !self.is_late(tenure)? {
+            return Ok(OperationResult::Done);
+        }
+        let loaded = self.load(inode)?;
+        if is_named && !loaded.is_new() && loaded.counted_before.is_none() {
+            return Err(FsError::Stale.into());
+        }
+        self.require_content_version(inode, version)
+    }
+
+    /// Whether the sender has lost the write leases of `tenure`.
+    pub(super) fn is_late(&self, tenure: Tenure) -> Result<bool, Failure> {
+        Ok(tenure != self.writer.layers.tenure(self.session()?)?)
+    }
+
+    /// Returns the inodes whose write leases a leader recalls for `command` in the present state.
+    pub(super) fn recalled_for(&self, command: &Command) -> Vec<InodeNumber> {
+        command.concerned_inodes(|directory, name| {
+            // The operation itself reports a fault.
+            let entry = self.writer.get::<Dirents>(&DirentKey::new(directory, name));
+            Some(entry.ok()??.inode)
+        })
+    }
+
+    /// Asserts that `command` has used no named inode beyond `recalled`. Another session could have deferred changes of such an inode.
+    pub(super) fn assert_recalled(&self, command: &Command, recalled: &[InodeNumber]) {
+        // Locks and times of access are never deferred, and setting a quota recalls every lease. A release frees the inodes below a
+        // removed tree, whose removal has recalled every lease.
+        let is_exempt = |operation: &Operation| {
+            matches!(
+                operation,
+                Operation::Locks { .. }
+                    | Operation::Accessed { .. }
+                    | Operation::SetQuota { .. }
+                    | Operation::ReleaseUnlinked { .. }
+            )
+        };
+        for (inode, loaded) in &self.inodes {
+            assert!(
+                loaded.counted_before.is_none()
+                    || recalled.contains(inode)
+                    || command.operations.iter().any(is_exempt),
+                "{command} uses inode {inode}, whose write lease is not recalled"
+            );
         }
     }
 

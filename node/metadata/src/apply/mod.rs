@@ -24,8 +24,10 @@ mod tokens;
 mod transaction;
 mod trees;
 mod unlinked;
+mod write_leases;
 mod writer;
 
+use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{Durability, FsError, Outcome, RequestId};
@@ -33,7 +35,7 @@ use quorumfs_proto::{Durability, FsError, Outcome, RequestId};
 use super::command::{Applied, ApplyResult, Crowded, Effects, LogBody, LogCommand};
 use super::fault::{Failure, StorageFault};
 use super::limits::{check_feature_level, level};
-use super::tables::{DefaultDurability, LaneRecord, Lanes, OpenUntilToken, Replicas, Sessions};
+use super::tables::{DefaultDurability, LaneRecord, Lanes, OpenUntilToken, Replicas, Sessions, WriteBack};
 use rewrite::Replaced;
 use saving::Saving;
 use transaction::Transaction;
@@ -129,6 +131,9 @@ impl RowWriter {
                 if before == level::FIRST && *level >= level::DURABILITY {
                     self.put::<DefaultDurability>(&(), &Durability::Fsync);
                 }
+                if before == level::FIRST && *level >= level::WRITE_LEASES {
+                    self.put::<WriteBack>(&(), &WriteBackSettings::NEW);
+                }
                 if before < level::AUDITS && *level >= level::AUDITS {
                     self.give_root_its_times(now)?;
                 }
@@ -194,6 +199,9 @@ impl RowWriter {
                     index,
                 });
                 Ok(without_effects(ApplyResult::Outcome(outcome)))
+            }
+            LogBody::WriteLeases { session, change } => {
+                self.change_write_leases(*session, change).map(without_effects)
             }
             LogBody::PruneHistory { rows } => Ok(Applied {
                 result: ApplyResult::Done,

@@ -185,12 +185,12 @@ impl Transaction<'_> {
             let used_before = before.get(&directory).map(|quota| quota.used).unwrap_or_default();
             let limits = quota
                 .limits
-                .filter(|_| self.session.is_some())
+                .filter(|_| self.session.is_some() && !self.is_within_allowance)
                 .unwrap_or_default();
             let exceeds = |used: u64, before: u64, limit: Option<u64>| {
                 used > before && limit.is_some_and(|limit| used > limit)
             };
-            // Where a limit on inodes holds, nobody holds back new ones, but some may date from before it was set.
+            // A deferred creation may share its command with data that was not deferred.
             if exceeds(quota.used.bytes, used_before.bytes, limits.bytes)
                 || (!self.was_shown && exceeds(quota.used.inodes, used_before.inodes, limits.inodes))
             {

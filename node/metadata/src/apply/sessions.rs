@@ -89,6 +89,7 @@ impl RowWriter {
                 self.remove::<Marks>(&session);
             }
             self.summary.marks.ended(session);
+            self.end_write_leases(session)?;
             let (pins, _) = self.drop_pins(session, COMMAND_FREED_EXTENTS_MAX)?;
             let (holds, _) = self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?;
             let (locks, _) = self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?;

@@ -35,12 +35,21 @@ pub(super) struct Loaded {
     /// Its ctime before the mutation.
     ctime_before: Timestamp,
     /// The version of its content before the mutation.
-    version_before: u64,
+    pub(super) version_before: u64,
     /// What it counted for before the mutation.
     pub(super) counted_before: Option<Counted>,
 }
 
 impl Loaded {
+    /// Whether the mutation has created the inode. Content versions begin at 1.
+    pub(super) fn is_new(&self) -> bool {
+        self.version_before == 0
+    }
+
+    pub(super) fn kind(&self) -> FileKind {
+        self.record.attributes.kind
+    }
+
     /// Returns what the inode counts for in its present state.
     pub(super) fn counted(&self) -> Option<Counted> {
         match self.state {
@@ -103,6 +112,8 @@ pub(super) struct Transaction<'w> {
     pub(super) held_back: Option<HeldBack>,
     /// Whether programs have seen the effect of an operation before: it is too late for a refusal.
     pub(super) was_shown: bool,
+    /// Whether the command's growth was granted with write leases, so that quotas do not reject it.
+    pub(super) is_within_allowance: bool,
     /// How many more extents this command may free beyond those it overwrites.
     pub(super) extents_left: u32,
     /// How many more extents this command may overwrite.
@@ -125,6 +136,9 @@ impl<'w> Transaction<'w> {
         command.validate(session)?;
         let mut transaction = Transaction::of_the_cluster(writer, now, COMMAND_FREED_EXTENTS_MAX);
         transaction.session = Some(session);
+        transaction.is_within_allowance =
+            transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();
+        let recalled = cfg!(debug_assertions).then(|| transaction.recalled_for(command));
         if transaction.bounded_work() {
             let extents = command
                 .operations
@@ -142,11 +156,18 @@ impl<'w> Transaction<'w> {
             if operation.signature().level > transaction.writer.summary.feature_level {
                 return Err(FsError::NotSupported.into());
             }
+            if let Operation::RecordWriteLeases { inodes, new_kinds } = operation {
+                transaction.record_write_leases(inodes, new_kinds)?;
+                continue;
+            }
             let result = match transaction.held_back.take() {
                 Some(held_back) => transaction.operate_held_back(operation, held_back)?,
                 None => transaction.operate(operation)?,
             };
             transaction.results.push(result);
+        }
+        if let Some(recalled) = recalled {
+            transaction.assert_recalled(command, &recalled);
         }
         transaction.finish(index)
     }
@@ -169,6 +190,7 @@ impl<'w> Transaction<'w> {
             results: Vec::new(),
             held_back: None,
             was_shown: false,
+            is_within_allowance: false,
             extents_left,
             replaced_left: usize::MAX,
             ancestors_left: u64::MAX,
@@ -300,6 +322,31 @@ impl<'w> Transaction<'w> {
                 uid,
                 gid,
             } => self.begin_held_back_permissions(*at, *inode, (*mode, *uid, *gid)),
+            Operation::DeferredRemoval {
+                at,
+                inode,
+                other,
+                tenure,
+                seen,
+            } => {
+                if self.is_late(*tenure)? {
+                    seen.iter().try_for_each(|seen| self.require_unchanged(seen))?;
+                }
+                self.begin_held_back(*at, *inode, *other)
+            }
+            Operation::DeferredWrite {
+                inode,
+                tenure,
+                content_version,
+                is_named,
+            } => self.require_unwritten(*inode, *tenure, *content_version, *is_named),
+            Operation::SetWriteBack {
+                eviction_s,
+                defers_appends,
+            } => {
+                self.writer.set_write_back(*eviction_s, *defers_appends)?;
+                Ok(OperationResult::Done)
+            }
             Operation::ReserveInodes { count } => self.reserve_inodes(*count),
             Operation::Allocate {
                 inode,
@@ -434,7 +481,7 @@ impl<'w> Transaction<'w> {
         }
     }
 
-    fn load(&mut self, inode: InodeNumber) -> Result<&mut Loaded, Failure> {
+    pub(super) fn load(&mut self, inode: InodeNumber) -> Result<&mut Loaded, Failure> {
         if inode.is_past() && self.writer.summary.feature_level >= level::SNAPSHOTS {
             return Err(FsError::ReadOnly.into());
         }

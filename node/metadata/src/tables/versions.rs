@@ -67,6 +67,8 @@ records_in_their_first_version!(
     Token,
     UnlinkedRecord,
     Vec<PathLock>,
+    Vec<quorumfs_proto::InodeNumber>,
+    quorumfs_proto::durability::WriteBackSettings,
 );
 
 /// Returns the value of a row.

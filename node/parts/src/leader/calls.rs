@@ -4,24 +4,35 @@
 //! This module does not know streams, who may call, or metrics.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
-use quorumfs_leases::wanted::{Holding, WantedWrites, directory_of_query};
-use quorumfs_metadata::level;
+use quorumfs_leases::wanted::{Holding, WantedWrites};
+use quorumfs_metadata::{ApplyResult, LeaseRecordChange, LogBody, View, level};
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::command::NameUse;
+use quorumfs_proto::lease::Allowance;
+use quorumfs_proto::limits::{COMMAND_OPERATIONS_MAX, REMOVING_MS};
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    Answer, ClientResponse, FileKind, InodeNumber, Name, Operation, Query, Refusal, SessionId,
+    Answer, ClientResponse, Command, FileKind, InodeNumber, Name, Operation, Query, Refusal, SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tracing::{debug, instrument};
 
-use super::leases::{LeaseCall, Leases};
+use super::footprint;
+use super::leases::{Admission, LeaseCall, Leases, WriteOffer};
 use super::names::NamesInUse;
 use super::read::ReadPath;
 use super::rewrite::Rewriter;
 use super::snapshots::SnapshotKeeper;
+use super::write::WritePath;
+
+const REMOVING_TIME: Duration = Duration::from_millis(REMOVING_MS);
+/// Maximum number of subdirectories that get a write lease with a listing.
+const LISTED_LEASES_MAX: usize = 256;
 
 /// See the module documentation.
 pub struct LeaderCalls {
@@ -29,8 +40,12 @@ pub struct LeaderCalls {
     pub leases: Arc<Leases>,
     /// The names that commands in progress concern.
     pub names: NamesInUse,
+    /// The sessions that have removed a name recently, with the time.
+    pub removing: Mutex<Vec<(SessionId, Instant)>>,
     /// Commits commands.
     pub rewriter: Arc<Rewriter>,
+    /// Records the write leases of listings.
+    pub write_path: Arc<WritePath>,
     /// Answers queries.
     pub read_path: Arc<ReadPath>,
     /// Is told which snapshots are read.
@@ -41,88 +56,181 @@ pub struct LeaderCalls {
 pub type Granted = (ClientResponse, Option<LeaseGrant>);
 
 impl LeaderCalls {
-    /// Recalls all write leases when space runs out, while there is still room for what the mounts have: their programs have been told
-    /// that it is written. Returns whether there is room for more.
-    fn watch_space(&self) -> bool {
-        let has_room = self.read_path.space.quorum_has_room_for_journals();
-        if !has_room {
-            self.leases.recall_all_writes();
-        }
-        has_room
-    }
-
     /// Extends the leases of the sender of `call`.
     pub fn renew(&self, call: &LeaseCall) -> LeaseGrant {
-        // Others may have filled the disks.
-        self.watch_space();
-        self.grant(call, &ShownInodes::These(Vec::new()), 0, &[])
+        self.leases.grant(call, &ShownInodes::These(Vec::new()), 0, None)
     }
 
-    /// Returns what the sender of `request` may hold back from now on.
-    pub fn holding(&self, request: &CallRequest) -> Holding {
-        let placement = &self.read_path.placement;
-        if !self.watch_space() {
+    /// Returns what the sender of `request` may defer from now on. When space runs out, this recalls all write leases while there is
+    /// still room for the changes that programs were told are done.
+    fn holding(&self, view: &View, request: &CallRequest) -> Holding {
+        if !self.read_path.space.has_room_for_journals(0) {
+            self.leases.recall_all_writes();
             return Holding::Nothing;
         }
-        match (request.holds_names, request.holds_changes) {
-            (true, _) if placement.feature_level() < level::LOCKS => Holding::Nothing,
-            (true, true) if placement.feature_level() < level::JOURNALS => Holding::Names,
-            (true, true) => Holding::AllChanges,
-            (true, false) => Holding::NewFiles,
-            (false, _) => Holding::Nothing,
+        // While inodes are counted for a quota, nobody knows how much it has left.
+        if !request.takes_write_leases
+            || view.feature_level() < level::WRITE_LEASES
+            || view.counts_for_quotas()
+        {
+            Holding::Nothing
+        } else if !request.holds_changes {
+            Holding::NewFiles
+        } else if view.write_back().is_ok_and(|settings| settings.defers_appends) {
+            Holding::Appends
+        } else {
+            Holding::AllChanges
         }
+    }
+
+    fn view(&self) -> Result<View, Refusal> {
+        self.read_path.metadata.view().map_err(Refusal::unavailable)
     }
 
     /// Decides a mutation; returns when others cannot see the state before it any more.
+    ///
+    /// # Errors
+    /// [`Refusal`] if the metadata cannot be read.
     #[instrument(target = "requests", level = "debug", name = "request", skip_all, fields(id = %mutation.request))]
-    pub async fn mutate(&self, mutation: Mutation, call: Option<LeaseCall>, holding: Holding) -> Granted {
-        let (command, leases) = (&mutation.command, &self.leases);
+    pub async fn mutate(
+        &self,
+        mut mutation: Mutation,
+        call: Option<LeaseCall>,
+        request: &CallRequest,
+    ) -> Result<Granted, Refusal> {
+        let (command, leases, session) = (&mutation.command, &self.leases, mutation.request.session);
         debug!(target: "requests", "arrived: {command}");
-        let operations = &command.operations;
-        if let [Operation::Snapshot(SnapshotAction::Create(..))] = operations[..] {
+        if let [Operation::Snapshot(SnapshotAction::Create(..))] = command.operations[..] {
             leases.have_all_commit().await;
         }
-        let sets_quota = |operation: &Operation| matches!(operation, Operation::SetQuota { .. });
-        let (session, named) = match operations.iter().any(sets_quota) {
-            // Nobody holds anything back when a quota begins to count, not even the sender.
-            true => (SessionId(0), ShownInodes::Any),
-            false => (mutation.request.session, ShownInodes::by_refusal(command)),
+        let names = names_of(command);
+        leases.note_use(session, names.iter().map(|(directory, _)| *directory));
+        let deferred = command.held_back_inodes();
+        let is_deferred = !deferred.is_empty();
+        // A command that holds names waits for deferred changes, so those skip the name locks; otherwise the two would deadlock.
+        let _used = if is_deferred {
+            None
+        } else {
+            Some(self.names.take(names, command.finds_by_name()).await)
         };
-        let (moves, held_back) = (command.finds_directories(), command.held_back_inodes());
-        // Who moves a directory waits for what is held back in it, which therefore waits for no name.
-        let _used = match held_back.is_empty() {
-            true => Some(self.names.take(names_of(operations), moves).await),
-            false => None,
+        let admission = if is_deferred && !request.takes_write_leases {
+            leases.admission_of_earlier_version(session)
+        } else {
+            Admission::InTurn
         };
-        let comes_first = !held_back.is_empty() && leases.comes_first(session);
-        let moved = moves.then_some(|| self.moved_directories(operations));
-        let _needed = match comes_first {
-            true => None,
-            false => Some(leases.admit(session, &named, moved).await),
+        // After corruption the node stops, and changes nothing more.
+        let concerned = || {
+            self.view().map_or(ShownInodes::Any, |view| {
+                footprint::concerned_inodes(&view, command)
+            })
         };
-        let wanted = WantedWrites::by(command, holding);
+        let _needed = leases.admit(session, admission, concerned).await;
+        let reserved_bytes = footprint::reserved_bytes(command);
+        let outdates_allowances = footprint::changes_quotas(&self.view()?, command)
+            || (reserved_bytes > 0 && !self.read_path.space.has_room_for_journals(reserved_bytes));
+        let all_needed = if outdates_allowances {
+            Some(leases.admit(SessionId(0), admission, || ShownInodes::Any).await)
+        } else {
+            None
+        };
+        let (quotas, growth) = self.growth_below_quotas(command)?;
+        let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
+        if growth != Allowance::default() {
+            let rooms = footprint::rooms(&self.view()?, &quotas);
+            leases.wait_until_covered(&rooms).await;
+        }
+
+        let named = ShownInodes::by_refusal(command);
+        let holding = self.holding(&self.view()?, request);
+        let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session holds back what it needs");
+        let mut work = leases.begin_work(session);
         let reply = self.rewriter.mutate(mutation).await;
+        work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
+        drop((claim, all_needed));
+        if !quotas.is_empty() {
+            leases.recall_uncovered(&footprint::rooms(&self.view()?, &quotas));
+        }
+
         let (shown, as_of) = match &reply {
             ClientResponse::Outcome(Ok(outcome)) => (ShownInodes::by_outcome(outcome), outcome.index),
             // A refusal shows a state up to now.
             ClientResponse::Outcome(Err(_)) => (named, self.read_path.metadata.position().index),
             _ => {
                 debug!(target: "requests", ?reply, "not decided");
-                return (reply, None);
+                return Ok((reply, None));
             }
         };
         // What only its sender knows waits for nobody, so that the changes after it are committed in time.
-        if !(comes_first && shown.are_among(&held_back)) {
+        if !(admission == Admission::First && shown.are_among(&deferred)) {
             leases.settle(session, &shown, as_of).await;
         }
         debug!(target: "requests", "answered: no other session knows the state before it");
-        let written = match &reply {
-            ClientResponse::Outcome(Ok(outcome)) => self.without_quotas(wanted.inodes(outcome), holding),
-            _ => Vec::new(),
+        let wanted = wanted.filter(|_| work.has_succeeded);
+        let offer = wanted.and_then(|wanted| self.offer(session, &wanted, Some(as_of), holding));
+        Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))
+    }
+
+    /// Returns the quotas that `command` may change, and how much it may add to them beyond the allowance of its sender.
+    fn growth_below_quotas(&self, command: &Command) -> Result<(Vec<InodeNumber>, Allowance), Refusal> {
+        let view = self.view()?;
+        let quotas = footprint::quotas_of(&view, command);
+        if quotas.is_empty() || command.is_held_back() {
+            return Ok((quotas, Allowance::default()));
+        }
+        Ok((quotas, footprint::growth_max(&view, command)))
+    }
+
+    /// Returns the write leases that `session` should get with `command`, if any, and makes the command record the new ones.
+    fn record_wanted_writes(
+        &self,
+        session: SessionId,
+        command: &mut Command,
+        holding: Holding,
+    ) -> Option<WantedWrites> {
+        let mut names = command.signatures().flat_map(|signature| signature.names());
+        if holding >= Holding::AllChanges && names.any(|(.., used)| used == NameUse::Removed) {
+            let mut removing = self.removing.lock();
+            removing.retain(|(other, at)| *other != session && at.elapsed() < REMOVING_TIME);
+            removing.push((session, Instant::now()));
+        }
+        drop(names);
+        let mut wanted = WantedWrites::by(command, holding);
+        let inodes = self.leases.select_writes(session, &mut wanted);
+        let directories = wanted.new_directories;
+        let new_kinds = Vec::from_iter(directories.then_some(quorumfs_proto::FileKind::Directory));
+        if (!new_kinds.is_empty() || !inodes.is_empty()) && command.operations.len() < COMMAND_OPERATIONS_MAX
+        {
+            command
+                .operations
+                .push(Operation::RecordWriteLeases { inodes, new_kinds });
+        }
+        (wanted != WantedWrites::default()).then_some(wanted)
+    }
+
+    /// Returns the write leases on `wanted` that `session` has already, and those that the entry at `recorded_at` has recorded.
+    fn offer(
+        &self,
+        session: SessionId,
+        wanted: &WantedWrites,
+        recorded_at: Option<u64>,
+        holding: Holding,
+    ) -> Option<WriteOffer> {
+        let view = self.view().ok().filter(|view| !view.counts_for_quotas())?;
+        // Read from the state, because a repeated command gets the outcome of its first execution and records nothing.
+        let recorded = match recorded_at {
+            Some(index) => view.write_leases_at(session, index).ok()?,
+            None => Vec::new(),
         };
-        let grant = call.map(|call| self.grant(&call, &shown, as_of, &written));
-        (reply, grant)
+        let held = wanted.existing().filter(|inode| !recorded.contains(inode));
+        let inodes = held.map(|inode| (inode, None));
+        let inodes = inodes.chain(recorded.iter().map(|inode| (*inode, recorded_at)));
+        Some(WriteOffer {
+            inodes: Vec::from_iter(inodes.map(|(inode, at)| (inode, at, footprint::rooms_of(&view, inode)))),
+            as_of: view.index(),
+            evictions: view.tenure(session).ok()?.evictions,
+            defers_appends: holding == Holding::Appends,
+        })
     }
 
     /// Answers a query, after other sessions have committed what they held back of the answer.
@@ -134,17 +242,32 @@ impl LeaderCalls {
         session: SessionId,
         query: &Query,
         call: Option<LeaseCall>,
-        holding: Holding,
+        request: &CallRequest,
     ) -> Result<Granted, Refusal> {
         self.snapshots.note_read(query);
         let mut _needed = None;
         let (answer, as_of, shown) = loop {
-            let (answer, as_of, shown) = self.read_path.query(query).await?;
+            let (mut answer, as_of, mut shown) = self.read_path.query(query).await?;
+            if let Ok(Answer::Entries(page)) = &mut answer
+                && request.accepts_partial_listings
+                && self.leases.omit_written(session, page)
+            {
+                shown = ShownInodes::by_query(query, answer.as_ref().ok(), Vec::new());
+            }
             match self.leases.recall_writes(session, &shown, as_of).await {
                 None => break (answer, as_of, shown),
                 needed => _needed = needed,
             }
         };
+        match (query, &shown) {
+            (Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. }, _) => {
+                self.leases.note_use(session, [*inode]);
+            }
+            (Query::Resolve { .. }, ShownInodes::These(path)) => {
+                self.leases.note_use(session, path.iter().copied())
+            }
+            _ => {}
+        }
         self.leases.settle(session, &shown, as_of).await;
         if let (Query::Locks { inode }, Ok(Answer::Locks(file))) = (query, &answer)
             && let Some(decider) = file.decider.filter(|_| !file.queue.is_empty())
@@ -152,69 +275,70 @@ impl LeaderCalls {
             // Whoever asks waits for it, so it has not heard, or not answered yet.
             self.leases.locks_changed(&[(decider, *inode)]);
         }
-        let written = self.without_quotas(Vec::from_iter(directory_of_query(query, holding)), holding);
-        let grant = call.map(|call| self.grant(&call, &shown, as_of, &written));
+        let (mut offer, mut _offered) = (None, None);
+        if let (Query::ReadDirectory { inode, .. }, Ok(Answer::Entries(page))) = (query, &answer)
+            && !inode.is_past()
+            && self.is_removing(session)
+        {
+            let below = page
+                .entries
+                .iter()
+                .filter(|entry| entry.kind == FileKind::Directory);
+            let directories = Vec::from_iter(
+                below
+                    .take(LISTED_LEASES_MAX)
+                    .map(|entry| entry.inode)
+                    .chain([*inode]),
+            );
+            // No other session may be recorded for them meanwhile: a new leader believes the later record.
+            _offered = Some(
+                self.leases
+                    .need(session, &ShownInodes::These(directories.clone())),
+            );
+            offer = self.offer_for_listing(session, directories, request).await;
+        }
+        let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, offer));
         Ok((ClientResponse::Answer(answer), grant))
     }
 
-    fn grant(
+    fn is_removing(&self, session: SessionId) -> bool {
+        let removing = self.removing.lock();
+        removing
+            .iter()
+            .any(|(other, at)| *other == session && at.elapsed() < REMOVING_TIME)
+    }
+
+    /// Records write leases on a listed directory and on its subdirectories, whose own listings then need no log entry.
+    async fn offer_for_listing(
         &self,
-        call: &LeaseCall,
-        shown: &ShownInodes,
-        as_of: u64,
-        written: &[InodeNumber],
-    ) -> LeaseGrant {
-        let level = self.read_path.placement.feature_level();
-        self.leases.grant(call, shown, as_of, written, level)
-    }
-
-    /// Returns those of `inodes` on which a session may hold changes back: the others have quotas that the cluster must check
-    /// first. It cannot check the number of files after programs have seen them, nor, for a rename, whether quotas are crossed.
-    fn without_quotas(&self, mut inodes: Vec<InodeNumber>, holding: Holding) -> Vec<InodeNumber> {
-        if inodes.is_empty() {
-            return inodes;
-        }
-        let view = match self.read_path.metadata.view() {
-            Ok(view) if view.has_quotas() => view,
-            // After damage the node must stop.
-            _ => return inodes,
+        session: SessionId,
+        directories: Vec<InodeNumber>,
+        request: &CallRequest,
+    ) -> Option<WriteOffer> {
+        let holding =
+            Some(self.holding(&self.view().ok()?, request)).filter(|it| *it >= Holding::AllChanges)?;
+        let mut wanted = WantedWrites {
+            directories,
+            ..WantedWrites::default()
         };
-        inodes.retain(|inode| {
-            let quotas = view.quotas(*inode).unwrap_or_default();
-            match holding {
-                Holding::Names | Holding::AllChanges => quotas.is_empty(),
-                _ => quotas.iter().all(|quota| quota.limits.inodes.is_none()),
-            }
-        });
-        inodes
-    }
-
-    /// Returns the directories that `operations` move, replace or remove. Those in a removed tree are not known.
-    fn moved_directories(&self, operations: &[Operation]) -> ShownInodes {
-        let mut moved = Vec::new();
-        // After damage the node must stop, and changes nothing more.
-        if let Ok(view) = self.read_path.metadata.view() {
-            for operation in operations {
-                let signature = operation.signature();
-                let names = signature.names().filter(|_| signature.moves_directories);
-                let found = names.filter_map(|(parent, name, _)| view.lookup(parent.number()?, name).ok());
-                for directory in found.filter(|found| found.kind == FileKind::Directory) {
-                    if matches!(operation, Operation::Remove { .. }) && directory.links > 2 {
-                        return ShownInodes::Any;
-                    }
-                    moved.push(directory.inode);
-                }
+        let inodes = self.leases.select_writes(session, &mut wanted);
+        let mut recorded_at = None;
+        if !inodes.is_empty() {
+            let change = LeaseRecordChange::Add(inodes);
+            let recording = self
+                .write_path
+                .housekeep(LogBody::WriteLeases { session, change });
+            if let Ok(ApplyResult::Outcome(Ok(outcome))) = recording.await {
+                recorded_at = Some(outcome.index);
             }
         }
-        ShownInodes::These(moved)
+        self.offer(session, &wanted, recorded_at, holding)
     }
 }
 
-/// Returns the names that `operations` may change in directories that exist.
-fn names_of(operations: &[Operation]) -> Vec<(InodeNumber, Name)> {
-    let names = operations
-        .iter()
-        .flat_map(|operation| operation.signature().names());
+/// Returns the names that `command` may change in directories that exist.
+fn names_of(command: &Command) -> Vec<(InodeNumber, Name)> {
+    let names = command.signatures().flat_map(|signature| signature.names());
     names
         .filter_map(|(parent, name, _)| Some((parent.number()?, name.clone())))
         .collect()

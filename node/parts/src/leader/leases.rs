@@ -3,8 +3,8 @@
 //! What is decided, and why it is safe, is in [`quorumfs_leases`]. This module adds the lock, the clock, the streams to
 //! the clients, and the waiting:
 //!
-//! 1. [`Leases::admit`] holds a command back, and [`Leases::recall_writes`] an answer, as long as another session may hold
-//!    back changes that it concerns.
+//! 1. [`Leases::admit`] delays a command, and [`Leases::recall_writes`] a response, as long as another session may have deferred
+//!    changes that it concerns.
 //! 2. [`Observer::changed`] is called for each applied entry before its effect is visible, and sends the recalls.
 //! 3. [`Leases::settle`] holds an answer back as long as another session may still answer with an older state.
 //! 4. [`Leases::grant`] gives the session leases on what the answer shows.
@@ -13,6 +13,8 @@
 //!
 //! The lock is held for one decision, never across an await.
 
+mod writes;
+
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -20,7 +22,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorumfs_leases::Time;
 use quorumfs_leases::shown::ShownInodes;
-use quorumfs_leases::table::{ANY_DIRECTORY, LeaseOptions, LeaseTable};
+use quorumfs_leases::table::{LeaseOptions, LeaseTable};
+use quorumfs_metadata::RecordedLeases;
 use quorumfs_proto::lease::{ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::{InodeNumber, SessionId};
@@ -28,6 +31,7 @@ use quorumfs_wire::LeaseGrant;
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
+pub use self::writes::{Admission, WriteOffer};
 use crate::call_stream::{CallStream, Notice};
 use quorumfs_consensus::Observer;
 
@@ -40,6 +44,9 @@ const OPTIONS: LeaseOptions = LeaseOptions {
     changes_max: 32 << 10,
     contended_recalls: 8,
     contended_for: Duration::from_secs(1),
+    // Longer than the pauses of a consumer that polls a directory.
+    shared_for: Duration::from_secs(10),
+    idle_check: Duration::from_millis(500),
 };
 
 /// Longest time that a snapshot waits for the mounts: as long as any call may wait for a recall.
@@ -69,20 +76,6 @@ pub struct LeaseCall {
     session: SessionId,
     arrived: Time,
     term: u64,
-}
-
-/// What a call in progress needs: until this is dropped, no other session gets a write lease on it.
-pub struct NeededInodes<'a> {
-    leases: &'a Leases,
-    session: SessionId,
-    inodes: Vec<InodeNumber>,
-}
-
-impl Drop for NeededInodes<'_> {
-    fn drop(&mut self) {
-        let mut state = self.leases.state.lock();
-        state.table.end_call(self.session, &self.inodes);
-    }
 }
 
 impl Default for Leases {
@@ -116,15 +109,17 @@ impl Leases {
         self.state.lock().table.term() >= term
     }
 
-    /// Begins to lead in `term`, unless it has begun, or a later one. `state` returns the sessions that may hold leases of
-    /// an earlier leader, and the index of the state.
-    pub fn enter(&self, term: u64, state: impl FnOnce() -> (Vec<SessionId>, u64)) {
-        let (living, applied) = state();
+    /// Begins to lead in `term`, unless it has begun, or a later one. `living` are the sessions that may hold read leases of an earlier
+    /// leader, and `recorded` the write leases, in the state at the index `applied`.
+    pub fn enter(&self, term: u64, living: Vec<SessionId>, recorded: &[RecordedLeases], applied: u64) {
         let mut state = self.state.lock();
         if state.table.term() < term {
             state
                 .table
                 .begin_term(term, living.into_iter(), applied, self.now());
+            for (session, inodes) in recorded {
+                state.table.inherit_writes(*session, inodes);
+            }
             state.streams.clear();
         }
     }
@@ -215,85 +210,6 @@ impl Leases {
             .await;
     }
 
-    /// Returns when no other session holds back changes that concern a command of `session`, which names the inodes `named`.
-    /// `moved` finds the directories that it moves or removes, if it does; what was held back may have changed which these are.
-    pub async fn admit(
-        &self,
-        session: SessionId,
-        named: &ShownInodes,
-        moved: Option<impl Fn() -> ShownInodes>,
-    ) -> NeededInodes<'_> {
-        let mut needed = listed(named);
-        if moved.is_some() {
-            needed.push(ANY_DIRECTORY);
-        }
-        let (needed, has_writes) = self.need(session, needed);
-        let find = || moved.as_ref().filter(|_| has_writes).map(|find| find());
-        let mut found = find();
-        loop {
-            let concerned = match (named, &found) {
-                (ShownInodes::These(named), Some(ShownInodes::These(found))) => {
-                    ShownInodes::These([&named[..], found].concat())
-                }
-                (_, None) => named.clone(),
-                _ => ShownInodes::Any,
-            };
-            self.wait(|state| state.recall_writes(session, &concerned, self.now()))
-                .await;
-            let before = std::mem::replace(&mut found, find());
-            if found == before {
-                return needed;
-            }
-        }
-    }
-
-    /// Recalls all write leases, and does not wait for them.
-    pub fn recall_all_writes(&self) {
-        let mut state = self.state.lock();
-        if state.table.has_writes() {
-            state.recall_writes(SessionId(0), &ShownInodes::Any, self.now());
-        }
-    }
-
-    /// Whether `session` commits changes that it held back under a write lease of an earlier leader. Others wait for that, and
-    /// it waits for nobody: no other session had a lease on these inodes.
-    pub fn comes_first(&self, session: SessionId) -> bool {
-        self.state.lock().table.has_inherited(session, self.now())
-    }
-
-    /// Returns `None` if no other session held back changes that an answer to `session` should show; it shows `shown` as of
-    /// the index `as_of`. Otherwise waits until they are committed; the question must then be asked again.
-    pub async fn recall_writes(
-        &self,
-        session: SessionId,
-        shown: &ShownInodes,
-        as_of: u64,
-    ) -> Option<NeededInodes<'_>> {
-        {
-            let mut state = self.state.lock();
-            let must_wait = state.recall_writes(session, shown, self.now()).is_some();
-            if !must_wait && !state.table.may_lack_names(as_of) {
-                return None;
-            }
-        }
-        let (needed, _) = self.need(session, listed(shown));
-        self.wait(|state| state.recall_writes(session, shown, self.now()))
-            .await;
-        Some(needed)
-    }
-
-    /// Notes what a call needs; returns whether there are any write leases.
-    fn need(&self, session: SessionId, inodes: Vec<InodeNumber>) -> (NeededInodes<'_>, bool) {
-        let mut state = self.state.lock();
-        state.table.begin_call(session, &inodes);
-        let needed = NeededInodes {
-            leases: self,
-            session,
-            inodes,
-        };
-        (needed, state.table.has_writes())
-    }
-
     /// Waits until `must_wait` returns no time at which to ask again.
     async fn wait(&self, must_wait: impl Fn(&mut State) -> Option<Time>) {
         if must_wait(&mut self.state.lock()).is_none() {
@@ -313,15 +229,14 @@ impl Leases {
         }
     }
 
-    /// Returns what a decided answer to `call` grants: it shows `shown` as of the index `as_of`, and the session wants
-    /// write leases on `written`, which are among them.
+    /// Returns what a decided answer to `call` grants: it shows `shown` as of the index `as_of`, and `offer` has the
+    /// write leases to grant if they are free.
     pub fn grant(
         &self,
         call: &LeaseCall,
         shown: &ShownInodes,
         as_of: u64,
-        written: &[InodeNumber],
-        feature_level: u32,
+        offer: Option<WriteOffer>,
     ) -> LeaseGrant {
         let now = self.now();
         let mut state = self.state.lock();
@@ -337,19 +252,17 @@ impl Leases {
         {
             state.send(call.session, recall);
         }
-        let next_recall = state.table.next_recall();
-        let granted = written
-            .iter()
-            .filter(|inode| covers && state.table.grant_write(call.session, **inode, as_of, now));
-        LeaseGrant {
+        let mut grant = LeaseGrant {
             lease_ms: if is_renewed { LEASE_MS } else { 0 },
             term: call.term,
             as_of,
             covers,
-            writes: granted.map(|inode| inode.0).collect(),
-            next_recall,
-            feature_level,
+            ..LeaseGrant::default()
+        };
+        if let Some(offer) = offer.filter(|_| covers) {
+            offer.grant(&mut state.table, call.session, &mut grant, now);
         }
+        grant
     }
 }
 
@@ -383,24 +296,11 @@ impl fmt::Debug for Leases {
     }
 }
 
-/// Returns the inodes as the table lists those that a call needs.
-fn listed(inodes: &ShownInodes) -> Vec<InodeNumber> {
-    match inodes {
-        ShownInodes::These(inodes) => inodes.clone(),
-        ShownInodes::Any => vec![ANY_DIRECTORY],
-    }
-}
-
 impl State {
-    /// Recalls the write leases of other sessions on what a call of `session` needs. Returns the time at which to ask
-    /// again; `None` if there are none (any more).
-    fn recall_writes(&mut self, session: SessionId, needed: &ShownInodes, now: Time) -> Option<Time> {
-        let mut recalls = Vec::new();
-        let until = self.table.recall_writes(session, needed, now, &mut recalls);
-        for (holder, recall) in recalls {
-            self.send(holder, recall);
+    fn send_all(&mut self, recalls: impl IntoIterator<Item = (SessionId, Recall)>) {
+        for (session, recall) in recalls {
+            self.send(session, recall);
         }
-        until
     }
 
     /// Sends a recall. If that fails, it is sent again on the next stream, or the session's leases lapse.

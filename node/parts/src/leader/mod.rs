@@ -4,6 +4,8 @@
 //! Followers use this module to read chunks and to report the leader's address.
 
 pub mod calls;
+pub mod eviction;
+mod footprint;
 pub mod leases;
 pub mod names;
 pub mod read;

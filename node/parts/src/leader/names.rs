@@ -1,9 +1,9 @@
-//! Names that commands in progress concern, so that a command which moves or removes a directory finds the one that it had
+//! Names that commands in progress concern, so that a command which finds an inode by its name finds the one whose write lease it had
 //! recalled.
 //!
-//! Such a command asks the mounts to commit what they hold back in the directory that its name leads to, and takes effect later.
-//! If another command gave the name to another directory in between, what is held back there would be lost with it. So whoever
-//! moves directories has its names for itself, from the look-up until it was applied.
+//! Such a command asks the mounts to commit their deferred changes of the inode that its name leads to, and takes effect later. If
+//! another command gave the name to another inode in between, the deferred changes of that inode would be lost with it. So the command
+//! has its names for itself, from the lookup until it was applied.
 //!
 //! This module does not know the commands.
 
@@ -27,7 +27,7 @@ pub struct NamesInUse {
 /// Who uses a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Users {
-    /// A command that moves or removes a directory.
+    /// A command that finds an inode by the name.
     One,
     /// So many others.
     Many(u32),

@@ -83,6 +83,16 @@ impl Contact {
         }
     }
 
+    /// Returns the time since this leader first saw the connection closed by the client's machine.
+    fn closed_for(&mut self) -> Option<Duration> {
+        let is_closed = self.is_direct
+            && self
+                .connection
+                .as_ref()
+                .is_some_and(Connection::was_ended_by_peer);
+        is_closed.then(|| self.ended_at.get_or_insert_with(Instant::now).elapsed())
+    }
+
     /// Does not count that much time as silence.
     fn pass_over(&mut self, duration: Duration) {
         self.at += duration;
@@ -156,6 +166,11 @@ impl SessionTracker {
         }
         contact.is_direct = stream.is_direct();
         update(contact);
+    }
+
+    /// Returns for how long the machine of `session` has had its last connection closed, as it does when the process ends.
+    pub fn closed_for(&self, session: SessionId) -> Option<Duration> {
+        self.contacts.lock().get_mut(&session)?.closed_for()
     }
 
     /// Records a keep-alive of `session`. After the answer the next leader does not regard the session as silent.
@@ -516,16 +531,8 @@ fn silence_action(contact: Option<&mut Contact>, noted: RecordedSilence, leading
     let leading_ms = leading.as_millis() as u64;
     let silent_ms = match contact {
         Some(contact) => {
-            let has_ended = contact.is_direct
-                && contact
-                    .connection
-                    .as_ref()
-                    .is_some_and(Connection::was_ended_by_peer);
-            if has_ended {
-                let since = contact.ended_at.get_or_insert_with(Instant::now);
-                if since.elapsed() > Duration::from_millis(RECONNECT_MS_MAX) {
-                    return SilenceAction::End("its process has ended");
-                }
+            if contact.closed_for() > Some(Duration::from_millis(RECONNECT_MS_MAX)) {
+                return SilenceAction::End("its process has ended");
             }
             contact.at.elapsed().as_millis() as u64
         }

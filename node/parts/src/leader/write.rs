@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use quorumfs_measure::Ending;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::limits::SESSION_DESCRIPTION_BYTES_MAX;
+use quorumfs_proto::limits::{JOURNAL_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
 use quorumfs_proto::{
     Chunk, ChunkBody, ChunkId, ClientResponse, FsError, Member, NodeId, Refusal, SessionId, Timestamp,
 };
@@ -32,6 +32,7 @@ use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
 use self::holders::Holders;
+use super::leases::Leases;
 use super::support::{Support, support_of};
 use crate::observe::clock::StampClock;
 use crate::observe::metrics::Metrics;
@@ -59,6 +60,7 @@ pub struct WritePath {
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
     space: Arc<SpaceMonitor>,
+    leases: Arc<Leases>,
     stamps: Arc<StampClock>,
     metrics: Arc<Metrics>,
     holders: Mutex<Holders>,
@@ -87,7 +89,7 @@ impl WritePath {
         (content, recovery): (Arc<ContentStore>, Arc<Recovery>),
         peers: Arc<PeerChunks>,
         placement: Arc<Placement>,
-        space: Arc<SpaceMonitor>,
+        (space, leases): (Arc<SpaceMonitor>, Arc<Leases>),
         stamps: Arc<StampClock>,
         metrics: Arc<Metrics>,
     ) -> Arc<WritePath> {
@@ -98,6 +100,7 @@ impl WritePath {
             peers,
             placement,
             space,
+            leases,
             stamps,
             metrics,
             holders: Mutex::new(Holders::default()),
@@ -116,14 +119,15 @@ impl WritePath {
         }
         // The command that names the chunk is checked for its whole length.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
-        if !self.space.quorum_has_room()
-            && !self.space.has_set_aside(written.as_slice())
-            && !self.space.quorum_gets_room().await
+        let id = chunk.id();
+        if !self
+            .has_room(id.session, || self.space.has_set_aside(written.as_slice()))
+            .await
         {
             return Err(PutError::NoSpace);
         }
         self.space.accept(u64::from(chunk.length()));
-        let id = chunk.id();
+        let mut work = self.leases.begin_work(id.session);
         let term = self.consensus.term();
         let (targets, substitutes) = self.copy_targets(id);
         let span = self
@@ -140,7 +144,21 @@ impl WritePath {
             });
         span.answered(Ending::of(&holders));
         self.holders.lock().remember(id, term, holders?);
+        work.has_succeeded = true;
         Ok(())
+    }
+
+    /// Whether the disks take more data of `session`. The space that is reserved for the holders of write leases is theirs alone.
+    async fn has_room(&self, session: SessionId, has_set_aside: impl FnOnce() -> bool) -> bool {
+        let writers = self.leases.writers();
+        if writers.contains(&session) {
+            return self.space.quorum_keeps_free(0);
+        }
+        let reserved_bytes = writers.len() as u64 * JOURNAL_BYTES_MAX;
+        let keeps_reserve = writers.is_empty() || self.space.quorum_keeps_free(reserved_bytes);
+        (keeps_reserve && self.space.quorum_has_room())
+            || has_set_aside()
+            || (keeps_reserve && self.space.quorum_gets_room().await)
     }
 
     /// Returns the nodes that should hold a new chunk, and those that can replace them, best first.
@@ -264,10 +282,7 @@ impl WritePath {
             let written = mutation.command.written_ranges();
             written.is_some_and(|written| self.space.has_set_aside(&written))
         };
-        let has_room = mutation.command.frees_space()
-            || self.space.quorum_has_room()
-            || has_set_aside()
-            || self.space.quorum_gets_room().await;
+        let has_room = mutation.command.frees_space() || self.has_room(session, has_set_aside).await;
         let result = if has_room {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {

@@ -188,14 +188,29 @@ impl SpaceMonitor {
         self.quorum_space_now(self.set_aside_bytes()) != QuorumSpace::Full
     }
 
-    /// Like [`SpaceMonitor::quorum_has_room`], apart from what all sessions may hold back.
-    pub fn quorum_has_room_for_journals(&self) -> bool {
-        let sessions = self
-            .metadata
-            .view()
-            .map_or(0, |view| view.living_sessions().len());
+    /// Whether there is room for the write-back queues of all sessions, after `reserved_bytes` more of the cluster are set aside.
+    ///
+    /// Every voter that reports must have that room, not only a quorum: the death of a node must not take it away.
+    pub fn has_room_for_journals(&self, reserved_bytes: u64) -> bool {
+        let sessions = self.metadata.view().map_or(0, |view| view.living_count());
         let kept_free_bytes = self.set_aside_bytes() + sessions as u64 * JOURNAL_BYTES_MAX;
-        self.quorum_space_now(kept_free_bytes) != QuorumSpace::Full
+        let kept_free_bytes = kept_free_bytes.saturating_add(reserved_bytes).min(u64::MAX / 2);
+        let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
+        let voter_sets = self.consensus.voter_sets();
+        let mut reports = self.recent_reports().chain([(self.consensus.id(), self.own())]);
+        reports.all(|(id, room)| {
+            !voter_sets.contains(&id) || room.has_more_than(kept_free_bytes, accepted_bytes)
+        })
+    }
+
+    /// Returns `false` if a quorum answers and too few of its nodes have `bytes` free, set aside or not.
+    pub fn quorum_keeps_free(&self, bytes: u64) -> bool {
+        let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
+        let has_room = |room: &NodeSpace| {
+            let since = accepted_bytes.saturating_sub(room.accepted_before);
+            room.has_room && (bytes == 0 || room.available_bytes >= bytes + since)
+        };
+        self.quorum_space_by(has_room) != QuorumSpace::Full
     }
 
     /// Like [`SpaceMonitor::quorum_has_room`], after the files are freed that have been removed before, if their space would be
@@ -268,6 +283,11 @@ impl SpaceMonitor {
 
     /// Evaluates the reports; `kept_free_bytes` of each node do not count.
     fn quorum_space_now(&self, kept_free_bytes: u64) -> QuorumSpace {
+        let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
+        self.quorum_space_by(|room| room.has_more_than(kept_free_bytes, accepted_bytes))
+    }
+
+    fn quorum_space_by(&self, has_room: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
         if !self.consensus.is_leader() {
             let leader = self.consensus.leader().map(|member| member.id);
             let report = self.leader_report.lock();
@@ -279,8 +299,6 @@ impl SpaceMonitor {
                 _ => QuorumSpace::Unknown,
             };
         }
-        let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
-        let has_room = |room: &NodeSpace| room.has_more_than(kept_free_bytes, accepted_bytes);
         let voter_sets = self.consensus.voter_sets();
         let mut reports: BTreeMap<NodeId, bool> = self
             .recent_reports()

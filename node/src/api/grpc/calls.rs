@@ -4,7 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use quorumfs_leases::wanted::Holding;
 use quorumfs_metadata::{Failure, SessionKey, UnlinkedAnswer, level};
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, Timestamp, codec};
@@ -115,7 +114,8 @@ async fn execute_measured(
     );
     let began = Instant::now();
     let statistics = request.statistics.take();
-    let (takes_leases, certificate_ends) = (request.takes_leases, request.certificate_ends_unix_s);
+    // Every mount that can defer changes safely sets this field, also a read-only one.
+    let (is_current, certificate_ends) = (request.accepts_partial_listings, request.certificate_ends_unix_s);
     let answered = execute(node, stream, call, request).await;
     let answered = answered.unwrap_or_else(|refusal| ClientResponse::from(refusal).into());
     let reply = &answered.reply;
@@ -134,7 +134,7 @@ async fn execute_measured(
                 metrics.mounts.closed(session);
             } else if let Some(statistics) = statistics {
                 let mut description = description_of(node, session).unwrap_or_default();
-                if !takes_leases {
+                if !is_current {
                     description.push_str(OUTDATED_MOUNT);
                 }
                 metrics
@@ -146,7 +146,7 @@ async fn execute_measured(
     answered
 }
 
-/// What the status says of a mount that may keep nothing in memory: those of versions before leases do not ask for any.
+/// What the status says of a mount that may defer nothing, because it is older than the recorded write leases.
 const OUTDATED_MOUNT: &str =
     ": slow, because its program is older than the nodes; install the new one, unmount, and mount again";
 
@@ -184,8 +184,7 @@ async fn execute(
             check_session(parts, stream, session).await?;
             parts.sessions.note_call(session, stream);
             let call = begin_lease_call(node, parts, stream, session, request).await?;
-            let holding = parts.calls.holding(request);
-            Ok(parts.calls.mutate(mutation, call, holding).await.into())
+            Ok(parts.calls.mutate(mutation, call, request).await?.into())
         }
         ClientRequest::Query(query) => {
             let session = SessionId(request.session);
@@ -196,12 +195,11 @@ async fn execute(
             match found {
                 Standing::Proven => {
                     let call = begin_lease_call(node, parts, stream, session, request).await?;
-                    let holding = parts.calls.holding(request);
-                    Ok(parts.calls.query(session, &query, call, holding).await?.into())
+                    Ok(parts.calls.query(session, &query, call, request).await?.into())
                 }
                 Standing::Unknown => {
                     enter_term(node, parts).await?;
-                    let answered = parts.calls.query(SessionId(0), &query, None, Holding::Nothing);
+                    let answered = parts.calls.query(SessionId(0), &query, None, request);
                     Ok(answered.await?.into())
                 }
                 Standing::Refused(refusal) => Err(refusal),
@@ -317,17 +315,14 @@ async fn enter_term(node: &Node, parts: &Parts) -> Result<(), Refusal> {
     }
     // No session may be missed that was opened just before the last leader failed.
     parts.read_path.barrier().await?;
-    parts.leases.enter(term, || match parts.metadata.view() {
-        Ok(view) => {
-            let living = view.living_sessions();
-            let mounts = living.filter(|session| {
-                !view.only_makes_content(*session) && origin_of(node, *session) == Origin::Mount
-            });
-            (mounts.collect(), view.index())
-        }
-        // After damage the node must stop, and answers nothing more.
-        Err(_) => (Vec::new(), 0),
-    });
+    let view = parts.metadata.view().map_err(Refusal::unavailable)?;
+    let mounts = view
+        .living_sessions()
+        .filter(|session| !view.only_makes_content(*session) && origin_of(node, *session) == Origin::Mount);
+    let recorded = view.write_leases().map_err(Refusal::unavailable)?;
+    parts
+        .leases
+        .enter(term, mounts.collect(), &recorded, view.index());
     Ok(())
 }
 

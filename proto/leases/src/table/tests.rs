@@ -19,6 +19,8 @@ const OPTIONS: LeaseOptions = LeaseOptions {
     changes_max: 1000,
     contended_recalls: 4,
     contended_for: Duration::from_secs(1),
+    shared_for: Duration::from_secs(10),
+    idle_check: Duration::from_millis(500),
 };
 
 fn ms(milliseconds: u64) -> Time {
@@ -60,7 +62,9 @@ fn holders(recalls: &[(SessionId, Recall)]) -> Vec<SessionId> {
 #[test]
 fn nobody_waits_for_a_session_that_was_closed() {
     let mut table = leading();
-    assert!(table.grant(B, &[FILE], 0, ms(1)) && table.grant_write(B, DIRECTORY, 0, ms(1)));
+    assert!(
+        table.grant(B, &[FILE], 0, ms(1)) && table.grant_write(B, DIRECTORY, (0, Some(1)), (&[], 0), ms(1))
+    );
     table.changed(1, A, &file_changed(), ms(10));
     assert!(table.must_wait(A, &ShownInodes::Any, 1, ms(11)).is_some());
     table.close(B, ms(12));
@@ -296,79 +300,4 @@ fn a_node_that_does_not_lead_grants_and_recalls_nothing() {
     assert!(table.changed(1, B, &file_changed(), ms(0)).is_empty());
 }
 
-/// Recalls the write leases that a call of `session` waits for.
-fn recall_writes(
-    table: &mut LeaseTable,
-    session: SessionId,
-    now: Time,
-) -> (Option<Time>, Vec<(SessionId, Recall)>) {
-    let mut recalls = Vec::new();
-    let needed = ShownInodes::These(vec![DIRECTORY]);
-    let until = table.recall_writes(session, &needed, now, &mut recalls);
-    (until, recalls)
-}
-
-#[test]
-fn a_write_lease_excludes_every_other_session() {
-    let mut table = leading();
-    assert!(table.grant(A, &[DIRECTORY], 0, ms(1)));
-    assert!(table.grant(B, &[DIRECTORY], 0, ms(1)));
-    assert!(!table.grant_write(A, DIRECTORY, 0, ms(2)), "B has a lease on it");
-    let recalls = table.changed(1, A, &name_changed("a"), ms(3));
-    assert!(!table.grant_write(A, DIRECTORY, 1, ms(3)), "B has not answered");
-    table.returned(B, recalls[0].1.number, &[DIRECTORY]);
-    assert!(
-        !table.grant_write(A, DIRECTORY, 0, ms(4)),
-        "that is an older state"
-    );
-    assert!(table.grant_write(A, DIRECTORY, 1, ms(4)));
-    assert!(!table.grant(B, &[DIRECTORY], 1, ms(5)));
-
-    assert_eq!(recall_writes(&mut table, A, ms(5)), (None, Vec::new()), "its own");
-    let (until, recalls) = recall_writes(&mut table, B, ms(5));
-    assert_eq!((until, holders(&recalls)), (Some(ms(2000)), vec![A]));
-    let (until, again) = recall_writes(&mut table, C, ms(6));
-    assert_eq!((until, again), (Some(ms(2000)), Vec::new()), "it is asked once");
-    assert!(!table.grant_write(A, DIRECTORY, 1, ms(6)), "it is being recalled");
-    table.returned(A, recalls[0].1.number, &[]);
-    assert_eq!(recall_writes(&mut table, B, ms(7)), (None, Vec::new()));
-    assert!(table.grant(B, &[DIRECTORY], 1, ms(7)));
-}
-
-#[test]
-fn nobody_gets_a_write_lease_on_what_a_call_of_another_needs() {
-    let mut table = leading();
-    for needed in [DIRECTORY, ANY_DIRECTORY] {
-        table.begin_call(B, &[needed]);
-        table.begin_call(A, &[needed]);
-        assert!(!table.grant_write(A, DIRECTORY, 0, ms(1)));
-        table.end_call(B, &[needed]);
-        assert!(
-            table.grant_write(A, DIRECTORY, 0, ms(1)),
-            "only A itself needs it"
-        );
-        table.end_call(A, &[needed]);
-    }
-}
-
-#[test]
-fn a_write_lease_lapses_with_the_session() {
-    let mut table = leading();
-    assert!(table.grant_write(A, DIRECTORY, 0, ms(1)));
-    assert_eq!(recall_writes(&mut table, B, ms(1999)).0, Some(ms(2000)));
-    assert_eq!(recall_writes(&mut table, B, ms(2000)).0, None);
-    assert!(table.renew(B, ms(2000), ms(2000)));
-    assert!(table.grant(B, &[DIRECTORY], 0, ms(2000)));
-}
-
-#[test]
-fn idle_write_leases_are_given_up_with_a_recall() {
-    let mut table = leading();
-    for directory in [DIRECTORY, FILE] {
-        assert!(table.grant_write(A, directory, 0, ms(1)));
-    }
-    let (_, recalls) = recall_writes(&mut table, B, ms(2));
-    let number = recalls[0].1.number;
-    table.returned(A, number, &[FILE]);
-    assert!(table.grant(B, &[FILE, DIRECTORY], 0, ms(3)));
-}
+mod writes;

@@ -1,101 +1,92 @@
-//! Write leases: the right of one session to hold back its changes of a directory or a file.
+//! Write leases: the right of one session to defer its changes of a directory or a file.
 //!
-//! Its programs get their answers at once, and the cluster learns of the changes within a second. Before any other session is
-//! answered about the inode, or changes it, the lease is recalled, and the holder commits them.
+//! Its programs get their responses immediately, and the cluster learns of the changes within a second. Before any other session is
+//! told about the inode, or changes it, the lease is recalled, and the holder commits them.
 //!
 //! Invariants:
 //! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to answer a recall
 //!   of it, or has a call in progress that needs it. Then what the holder knows of it is true.
-//! - A call of another session that needs the inode is executed after the lease was returned or has lapsed. A
-//!   question is asked again after that.
-//! - A write lease lapses with all leases of its session.
+//! - A lease is granted only after the log has recorded it, so that it outlasts this leader.
+//! - A call of another session that needs the inode is executed after the lease has ended. A query is repeated after that.
+//! - A lease ends only when it is returned, or when its holder is evicted or ends ([`super::holders`]). It does not expire with the
+//!   read leases of its holder.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorumfs_proto::lease::{Recall, RecallScope};
+use quorumfs_proto::limits::WRITE_LEASES_MAX;
 use quorumfs_proto::{InodeNumber, SessionId};
 use smallvec::SmallVec;
 
-use super::{Grant, LeaseTable, count_recall, is_contended, is_valid};
+use super::{Grant, LeaseTable, OpenRecall, QuotaRoom, count_recall, is_contended, is_valid};
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 
-/// Stands for all directories in a list of needed ones: a command that moves or removes directories by name concerns
-/// those that have the names when it is applied.
+/// Stands for all inodes in a list of needed ones: a command that removes a tree or sets a quota concerns inodes that are not known.
 pub const ANY_DIRECTORY: InodeNumber = InodeNumber(0);
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub(super) struct Writes {
-    leases: Map<InodeNumber, Write>,
-    /// Index of the last entry when a lease ended last. An earlier state may lack names that nobody holds back any more.
+    /// The holder of each lease.
+    pub(super) owners: Map<InodeNumber, SessionId>,
+    /// The sessions that have leases or open recalls of them.
+    pub(super) holders: Map<SessionId, Holder>,
+    /// Index of the last entry when a lease ended last. An earlier state may lack names that nobody defers any more.
     ended_at: u64,
+    /// Records up to this index may have been removed from the log's state, so they justify no new lease.
+    pub(super) trimmed_through: u64,
     /// What the calls in progress need, once for each call.
     needed: Map<InodeNumber, SmallVec<[SessionId; 1]>>,
 }
 
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+pub(super) struct Holder {
+    pub(super) leases: Map<InodeNumber, Write>,
+    pub(super) open: BTreeMap<u64, OpenRecall>,
+    /// Whether all its leases were recalled. It gets no new ones until it has returned them.
+    pub(super) is_draining: bool,
+    /// The time with a quorum since its last progress.
+    pub(super) silent_for: Duration,
+    /// Its commands and puts that the cluster is working on: the wait for these is not the holder's silence.
+    pub(super) in_flight: u32,
+}
+
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
-struct Write {
-    grant: Grant,
+pub(super) struct Write {
+    /// The number of the next recall when the lease was last granted.
+    pub(super) before_recall: u64,
+    /// When the holder is next asked whether it still uses the lease.
+    pub(super) check_at: Time,
     /// The number of the open recall.
-    recall: Option<u64>,
+    pub(super) recall: Option<u64>,
 }
 
 impl Writes {
     /// Ends all leases; calls in progress stay.
-    pub(super) fn begin_term(&mut self) {
-        self.leases.clear();
+    pub(super) fn begin_term(&mut self, through: u64) {
+        self.owners.clear();
+        self.holders.clear();
+        self.trimmed_through = through;
     }
 
-    /// Returns the session that has, or had, the lease on `inode`.
+    /// Returns the session that has the lease on `inode`.
     pub(super) fn holder(&self, inode: InodeNumber) -> Option<SessionId> {
-        self.leases.get(&inode).map(|write| write.grant.session)
+        self.owners.get(&inode).copied()
+    }
+
+    pub(super) fn open_recalls(&self, session: SessionId) -> impl Iterator<Item = &OpenRecall> {
+        let holder = self.holders.get(&session);
+        holder.into_iter().flat_map(|holder| holder.open.values())
     }
 
     /// Notes that leases have ended after the entry `through` was applied.
     pub(super) fn ended(&mut self, through: u64) {
         self.ended_at = through;
-    }
-
-    /// Ends the leases that are void; the last applied entry is `through`.
-    pub(super) fn retain(&mut self, is_valid: impl Fn(&Grant) -> bool, through: u64) {
-        let before = self.leases.len();
-        self.leases.retain(|_, write| is_valid(&write.grant));
-        if self.leases.len() < before {
-            self.ended(through);
-        }
-    }
-
-    /// Notes that `session` has answered the recall `number` of the inodes `recalled`, and has given up the leases on `released` as well.
-    /// The last applied entry is `through`.
-    pub(super) fn returned(
-        &mut self,
-        session: SessionId,
-        (number, recalled): (u64, &[InodeNumber]),
-        released: &[InodeNumber],
-        through: u64,
-    ) {
-        self.ended(through);
-        for inode in recalled {
-            if self
-                .leases
-                .get(inode)
-                .is_some_and(|write| write.recall == Some(number))
-            {
-                self.leases.remove(inode);
-            }
-        }
-        for inode in released {
-            let given_up = |write: &Write| {
-                // What was granted after the recall is not meant.
-                write.grant.session == session
-                    && write.grant.before_recall <= number
-                    && write.recall.is_none()
-            };
-            if self.leases.get(inode).is_some_and(given_up) {
-                self.leases.remove(inode);
-            }
-        }
     }
 
     fn is_needed_by_others(&self, inode: InodeNumber, session: SessionId) -> bool {
@@ -129,60 +120,141 @@ impl LeaseTable {
         }
     }
 
-    /// Whether any session has a write lease.
-    pub fn has_writes(&self) -> bool {
-        !self.writes.leases.is_empty()
+    /// Returns the session that has the write lease on `inode`.
+    pub fn writer(&self, inode: InodeNumber) -> Option<SessionId> {
+        self.writes.holder(inode)
     }
 
-    /// Grants `session` a write lease on `inode`, whose state at the index `as_of` it gets together with a lease.
-    pub fn grant_write(&mut self, session: SessionId, inode: InodeNumber, as_of: u64, now: Time) -> bool {
-        if self.end_if_lapsed(session, now) {
-            return false;
-        }
-        let sessions = &self.sessions;
-        let is_other = |grant: &Grant| grant.session != session && is_valid(sessions, grant, now);
-        let is_shared = self
-            .grants
+    /// Whether a write lease on a file could be granted to `session` after a command that changes the file, and so recalls the read
+    /// leases on it. Only such leases are worth recording.
+    pub fn may_write_file(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
+        let has_room = self.writes.holders.get(&session).is_none_or(|holder| {
+            let is_recalled = holder
+                .leases
+                .get(&inode)
+                .is_some_and(|write| write.recall.is_some());
+            !holder.is_draining && !is_recalled && holder.leases.len() < WRITE_LEASES_MAX
+        });
+        has_room
+            && self.writes.holder(inode).is_none_or(|holder| holder == session)
+            && self.writes.owners.len() < self.options.grants_max
+            && !self.writes.is_needed_by_others(inode, session)
+            && !is_contended(&self.options, &self.contention, inode, now)
+    }
+
+    /// Like [`LeaseTable::may_write_file`], for a directory. Other sessions must not have it in use either.
+    pub fn may_write_directory(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
+        self.may_write_file(session, inode, now)
+            && !self.is_leased_by_others(session, inode, now)
+            && !self.sharing.is_used_by_others(inode, session, now)
+    }
+
+    fn is_leased_by_others(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
+        let is_other = |grant: &Grant| grant.session != session && is_valid(&self.sessions, grant, now);
+        self.grants
             .get(&inode)
-            .is_some_and(|grants| grants.iter().any(is_other));
-        let is_written = self
-            .writes
-            .leases
-            .get(&inode)
-            .is_some_and(|write| write.recall.is_some() || is_other(&write.grant));
-        if is_shared
-            || is_written
-            || self.pending.contains_key(&inode)
-            || !self.changes.is_current(inode, as_of)
-            || self.writes.is_needed_by_others(inode, session)
-            || self.writes.leases.len() >= self.options.grants_max
-            || is_contended(&self.options, &self.contention, inode, now)
-        {
+            .is_some_and(|grants| grants.iter().any(is_other))
+    }
+
+    /// Grants `session` a write lease on `inode`, whose state at the index `as_of` it gets together with a read lease.
+    ///
+    /// `recorded_at` is the index of the log entry that has recorded the lease; without one, only a lease that the session holds
+    /// already is granted again. `rooms` are the quotas that count the inode, with the index of the state that they show.
+    pub fn grant_write(
+        &mut self,
+        session: SessionId,
+        inode: InodeNumber,
+        (as_of, recorded_at): (u64, Option<u64>),
+        (rooms, rooms_as_of): (&[QuotaRoom], u64),
+        now: Time,
+    ) -> bool {
+        let is_recorded = self.writes.holder(inode) == Some(session)
+            || recorded_at.is_some_and(|index| index > self.writes.trimmed_through);
+        let may_grant = is_recorded
+            && !self.end_if_lapsed(session, now)
+            && self.may_write_file(session, inode, now)
+            && !self.is_leased_by_others(session, inode, now)
+            && !self.pending.contains_key(&inode)
+            && self.changes.is_current(inode, as_of);
+        if !may_grant || !self.reserves.reserve(session, rooms, rooms_as_of) {
             return false;
         }
-        let Some(holder) = sessions.get(&session) else {
-            return false;
-        };
-        let grant = Grant {
-            session,
-            epoch: holder.epoch,
-            before_recall: self.next_recall,
-        };
-        let before = self.writes.leases.insert(inode, Write { grant, recall: None });
-        if before.is_some_and(|before| before.grant.session != session) {
-            self.writes.ended(self.through);
-        }
+        self.add_write(session, inode, now + self.options.idle_check);
         true
     }
 
-    /// Whether the state at the index `as_of` may lack names that were held back when it was read, although nobody holds
-    /// them back any more. Must be asked after [`LeaseTable::recall_writes`].
+    /// Takes over write leases that earlier leaders have recorded, oldest record first. Must follow [`LeaseTable::begin_term`].
+    pub fn inherit_writes(&mut self, session: SessionId, inodes: &[InodeNumber]) {
+        for inode in inodes {
+            if let Some(earlier) = self.writes.holder(*inode) {
+                self.remove_writes(earlier, &[*inode]);
+            }
+            self.add_write(session, *inode, Time::ZERO);
+        }
+    }
+
+    fn add_write(&mut self, session: SessionId, inode: InodeNumber, check_at: Time) {
+        let write = Write {
+            before_recall: self.next_recall,
+            check_at,
+            recall: None,
+        };
+        self.writes.owners.insert(inode, session);
+        let holder = self.writes.holders.entry(session).or_default();
+        holder.leases.insert(inode, write);
+    }
+
+    /// Ends leases of `session`, and with the last one its allowances.
+    pub(super) fn remove_writes(&mut self, session: SessionId, inodes: &[InodeNumber]) {
+        let Some(holder) = self.writes.holders.get_mut(&session) else {
+            return;
+        };
+        for inode in inodes
+            .iter()
+            .filter(|inode| holder.leases.remove(inode).is_some())
+        {
+            self.writes.owners.remove(inode);
+            self.writes.ended_at = self.through;
+        }
+        if holder.leases.is_empty() {
+            self.reserves.release(|other| other == session);
+            if holder.open.is_empty() {
+                self.writes.holders.remove(&session);
+            }
+        }
+    }
+
+    /// Notes that `session` has answered the recall `number`, if that is one of write leases, and has given up `released` as well.
+    pub(super) fn writes_returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
+        let Some(holder) = self.writes.holders.get_mut(&session) else {
+            return;
+        };
+        let Some(open) = holder.open.remove(&number) else {
+            return;
+        };
+        holder.silent_for = Duration::ZERO;
+        let recalled = match &open.recall.scope {
+            RecallScope::Writes(inodes) => &inodes[..],
+            _ => &[],
+        };
+        // A lease that was granted after the recall is not meant.
+        let has_ended = |inode: &&InodeNumber| {
+            holder.leases.get(inode).is_some_and(|write| match write.recall {
+                Some(recall) => recall == number,
+                None => write.before_recall <= number,
+            })
+        };
+        let ended = Vec::from_iter(recalled.iter().chain(released).filter(has_ended).copied());
+        self.remove_writes(session, &ended);
+    }
+
+    /// Whether the state at the index `as_of` may lack names that were deferred when it was read, although nobody defers
+    /// them any more. Must be asked after [`LeaseTable::recall_writes`].
     pub fn may_lack_names(&self, as_of: u64) -> bool {
         as_of < self.writes.ended_at
     }
 
-    /// Whether `session` may still commit changes that it held back under a write lease of an earlier leader: that waits for
-    /// nobody, because no other session had a lease on these inodes.
+    /// Whether `session` may still hold leases of an earlier leader.
     pub fn has_inherited(&self, session: SessionId, now: Time) -> bool {
         self.inherited.get(&session).is_some_and(|until| *until > now)
     }
@@ -192,19 +264,44 @@ impl LeaseTable {
         self.next_recall
     }
 
-    /// Returns a recall that takes no lease back, and has a session commit all that it holds back. No call waits for it here.
+    /// Returns a recall that takes no lease back, and has a session commit all that it defers. No call waits for it here.
     pub fn request_to_commit(&mut self) -> Recall {
+        self.new_recall(RecallScope::Writes(Vec::new()))
+    }
+
+    fn new_recall(&mut self, scope: RecallScope) -> Recall {
         self.next_recall += 1;
         Recall {
             number: self.next_recall - 1,
             index: self.through,
-            scope: RecallScope::Writes(Vec::new()),
+            scope,
         }
     }
 
-    /// Recalls the write leases of other sessions on what a call of `session` needs; adds the recalls to send to
-    /// `recalls`. Returns the time at which to ask again, if nothing is returned before; `None` if there are none (any
-    /// more).
+    /// Makes a recall of write leases of `session` that stays open until it is answered.
+    pub(super) fn open_write_recall(&mut self, session: SessionId, scope: RecallScope, now: Time) -> Recall {
+        let recall = self.new_recall(scope);
+        let holder = self.writes.holders.entry(session).or_default();
+        if let RecallScope::Writes(inodes) = &recall.scope {
+            for inode in inodes {
+                holder
+                    .leases
+                    .entry(*inode)
+                    .and_modify(|write| write.recall = Some(recall.number));
+            }
+        }
+        let open = OpenRecall {
+            recall: recall.clone(),
+            since: now,
+        };
+        holder.open.insert(recall.number, open);
+        recall
+    }
+
+    /// Recalls the write leases of other sessions on what a call of `session` needs; adds the recalls to send to `recalls`. Returns
+    /// the time at which to ask again, if nothing is returned before; `None` if there are none (any more).
+    ///
+    /// A leader of an earlier version did not record its write leases, so the call also waits for the leases of earlier leaders.
     pub fn recall_writes(
         &mut self,
         session: SessionId,
@@ -212,53 +309,48 @@ impl LeaseTable {
         now: Time,
         recalls: &mut Vec<(SessionId, Recall)>,
     ) -> Option<Time> {
-        let concerned: SmallVec<[InodeNumber; 4]> = match needed {
-            ShownInodes::Any => self.writes.leases.keys().copied().collect(),
-            ShownInodes::These(inodes) if inodes.is_empty() => return None,
-            ShownInodes::These(inodes) => inodes.iter().copied().collect(),
-        };
-        let inherited = self.wait_for_inherited(session, now);
-        if inherited.is_some() || self.writes.leases.is_empty() {
-            return inherited;
+        if matches!(needed, ShownInodes::These(inodes) if inodes.is_empty()) {
+            return None;
         }
-        let mut until = None;
-        let mut opened: Vec<(SessionId, Vec<InodeNumber>)> = Vec::new();
-        for inode in concerned {
-            let Some(write) = self.writes.leases.get(&inode).copied() else {
-                continue;
-            };
-            let holder = write.grant.session;
-            if holder == session {
-                continue;
-            }
-            if !is_valid(&self.sessions, &write.grant, now) {
-                self.writes.leases.remove(&inode);
-                self.writes.ended(self.through);
-                continue;
-            }
-            until = until.max(self.sessions.get(&holder).map(|holder| holder.until));
-            if write.recall.is_none() {
-                count_recall(&self.options, &mut self.contention, inode, now);
-                match opened.iter_mut().find(|(other, _)| *other == holder) {
-                    Some((_, inodes)) => inodes.push(inode),
-                    None => opened.push((holder, vec![inode])),
-                }
+        let inherited = self.wait_for_inherited(session, now);
+        inherited.or(self.recall_known_writes(session, needed, now, recalls))
+    }
+
+    /// Like [`LeaseTable::recall_writes`], without the wait for the leases of earlier leaders.
+    pub fn recall_known_writes(
+        &mut self,
+        session: SessionId,
+        needed: &ShownInodes,
+        now: Time,
+        recalls: &mut Vec<(SessionId, Recall)>,
+    ) -> Option<Time> {
+        if self.writes.owners.is_empty() {
+            return None;
+        }
+        let of_other = |inode: &InodeNumber| {
+            let holder = self.writes.holder(*inode).filter(|holder| *holder != session)?;
+            Some((holder, *inode))
+        };
+        let concerned: Vec<(SessionId, InodeNumber)> = match needed {
+            ShownInodes::Any => self.writes.owners.keys().filter_map(of_other).collect(),
+            ShownInodes::These(inodes) => inodes.iter().filter_map(of_other).collect(),
+        };
+        let mut opened: BTreeMap<SessionId, Vec<InodeNumber>> = BTreeMap::new();
+        for (holder, inode) in &concerned {
+            if self.writes.holders[holder].leases[inode].recall.is_none() {
+                opened.entry(*holder).or_default().push(*inode);
             }
         }
         for (holder, inodes) in opened {
-            let Some(known) = self.sessions.get_mut(&holder) else {
-                continue;
-            };
-            let number = self.next_recall;
-            self.next_recall += 1;
-            for inode in &inodes {
-                if let Some(write) = self.writes.leases.get_mut(inode) {
-                    write.recall = Some(number);
-                }
+            for inode in inodes.iter().filter(|_| *needed != ShownInodes::Any) {
+                count_recall(&self.options, &mut self.contention, *inode, now);
+                self.note_use(session, *inode, now);
             }
-            let scope = RecallScope::Writes(inodes);
-            recalls.push((holder, known.open(number, self.through, scope, now)));
+            recalls.push((
+                holder,
+                self.open_write_recall(holder, RecallScope::Writes(inodes), now),
+            ));
         }
-        until
+        (!concerned.is_empty()).then(|| now + self.options.length)
     }
 }

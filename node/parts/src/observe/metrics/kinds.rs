@@ -174,12 +174,15 @@ impl OperationKind {
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::Remove { .. } => OperationKind::Delete,
             Operation::CreateApart { .. } => OperationKind::Mkdir,
-            Operation::SetDurability(_) => OperationKind::Setting,
+            Operation::SetDurability(_) | Operation::SetWriteBack { .. } => OperationKind::Setting,
             Operation::Snapshot(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,
             Operation::HeldBack { .. }
             | Operation::HeldBackWrite { .. }
             | Operation::HeldBackPermissions { .. }
+            | Operation::DeferredRemoval { .. }
+            | Operation::DeferredWrite { .. }
+            | Operation::RecordWriteLeases { .. }
             | Operation::Require(_) => {
                 return None;
             }
@@ -196,7 +199,7 @@ impl OperationKind {
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,
             Query::Extents { .. } => OperationKind::Extents,
-            Query::Durability => OperationKind::Setting,
+            Query::Durability | Query::WriteBack => OperationKind::Setting,
             Query::Past(_) => OperationKind::Versions,
             Query::Space | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } => OperationKind::GetLocks,

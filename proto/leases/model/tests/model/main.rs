@@ -30,6 +30,9 @@ const OPTIONS: LeaseOptions = LeaseOptions {
     changes_max: 100,
     contended_recalls: 100,
     contended_for: TICK,
+    // Shared directories get write leases too, so that the clients compete for them.
+    shared_for: Time::ZERO,
+    idle_check: TICK,
 };
 
 /// A rule that the checked protocol leaves out.

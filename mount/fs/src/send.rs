@@ -1,0 +1,327 @@
+//! Makes one command of sealed packs, sends it, and records the outcome.
+//!
+//! Invariant: a chunk is named only after its put was acknowledged (P2). The caller holds the commit lock of each file, and decides what
+//! becomes of the packs if the command fails.
+
+use std::sync::Arc;
+
+use quorumfs_client::has_time_limit;
+use quorumfs_proto::chunk::{Extent, FilePlace};
+use quorumfs_proto::command::{Privileges, Signature, Target};
+use quorumfs_proto::{Command, FsError, NewChunk, Operation, Outcome, SessionId, Timestamp};
+
+use super::{Cluster, Filesystem, FreshContent, OpenInode};
+use crate::journal::Entries;
+use crate::write_buffer::Pack;
+
+/// Most times that the chunks of one command are replaced after the cluster declared them dead although their session
+/// is alive. Chunks of an ended session do not count: a session ends after a minute without contact, and a commit
+/// outlasts that (P6).
+const CHUNK_RETRIES_MAX: usize = 3;
+
+/// Appends operations to a command; they can refer to the results of earlier ones by index.
+pub(super) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
+
+/// Packs of one file that are committed together.
+pub(super) struct Part<'a, C: Cluster> {
+    pub(super) node: &'a OpenInode<C>,
+    pub(super) packs: &'a [Arc<Pack>],
+}
+
+/// What a commit says about the writes whose bytes it has.
+#[derive(Clone, Copy, Debug)]
+struct Stamp {
+    mtime: Option<Timestamp>,
+    privileges: Privileges,
+}
+
+impl<C: Cluster> Part<'_, C> {
+    /// Takes what the writes before this call have set; later ones count for the next commit.
+    fn take_stamp(&self) -> Stamp {
+        let mut state = self.node.state.lock();
+        let privileges = match self.packs {
+            [] => Privileges::Keep,
+            _ => std::mem::replace(&mut state.privileges, Privileges::Keep),
+        };
+        state.privileges_sent = privileges;
+        Stamp {
+            mtime: state.mtime,
+            privileges,
+        }
+    }
+}
+
+/// Counts how often the chunks of one command were replaced.
+#[derive(Default)]
+pub(super) struct ChunkRetries {
+    session: Option<SessionId>,
+    in_session: usize,
+}
+
+impl ChunkRetries {
+    /// Records that chunks of `session` are dead.
+    ///
+    /// # Errors
+    /// [`FsError::Io`] if too many of this session were.
+    pub(super) fn record(&mut self, session: SessionId) -> Result<(), FsError> {
+        if self.session.replace(session) != Some(session) {
+            self.in_session = 0;
+        }
+        self.in_session += 1;
+        match self.in_session {
+            0..=CHUNK_RETRIES_MAX => Ok(()),
+            _ => Err(FsError::Io),
+        }
+    }
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Sends one command: the packs, then the operations of `add`.
+    pub(super) async fn send(
+        &self,
+        node: &OpenInode<C>,
+        packs: &[Arc<Pack>],
+        add: AddOperations<'_>,
+    ) -> Result<Outcome, FsError> {
+        self.send_together(&[Part { node, packs }], &Entries::default(), add)
+            .await
+    }
+
+    /// Like [`Filesystem::send`], with packs of several files, after the entries `before` of the journal.
+    pub(super) async fn send_together(
+        &self,
+        parts: &[Part<'_, C>],
+        before: &Entries,
+        add: AddOperations<'_>,
+    ) -> Result<Outcome, FsError> {
+        let mut chunks = Vec::with_capacity(parts.len());
+        for part in parts {
+            chunks.push(self.put_chunks(part.node, part.packs).await?);
+        }
+        // Moved into this command, so that later writes set them for the next one.
+        let stamps: Vec<Stamp> = parts.iter().map(Part::take_stamp).collect();
+        let sent = self.send_writes(parts, chunks, &stamps, before, add).await;
+        for (part, stamp) in parts.iter().zip(stamps) {
+            let mut state = part.node.state.lock();
+            state.privileges_sent = Privileges::Keep;
+            if sent.is_err() && stamp.privileges == Privileges::Drop {
+                state.privileges = Privileges::Drop;
+            }
+        }
+        sent
+    }
+
+    async fn send_writes(
+        &self,
+        parts: &[Part<'_, C>],
+        mut chunks: Vec<Vec<C::Chunk>>,
+        stamps: &[Stamp],
+        before: &Entries,
+        add: AddOperations<'_>,
+    ) -> Result<Outcome, FsError> {
+        let mut retries = ChunkRetries::default();
+        loop {
+            parts.iter().try_for_each(|part| self.may_commit(part))?;
+            let mut command = Command {
+                chunks: Vec::new(),
+                operations: before.operations.clone(),
+            };
+            let mut stored = Vec::new();
+            let mut extents = Vec::with_capacity(parts.len());
+            for ((part, chunks), stamp) in parts.iter().zip(&chunks).zip(stamps) {
+                let written = part.packs.iter().zip(chunks);
+                let written = written.flat_map(|(pack, chunk)| pack.extents(chunk.id()));
+                extents.push(written.collect::<Vec<Extent>>());
+                if part.packs.is_empty() {
+                    continue;
+                }
+                for chunk in chunks {
+                    tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "it is being committed");
+                }
+                let queued = part.node.state.lock().queued;
+                if let Some(queued) = queued.filter(|queued| part.packs[0].sequence <= queued.through) {
+                    command.operations.push(Operation::DeferredWrite {
+                        inode: part.node.inode,
+                        tenure: queued.tenure,
+                        content_version: queued.content_version,
+                        is_named: queued.is_named && !self.unlinked.holds(part.node.inode),
+                    });
+                }
+                command.operations.push(Operation::Write {
+                    inode: Target::Inode(part.node.inode),
+                    extents: extents.last().cloned().unwrap_or_default(),
+                    mtime: stamp.mtime,
+                    privileges: stamp.privileges,
+                });
+                let (named, put) = name_chunks::<C>(part.packs, chunks);
+                command.chunks.extend(named);
+                stored.extend(put);
+            }
+            add(&mut command.operations);
+            let resizes = command.signatures().any(Signature::reshapes);
+            match self.send_command(command, &stored, before.through).await {
+                Ok(outcome) => {
+                    for (part, extents) in parts.iter().zip(&extents) {
+                        self.record_committed(part, extents, &outcome, resizes);
+                    }
+                    self.update_open_files(&outcome.touched);
+                    return Ok(outcome);
+                }
+                Err(FsError::ChunkDead) if chunks.iter().any(|chunks| !chunks.is_empty()) => {
+                    for (part, chunks) in parts.iter().zip(&mut chunks) {
+                        *chunks = self.replace_chunks(part, chunks, &mut retries).await?;
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Checks that no lock was lost under which the packs were written. Those whose close has returned were written without one.
+    pub(super) fn may_commit(&self, part: &Part<'_, C>) -> Result<(), FsError> {
+        let may_be_locked = part
+            .packs
+            .last()
+            .is_some_and(|youngest| !part.node.state.lock().is_acknowledged(youngest));
+        if may_be_locked {
+            self.keeps_locks(part.node)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the chunks of these packs, after their puts.
+    async fn put_chunks(&self, node: &OpenInode<C>, packs: &[Arc<Pack>]) -> Result<Vec<C::Chunk>, FsError> {
+        let mut chunks = Vec::with_capacity(packs.len());
+        for pack in packs {
+            let put = node.state.lock().puts.get(&pack.sequence).cloned();
+            let chunk = match put {
+                Some(put) => put.await,
+                None => Ok(self.cluster.new_chunk(pack.payload.clone(), None)),
+            };
+            match chunk {
+                // The session of the chunk has ended, or the time of a call, or the journal tries again; the bytes are still here.
+                Err(error)
+                    if error == FsError::ChunkDead
+                        || (error == FsError::TimedOut && !has_time_limit())
+                        || node.state.lock().is_acknowledged(pack) =>
+                {
+                    chunks.push(
+                        self.put_new_chunk(pack, pack.place(node.inode), &mut ChunkRetries::default())
+                            .await?,
+                    )
+                }
+                chunk => chunks.push(chunk?),
+            }
+        }
+        Ok(chunks)
+    }
+
+    /// Puts the packs of `part` as new chunks in place of `dead` ones.
+    async fn replace_chunks(
+        &self,
+        part: &Part<'_, C>,
+        dead: &[C::Chunk],
+        retries: &mut ChunkRetries,
+    ) -> Result<Vec<C::Chunk>, FsError> {
+        if let Some(dead) = dead.first() {
+            retries.record(dead.id().session)?;
+        }
+        let mut chunks = Vec::with_capacity(part.packs.len());
+        for pack in part.packs {
+            let place = pack.place(part.node.inode);
+            chunks.push(self.put_new_chunk(pack, place, retries).await?);
+        }
+        Ok(chunks)
+    }
+
+    /// Puts the bytes of `pack`, which will be at `place`, as a new chunk. Sessions may end meanwhile.
+    pub(super) async fn put_new_chunk(
+        &self,
+        pack: &Pack,
+        place: Option<FilePlace>,
+        retries: &mut ChunkRetries,
+    ) -> Result<C::Chunk, FsError> {
+        loop {
+            let chunk = self.cluster.new_chunk(pack.payload.clone(), place);
+            if pack.is_inline() {
+                return Ok(chunk);
+            }
+            match self.cluster.put_chunk(&chunk).await {
+                Err(FsError::ChunkDead) => retries.record(chunk.id().session)?,
+                put => return put.map(|()| chunk),
+            }
+        }
+    }
+
+    /// Records the committed packs: removes them from the buffer and updates what is cached of the file.
+    fn record_committed(&self, part: &Part<'_, C>, extents: &[Extent], outcome: &Outcome, resizes: bool) {
+        let Part { node, packs } = *part;
+        {
+            let mut state = node.state.lock();
+            self.remove_packs(node, &mut state, packs);
+            let known = state
+                .committed
+                .as_ref()
+                .map(|committed| committed.content_version);
+            if let Some(attributes) = outcome.attributes_of(node.inode) {
+                match resizes || !packs.is_empty() {
+                    true => state.content_committed(attributes),
+                    false => state.update_attributes(attributes),
+                }
+                let after = attributes.content_version;
+                if resizes {
+                    state.extents.clear();
+                } else if !packs.is_empty() {
+                    state.extents.patch(after, extents);
+                }
+                // A command with extents made this version itself, even if another answer has reported it before. One that
+                // changes no content shows what others did.
+                if !packs.is_empty() || (resizes && known.is_some_and(|known| known + 1 == after)) {
+                    self.page_versions.changed_here(node.inode, after - 1, after);
+                }
+            }
+        }
+        self.open.bound_extents(node);
+    }
+}
+
+/// Returns the descriptions of `chunks` for a command, and the chunks whose content is not inside it.
+pub(super) fn name_chunks<C: Cluster>(
+    packs: &[Arc<Pack>],
+    chunks: &[C::Chunk],
+) -> (Vec<NewChunk>, Vec<C::Chunk>) {
+    let mut stored = Vec::new();
+    let named = packs
+        .iter()
+        .zip(chunks)
+        .map(|(pack, chunk)| {
+            if pack.is_inline() {
+                chunk.inline()
+            } else {
+                stored.push(chunk.clone());
+                chunk.stored()
+            }
+        })
+        .collect();
+    (named, stored)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_are_replaced_for_every_ended_session_and_a_few_times_in_one() {
+        let mut retries = ChunkRetries::default();
+        for session in 1..20 {
+            assert_eq!(retries.record(SessionId(session)), Ok(()));
+        }
+        let results: Vec<_> = (0..CHUNK_RETRIES_MAX)
+            .map(|_| retries.record(SessionId(19)))
+            .collect();
+        let (last, before) = results.split_last().unwrap();
+        assert!(before.iter().all(Result::is_ok));
+        assert_eq!(*last, Err(FsError::Io));
+    }
+}

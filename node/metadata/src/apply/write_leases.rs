@@ -1,0 +1,101 @@
+//! The record of write leases, from which a new leader learns which inodes an absent mount may have changed.
+//!
+//! The leader alone decides who holds a lease; no operation is rejected because of this record.
+//!
+//! Invariant: every write lease that a mount can use is recorded. The record may have more, until the leader trims it.
+
+use quorumfs_proto::{FileKind, InodeNumber, Outcome, SessionId};
+
+use super::super::command::{ApplyResult, LeaseRecordChange};
+use super::super::fault::{Failure, StorageFault};
+use super::super::overlay::KeyRange;
+use super::super::tables::{Evictions, WriteBack, WriteLeases};
+use super::transaction::Transaction;
+use super::writer::RowWriter;
+
+impl RowWriter {
+    /// Applies [`super::LogBody::WriteLeases`].
+    pub(super) fn change_write_leases(
+        &mut self,
+        session: SessionId,
+        change: &LeaseRecordChange,
+    ) -> Result<ApplyResult, StorageFault> {
+        if !self.summary.living.contains_key(&session) {
+            return Ok(ApplyResult::UnknownSession);
+        }
+        match change {
+            LeaseRecordChange::Add(inodes) => {
+                self.record_write_leases(session, self.index, inodes);
+                return Ok(ApplyResult::Outcome(Ok(Outcome {
+                    index: self.index,
+                    ..Outcome::default()
+                })));
+            }
+            LeaseRecordChange::Retain { through, inodes } => {
+                self.remove_write_leases(session, *through)?;
+                self.record_write_leases(session, *through, inodes);
+            }
+            LeaseRecordChange::Evict => {
+                self.remove_write_leases(session, u64::MAX)?;
+                let evictions = self.layers.tenure(session)?.evictions + 1;
+                self.put::<Evictions>(&session, &evictions);
+            }
+        }
+        Ok(ApplyResult::Done)
+    }
+
+    /// Removes all that is recorded of the write leases of a session that ends.
+    pub(super) fn end_write_leases(&mut self, session: SessionId) -> Result<(), StorageFault> {
+        if self.layers.contains::<Evictions>(&session)? {
+            self.remove::<Evictions>(&session);
+        }
+        self.remove_write_leases(session, u64::MAX)
+    }
+
+    /// Applies [`quorumfs_proto::Operation::SetWriteBack`].
+    pub(super) fn set_write_back(
+        &mut self,
+        eviction_s: Option<u32>,
+        defers_appends: Option<bool>,
+    ) -> Result<(), StorageFault> {
+        let mut settings = self.layers.write_back()?;
+        settings.eviction_s = eviction_s.unwrap_or(settings.eviction_s);
+        settings.defers_appends = defers_appends.unwrap_or(settings.defers_appends);
+        self.put::<WriteBack>(&(), &settings);
+        Ok(())
+    }
+
+    fn record_write_leases(&mut self, session: SessionId, index: u64, inodes: &[InodeNumber]) {
+        if !inodes.is_empty() {
+            self.put::<WriteLeases>(&(session, index), &inodes.to_vec());
+        }
+    }
+
+    fn remove_write_leases(&mut self, session: SessionId, through: u64) -> Result<(), StorageFault> {
+        // Few rows: the leader replaces those of a session by one twice a second.
+        let keys =
+            self.collect_keys::<WriteLeases>(KeyRange::prefix(&session.0.to_be_bytes()), usize::MAX)?;
+        for key in keys.iter().filter(|(_, index)| *index <= through) {
+            self.remove::<WriteLeases>(key);
+        }
+        Ok(())
+    }
+}
+
+impl Transaction<'_> {
+    /// Applies [`quorumfs_proto::Operation::RecordWriteLeases`].
+    pub(super) fn record_write_leases(
+        &mut self,
+        inodes: &[InodeNumber],
+        new_kinds: &[FileKind],
+    ) -> Result<(), Failure> {
+        let created = self
+            .inodes
+            .iter()
+            .filter(|(_, loaded)| loaded.is_new() && new_kinds.contains(&loaded.kind()));
+        let inodes = Vec::from_iter(inodes.iter().chain(created.map(|(inode, _)| inode)).copied());
+        let (session, index) = (self.session()?, self.writer.index);
+        self.writer.record_write_leases(session, index, &inodes);
+        Ok(())
+    }
+}

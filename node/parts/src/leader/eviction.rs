@@ -1,0 +1,129 @@
+//! Watches the holders of write leases while this node leads: asks them to return idle leases, evicts silent ones, and removes
+//! returned leases from the log's record.
+//!
+//! Invariants:
+//! - Silence counts only while this node leads a quorum and runs. A new leader counts from zero.
+//! - An eviction takes effect only after the log has it, so that `apply` knows which deferred changes are late.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorumfs_metadata::{Failure, LeaseRecordChange, LogBody, View};
+use quorumfs_proto::SessionId;
+use quorumfs_proto::limits::LEASE_MS;
+use tracing::warn;
+
+use super::leases::Leases;
+use super::read::ReadPath;
+use super::sessions::SessionTracker;
+use super::write::WritePath;
+
+/// The interval between two checks. A check that comes later counts for no more than two intervals, because this process may have been
+/// stopped while the holders were not.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The record is trimmed once in this many checks.
+const CHECKS_PER_TRIM: u64 = 2;
+/// The silence after which a holder is evicted whose process has ended.
+const CLOSED_SILENCE_MAX: Duration = Duration::from_millis(LEASE_MS as u64);
+
+/// Whether a holder's process has ended, given its `silence` and the time since its machine closed the connection.
+///
+/// A running mount closes its connection too, but only after it has heard nothing for three seconds, in which it cannot have answered
+/// the questions about its leases. So a close counts only if the holder was responsive until then and has not reconnected since.
+fn has_died(silence: Duration, closed_for: Duration) -> bool {
+    silence.saturating_sub(closed_for) < CLOSED_SILENCE_MAX && silence.min(closed_for) >= CLOSED_SILENCE_MAX
+}
+
+/// See the module documentation.
+pub struct Evictor {
+    /// The leases of all sessions.
+    pub leases: Arc<Leases>,
+    /// Knows which connections were closed.
+    pub sessions: Arc<SessionTracker>,
+    /// Has the state, the leadership and the free space.
+    pub read_path: Arc<ReadPath>,
+    /// Commits the changes of the record.
+    pub write_path: Arc<WritePath>,
+}
+
+impl Evictor {
+    /// Checks periodically; never returns.
+    pub async fn run(self: Arc<Self>) {
+        let consensus = &self.read_path.consensus;
+        for check in 0u64.. {
+            let began = Instant::now();
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if consensus.is_leader() && self.leases.has_entered(consensus.term()) {
+                let step = began.elapsed().min(2 * CHECK_INTERVAL);
+                if let Err(error) = self.check(step, check.is_multiple_of(CHECKS_PER_TRIM)).await {
+                    warn!(%error, "cannot check the write leases; the next check tries again");
+                }
+            }
+        }
+    }
+
+    async fn check(&self, step: Duration, trims: bool) -> Result<(), Failure> {
+        let view = self.read_path.metadata.view()?;
+        // A session that is missing here may have been opened since.
+        let has_ended = |session| matches!(view.session(session), Ok(Some(record)) if record.ended.is_some());
+        let holders = self.leases.pass_time(step, has_ended);
+        // Something other than this cluster may have filled the disks.
+        if !holders.is_empty() && !self.read_path.space.has_room_for_journals(0) {
+            self.leases.recall_all_writes();
+        }
+        let eviction_time = Duration::from_secs(view.write_back()?.eviction_s.into());
+        for (session, silence) in holders {
+            let closed_for = self.sessions.closed_for(session).unwrap_or_default();
+            if silence >= eviction_time || has_died(silence, closed_for) {
+                self.evict(&view, session, silence).await?;
+            }
+        }
+        if trims {
+            let view = self.read_path.metadata.view()?;
+            let through = view.index();
+            for (session, inodes) in self.leases.trim_records(&view.write_leases()?, through) {
+                // If this fails, the next check finds the same difference.
+                self.change(session, LeaseRecordChange::Retain { through, inodes })
+                    .await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn evict(&self, view: &View, session: SessionId, silence: Duration) -> Result<(), Failure> {
+        if self.change(session, LeaseRecordChange::Evict).await {
+            self.leases
+                .evict(session, self.read_path.metadata.position().index);
+            let description = view.session(session)?.map(|record| record.description);
+            warn!(
+                %session,
+                description,
+                silent_s = silence.as_secs(),
+                "evicted a mount that did not return its write leases; other mounts go on without its deferred changes"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether the change was committed.
+    async fn change(&self, session: SessionId, change: LeaseRecordChange) -> bool {
+        let committed = self
+            .write_path
+            .housekeep(LogBody::WriteLeases { session, change });
+        committed.await.is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_close_means_death_only_if_the_holder_was_responsive_until_then() {
+        let ms = Duration::from_millis;
+        assert!(has_died(ms(3_000), ms(2_000)));
+        assert!(!has_died(ms(2_500), ms(1_500)), "it may still reconnect");
+        assert!(!has_died(ms(5_000), ms(2_000)), "it gave up a silent connection");
+        assert!(!has_died(ms(9_000), Duration::ZERO), "the connection is open");
+    }
+}

@@ -1,0 +1,109 @@
+//! What a command touches in a given state, as far as write leases are concerned: inodes, quotas and disk space. Pure.
+
+use quorumfs_leases::shown::ShownInodes;
+use quorumfs_leases::table::QuotaRoom;
+use quorumfs_metadata::View;
+use quorumfs_proto::command::{NameUse, Signature, Target};
+use quorumfs_proto::lease::Allowance;
+use quorumfs_proto::{Attributes, Command, FileKind, InodeNumber, Operation};
+
+/// Returns the inodes that `command` reads or writes.
+pub fn concerned_inodes(view: &View, command: &Command) -> ShownInodes {
+    let removes_tree = |operation: &Operation| {
+        let is_tree = |found: Attributes| found.kind == FileKind::Directory && found.size > 0;
+        matches!(operation, Operation::Remove { .. }) && found_by(view, operation).any(is_tree)
+    };
+    if command.operations.iter().any(removes_tree) {
+        return ShownInodes::Any;
+    }
+    let lookup = |parent, name: &_| Some(view.lookup(parent, name).ok()?.inode);
+    ShownInodes::These(command.concerned_inodes(lookup))
+}
+
+/// Whether `command` changes which quotas count a directory. The allowances of all write leases are outdated then, even those of the
+/// sender.
+pub fn changes_quotas(view: &View, command: &Command) -> bool {
+    command.with_held_back().any(|(held, operation)| match operation {
+        Operation::SetQuota { .. } => true,
+        Operation::Rename {
+            from_parent: Target::Inode(from),
+            to_parent: Target::Inode(to),
+            ..
+        } if held.is_none() && from != to && view.has_quotas() => {
+            let innermost = |directory| rooms_of(view, directory).first().map(|room| room.directory);
+            innermost(*from) != innermost(*to)
+                && found_by(view, operation).any(|found| found.kind == FileKind::Directory)
+        }
+        _ => false,
+    })
+}
+
+/// Returns the bytes that `command` reserves on the disks without writing them.
+pub fn reserved_bytes(command: &Command) -> u64 {
+    let reserved = command.operations.iter().map(|operation| match operation {
+        Operation::Allocate {
+            range, clears: false, ..
+        } => range.length,
+        _ => 0,
+    });
+    reserved.fold(0, u64::saturating_add)
+}
+
+/// Returns the quotas that count `inode`, the innermost first.
+pub fn rooms_of(view: &View, inode: InodeNumber) -> Vec<QuotaRoom> {
+    if !view.has_quotas() {
+        return Vec::new();
+    }
+    // An inode that does not exist counts nowhere, and after corruption the node stops.
+    let quotas = view.quotas(inode).unwrap_or_default();
+    Vec::from_iter(quotas.iter().map(QuotaRoom::from))
+}
+
+/// Returns the directories whose quotas `command` may change.
+pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
+    if !view.has_quotas() {
+        return Vec::new();
+    }
+    let distinct = |mut inodes: Vec<InodeNumber>| {
+        inodes.sort_unstable();
+        inodes.dedup();
+        inodes
+    };
+    let inodes = command.signatures().flat_map(Signature::inodes);
+    let inodes = distinct(inodes.filter_map(Target::number).collect());
+    let rooms = inodes.into_iter().flat_map(|inode| rooms_of(view, inode));
+    distinct(rooms.map(|room| room.directory).collect())
+}
+
+/// Returns what the quotas of these directories have left.
+pub fn rooms(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaRoom> {
+    let own = |directory: &InodeNumber| {
+        let innermost = rooms_of(view, *directory).into_iter().next();
+        innermost.filter(|room| room.directory == *directory)
+    };
+    quotas.iter().filter_map(own).collect()
+}
+
+/// Returns an upper bound of what `command` adds to a quota, the files that it moves or links there included.
+pub fn growth_max(view: &View, command: &Command) -> Allowance {
+    let mut growth = command.growth_max();
+    for operation in &command.operations {
+        let signature = operation.signature();
+        if signature.names().any(|(.., used)| used == NameUse::Given) {
+            let linked = signature
+                .inodes()
+                .filter_map(|inode| view.attributes(inode.number()?).ok());
+            let bytes = linked
+                .chain(found_by(view, operation))
+                .map(|file| file.allocated_bytes);
+            growth.bytes = bytes.fold(growth.bytes, u64::saturating_add);
+        }
+    }
+    growth
+}
+
+/// Returns the inodes to which the names of `operation` refer.
+fn found_by(view: &View, operation: &Operation) -> impl Iterator<Item = Attributes> {
+    let names = operation.signature().names();
+    names.filter_map(|(parent, name, _)| view.lookup(parent.number()?, name).ok())
+}

@@ -1,0 +1,319 @@
+//! The leader's side of write leases: calls wait for their recall, and responses grant them.
+//!
+//! [`quorumfs_leases::table`] decides; this module adds the lock, the clock and the waiting. It does not read the metadata.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorumfs_leases::Time;
+use quorumfs_leases::shown::ShownInodes;
+use quorumfs_leases::table::{ANY_DIRECTORY, LeaseTable, QuotaRoom};
+use quorumfs_leases::wanted::WantedWrites;
+use quorumfs_metadata::RecordedLeases;
+use quorumfs_proto::lease::Allowance;
+use quorumfs_proto::query::DirectoryPage;
+use quorumfs_proto::{InodeNumber, SessionId};
+use quorumfs_wire::LeaseGrant;
+
+use super::{Leases, OPTIONS, State};
+
+/// Whether a command waits for the leases of earlier leaders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// It does.
+    InTurn,
+    /// It does not, because its sender deferred it under a write lease that an earlier version granted and did not record. All others
+    /// wait for that sender.
+    First,
+}
+
+/// The write leases that a response grants if they are free.
+#[derive(Debug, Default)]
+pub struct WriteOffer {
+    /// The inodes, each with the index of the log entry that has just recorded it, and with its quotas, the innermost first.
+    pub inodes: Vec<(InodeNumber, Option<u64>, Vec<QuotaRoom>)>,
+    /// The index of the state from which the quotas were read.
+    pub as_of: u64,
+    /// See [`quorumfs_proto::lease::Tenure`].
+    pub evictions: u64,
+    /// Whether the session may defer appends.
+    pub defers_appends: bool,
+}
+
+impl WriteOffer {
+    pub(super) fn grant(self, table: &mut LeaseTable, session: SessionId, grant: &mut LeaseGrant, now: Time) {
+        for (inode, recorded_at, rooms) in self.inodes {
+            if table.grant_write(
+                session,
+                inode,
+                (grant.as_of, recorded_at),
+                (&rooms, self.as_of),
+                now,
+            ) {
+                grant.writes.push(inode.0);
+                grant
+                    .write_quotas
+                    .push(rooms.first().map_or(0, |room| room.directory.0));
+            }
+        }
+        let allowance = table.allowance(session);
+        (grant.allowance_bytes, grant.allowance_inodes) = (allowance.bytes, allowance.inodes);
+        (grant.evictions, grant.defers_appends) = (self.evictions, self.defers_appends);
+        grant.next_recall = table.next_recall();
+    }
+}
+
+/// What a call in progress needs: until this is dropped, no other session gets a write lease on it.
+pub struct NeededInodes<'a> {
+    leases: &'a Leases,
+    session: SessionId,
+    inodes: Vec<InodeNumber>,
+}
+
+impl Drop for NeededInodes<'_> {
+    fn drop(&mut self) {
+        let mut state = self.leases.state.lock();
+        state.table.end_call(self.session, &self.inodes);
+    }
+}
+
+/// The growth of a command in progress below quotas: until this is dropped, no allowance is granted out of it.
+pub struct QuotaClaim<'a> {
+    leases: &'a Leases,
+    quotas: Vec<InodeNumber>,
+    growth: Allowance,
+}
+
+impl Drop for QuotaClaim<'_> {
+    fn drop(&mut self) {
+        self.leases
+            .state
+            .lock()
+            .table
+            .end_claim(&self.quotas, self.growth);
+    }
+}
+
+/// A put or a command in progress. While it lasts, its sender is not silent.
+pub struct Work<'a> {
+    /// `None` if the sender is not a holder of write leases.
+    holder: Option<(&'a Leases, SessionId)>,
+    /// Whether it counts as progress of the sender.
+    pub has_succeeded: bool,
+}
+
+impl Drop for Work<'_> {
+    fn drop(&mut self) {
+        if let Some((leases, session)) = self.holder {
+            leases.state.lock().table.end_work(session, self.has_succeeded);
+        }
+    }
+}
+
+impl Leases {
+    /// Returns when no other session defers changes of what a command of `session` concerns. `concerned` finds that in the present
+    /// state, which the commit of deferred changes may alter.
+    pub async fn admit(
+        &self,
+        session: SessionId,
+        admission: Admission,
+        concerned: impl Fn() -> ShownInodes,
+    ) -> NeededInodes<'_> {
+        let mut inodes = concerned();
+        let mut needed = self.need(session, &inodes);
+        loop {
+            self.wait(|state| state.recall_writes(session, &inodes, admission, self.now()))
+                .await;
+            let before = std::mem::replace(&mut inodes, concerned());
+            if inodes == before {
+                return needed;
+            }
+            // The earlier guard is dropped after this one exists, so that nothing is granted in between.
+            needed = self.need(session, &inodes);
+        }
+    }
+
+    /// Returns how a command with deferred changes of a mount of an earlier version is admitted.
+    pub fn admission_of_earlier_version(&self, session: SessionId) -> Admission {
+        if self.state.lock().table.has_inherited(session, self.now()) {
+            Admission::First
+        } else {
+            Admission::InTurn
+        }
+    }
+
+    /// Returns `None` if no other session deferred changes that a response to `session` should show; it shows `shown` as of
+    /// the index `as_of`. Otherwise waits until they are committed; the query must then be repeated.
+    pub async fn recall_writes(
+        &self,
+        session: SessionId,
+        shown: &ShownInodes,
+        as_of: u64,
+    ) -> Option<NeededInodes<'_>> {
+        let must_wait =
+            |state: &mut State| state.recall_writes(session, shown, Admission::InTurn, self.now());
+        {
+            let mut state = self.state.lock();
+            if must_wait(&mut state).is_none() && !state.table.may_lack_names(as_of) {
+                return None;
+            }
+        }
+        let needed = self.need(session, shown);
+        self.wait(must_wait).await;
+        Some(needed)
+    }
+
+    /// Removes from a listing for `session` the attributes of inodes that other sessions have write leases on, so that `ls` waits for
+    /// no mount that works further down. Returns whether there were any.
+    pub fn omit_written(&self, session: SessionId, page: &mut DirectoryPage) -> bool {
+        let table = &self.state.lock().table;
+        let entries = page.entries.iter_mut();
+        let written =
+            entries.filter(|entry| table.writer(entry.inode).is_some_and(|writer| writer != session));
+        written.filter_map(|entry| entry.attributes.take()).count() > 0
+    }
+
+    /// Recalls all write leases, and does not wait for them.
+    pub fn recall_all_writes(&self) {
+        let mut state = self.state.lock();
+        state.recall_writes(SessionId(0), &ShownInodes::Any, Admission::First, self.now());
+    }
+
+    /// Keeps other sessions from getting write leases on `inodes`.
+    pub fn need(&self, session: SessionId, inodes: &ShownInodes) -> NeededInodes<'_> {
+        let inodes = match inodes {
+            ShownInodes::These(inodes) => inodes.clone(),
+            ShownInodes::Any => vec![ANY_DIRECTORY],
+        };
+        self.state.lock().table.begin_call(session, &inodes);
+        NeededInodes {
+            leases: self,
+            session,
+            inodes,
+        }
+    }
+
+    /// Notes that `session` uses these directories.
+    pub fn note_use(&self, session: SessionId, directories: impl IntoIterator<Item = InodeNumber>) {
+        let (now, mut state) = (self.now(), self.state.lock());
+        for directory in directories {
+            state.table.note_use(session, directory, now);
+        }
+    }
+
+    /// Removes from `wanted` what `session` would not be granted. Returns the rest of it that the log has not recorded yet.
+    pub fn select_writes(&self, session: SessionId, wanted: &mut WantedWrites) -> Vec<InodeNumber> {
+        if wanted.existing().next().is_none() {
+            return Vec::new();
+        }
+        let (now, table) = (self.now(), &self.state.lock().table);
+        wanted
+            .directories
+            .retain(|inode| table.may_write_directory(session, *inode, now));
+        wanted
+            .files
+            .retain(|inode| table.may_write_file(session, *inode, now));
+        Vec::from_iter(wanted.existing().filter(|inode| table.writer(*inode).is_none()))
+    }
+
+    /// Notes that a command may add `growth` to the quotas of these directories.
+    pub fn claim(&self, quotas: Vec<InodeNumber>, growth: Allowance) -> QuotaClaim<'_> {
+        self.state.lock().table.begin_claim(&quotas, growth);
+        QuotaClaim {
+            leases: self,
+            quotas,
+            growth,
+        }
+    }
+
+    /// Recalls the write leases whose allowances `rooms` do not cover, and does not wait for them.
+    pub fn recall_uncovered(&self, rooms: &[QuotaRoom]) {
+        self.state.lock().recall_uncovered(rooms, self.now());
+    }
+
+    /// Like [`Leases::recall_uncovered`]; returns when they have ended.
+    pub async fn wait_until_covered(&self, rooms: &[QuotaRoom]) {
+        self.wait(|state| state.recall_uncovered(rooms, self.now())).await;
+    }
+
+    /// Notes that the cluster works on a put or a command of `session`.
+    pub fn begin_work(&self, session: SessionId) -> Work<'_> {
+        let is_holder = self.state.lock().table.begin_work(session);
+        Work {
+            holder: is_holder.then_some((self, session)),
+            has_succeeded: false,
+        }
+    }
+
+    /// Returns the sessions that have write leases.
+    pub fn writers(&self) -> Vec<SessionId> {
+        let table = &self.state.lock().table;
+        let holders = table.write_holders().map(|(session, _)| session);
+        Vec::from_iter(holders.filter(|session| table.has_write_leases(*session)))
+    }
+
+    /// Counts `step` as silence of the holders, asks them about idle leases, and ends the leases of sessions that have ended. Returns
+    /// the sessions that have write leases, each with the length of its silence.
+    pub fn pass_time(
+        &self,
+        step: Duration,
+        has_ended: impl Fn(SessionId) -> bool,
+    ) -> Vec<(SessionId, Duration)> {
+        let mut state = self.state.lock();
+        let recalls = state.table.pass_time(step, self.now());
+        state.send_all(recalls);
+        let mut holders = Vec::from_iter(state.table.write_holders());
+        for (session, _) in holders.extract_if(.., |(session, _)| has_ended(*session)) {
+            state.table.end_writes(session);
+            self.returned.notify_waiters();
+        }
+        holders.retain(|(session, _)| state.table.has_write_leases(*session));
+        holders
+    }
+
+    /// Ends the write leases of `session`, whose eviction is in the state at the index `as_of`.
+    pub fn evict(&self, session: SessionId, as_of: u64) {
+        {
+            let mut state = self.state.lock();
+            let recall = state.table.evict(session, as_of, self.now());
+            state.send_all(recall.map(|recall| (session, recall)));
+        }
+        self.returned.notify_waiters();
+    }
+
+    /// See [`LeaseTable::trim_records`].
+    pub fn trim_records(
+        &self,
+        recorded: &[RecordedLeases],
+        as_of: u64,
+    ) -> BTreeMap<SessionId, Vec<InodeNumber>> {
+        self.state.lock().table.trim_records(recorded, as_of)
+    }
+}
+
+impl State {
+    /// Recalls the write leases of other sessions on what a call of `session` needs. Returns the time at which to ask
+    /// again; `None` if there are none (any more).
+    fn recall_writes(
+        &mut self,
+        session: SessionId,
+        needed: &ShownInodes,
+        admission: Admission,
+        now: Time,
+    ) -> Option<Time> {
+        let mut recalls = Vec::new();
+        let until = match admission {
+            Admission::InTurn => self.table.recall_writes(session, needed, now, &mut recalls),
+            Admission::First => self.table.recall_known_writes(session, needed, now, &mut recalls),
+        };
+        self.send_all(recalls);
+        until
+    }
+
+    fn recall_uncovered(&mut self, rooms: &[QuotaRoom], now: Time) -> Option<Time> {
+        let mut recalls = Vec::new();
+        let must_wait = self.table.recall_uncovered(rooms, now, &mut recalls);
+        self.send_all(recalls);
+        must_wait.then_some(now + OPTIONS.length)
+    }
+}

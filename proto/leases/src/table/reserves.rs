@@ -1,0 +1,167 @@
+//! The parts of quotas that are reserved for the holders of write leases.
+//!
+//! A deferred change cannot be rejected, so its growth is admitted in advance: a session gets a write lease below a quota only together
+//! with an allowance, and never has more than that in its write-back queue.
+//!
+//! Invariant: what a quota has left covers all allowances below it and all other commands in flight. A command that would break this
+//! waits until the holders have returned their leases. A commit of deferred changes that breaks it recalls them before its response,
+//! so that no queue is refilled.
+
+use quorumfs_proto::lease::{Allowance, Recall};
+use quorumfs_proto::quota::Quota;
+use quorumfs_proto::{InodeNumber, SessionId};
+
+use super::LeaseTable;
+use crate::{Map, Time};
+
+/// A smaller allowance would be recalled after a few files, which costs more than it saves.
+const ALLOWANCE_MIN: Allowance = Allowance {
+    bytes: 64 << 10,
+    inodes: 8,
+};
+
+/// What a quota has left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QuotaRoom {
+    /// The directory with the quota.
+    pub directory: InodeNumber,
+    /// Bytes and inodes; `u64::MAX` where there is no limit.
+    pub left: Allowance,
+}
+
+impl From<&Quota> for QuotaRoom {
+    fn from(quota: &Quota) -> QuotaRoom {
+        let left = |limit: Option<u64>, used| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
+        QuotaRoom {
+            directory: quota.directory,
+            left: Allowance {
+                bytes: left(quota.limits.bytes, quota.used.bytes),
+                inodes: left(quota.limits.inodes, quota.used.inodes),
+            },
+        }
+    }
+}
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+pub(super) struct Reserves {
+    quotas: Map<InodeNumber, Reserve>,
+    /// The last applied entry when a command below a quota ended last. An earlier state may show too much room.
+    changed_at: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+struct Reserve {
+    allowances: Vec<(SessionId, Allowance)>,
+    /// The growth of each command in flight.
+    claims: Vec<Allowance>,
+}
+
+impl Reserve {
+    fn total(&self) -> Allowance {
+        let allowances = self.allowances.iter().map(|(_, allowance)| allowance);
+        let all = allowances.chain(&self.claims);
+        all.fold(Allowance::default(), |sum, one| {
+            sum.with(*one, u64::saturating_add)
+        })
+    }
+
+    fn of(&self, session: SessionId) -> Option<Allowance> {
+        let found = self.allowances.iter().find(|(holder, _)| *holder == session);
+        found.map(|(_, allowance)| *allowance)
+    }
+}
+
+impl Reserves {
+    /// Ends the allowances of the sessions that `is_meant` selects.
+    pub(super) fn release(&mut self, is_meant: impl Fn(SessionId) -> bool) {
+        self.quotas.retain(|_, reserve| {
+            reserve.allowances.retain(|(holder, _)| !is_meant(*holder));
+            !(reserve.allowances.is_empty() && reserve.claims.is_empty())
+        });
+    }
+
+    /// Gives `session` an allowance in each of `rooms`, which show the state at the index `as_of`, or in none of them.
+    pub(super) fn reserve(&mut self, session: SessionId, rooms: &[QuotaRoom], as_of: u64) -> bool {
+        let mut new = Vec::new();
+        for room in rooms {
+            let reserve = self.quotas.get(&room.directory);
+            if reserve.is_some_and(|reserve| reserve.of(session).is_some()) {
+                continue;
+            }
+            let taken = reserve.map(Reserve::total).unwrap_or_default();
+            // Half, so that the holder can commit a whole queue before it is recalled, and others find room too.
+            let half = room
+                .left
+                .with(taken, |left, taken| left.saturating_sub(taken) / 2);
+            if !half.covers(ALLOWANCE_MIN) || as_of < self.changed_at {
+                return false;
+            }
+            new.push((room.directory, half.with(Allowance::MAX, u64::min)));
+        }
+        for (directory, allowance) in new {
+            let reserve = self.quotas.entry(directory).or_default();
+            reserve.allowances.push((session, allowance));
+        }
+        true
+    }
+}
+
+impl LeaseTable {
+    /// Returns the allowance of `session` for its whole queue: the smallest that it has below any quota.
+    pub fn allowance(&self, session: SessionId) -> Allowance {
+        let allowances = self
+            .reserves
+            .quotas
+            .values()
+            .filter_map(|reserve| reserve.of(session));
+        allowances.fold(Allowance::MAX, |least, one| least.with(one, u64::min))
+    }
+
+    /// Notes that a command in flight may add `growth` to the quotas of these directories, until [`LeaseTable::end_claim`].
+    pub fn begin_claim(&mut self, quotas: &[InodeNumber], growth: Allowance) {
+        for directory in quotas {
+            self.reserves
+                .quotas
+                .entry(*directory)
+                .or_default()
+                .claims
+                .push(growth);
+        }
+    }
+
+    /// Ends what [`LeaseTable::begin_claim`] has noted.
+    pub fn end_claim(&mut self, quotas: &[InodeNumber], growth: Allowance) {
+        self.reserves.changed_at = self.through;
+        for directory in quotas {
+            if let Some(reserve) = self.reserves.quotas.get_mut(directory)
+                && let Some(at) = reserve.claims.iter().position(|claim| *claim == growth)
+            {
+                reserve.claims.swap_remove(at);
+            }
+        }
+        self.reserves.release(|_| false);
+    }
+
+    /// Recalls all write leases of the sessions whose allowances `rooms` no longer cover. Returns whether there are such sessions.
+    pub fn recall_uncovered(
+        &mut self,
+        rooms: &[QuotaRoom],
+        now: Time,
+        recalls: &mut Vec<(SessionId, Recall)>,
+    ) -> bool {
+        let mut holders = Vec::new();
+        for room in rooms {
+            let reserve = self.reserves.quotas.get(&room.directory);
+            let uncovered = reserve.filter(|reserve| !room.left.covers(reserve.total()));
+            let allowances = uncovered.into_iter().flat_map(|reserve| &reserve.allowances);
+            holders.extend(allowances.map(|(holder, _)| *holder));
+        }
+        for holder in &holders {
+            recalls.extend(self.recall_holder(*holder, now).map(|recall| (*holder, recall)));
+        }
+        !holders.is_empty()
+    }
+}
