@@ -1,6 +1,7 @@
 //! What each kind of fault does, and how it ends. Faults overlap, so one may end another early; when all have ended, everything runs.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::ensure;
 use quorumfs_machines::{Link, Machine};
@@ -9,17 +10,20 @@ use rand::seq::SliceRandom as _;
 use rand::{random_bool, random_range};
 use serde_json::json;
 
+use crate::bursts;
 use crate::calls::cut_power_at_next_commit;
 use crate::mounts::Mounts;
 use crate::nodes::{DATA_FOLDER, Node, Nodes};
-use crate::plan::{Fault, one_of, some_flush_time};
+use crate::plan::{Fault, Plan, one_of};
 use crate::story::tell_fault;
 use crate::time::{sleep_ms, sleep_up_to, some_time, wait_until};
 
 /// Longer than leases and elections take.
 const LASTS_MS_MAX: u64 = 6_000;
+const DAY: Duration = Duration::from_secs(86_400);
 
 pub struct Faults<'a> {
+    pub plan: &'a Plan,
     pub nodes: &'a Nodes,
     pub mounts: &'static Mounts,
 }
@@ -79,12 +83,22 @@ impl Faults<'_> {
     /// Returns when the fault has ended.
     pub async fn strike(&self, fault: Fault) {
         let node = match self.nodes.leader().await {
-            Some((leader, _)) if random_bool(0.5) => leader,
+            Some((leader, _)) if fault == Fault::MountDiesWithLeader || random_bool(0.5) => leader,
             _ => one_of(&self.nodes.members()),
         };
         let mount = one_of(&self.mounts.machines);
         let victim = match fault {
-            Fault::MountCrash | Fault::MountAway | Fault::MountLongAway => mount,
+            Fault::MountCrash
+            | Fault::MountAway
+            | Fault::MountEvicted
+            | Fault::MountLongAway
+            | Fault::MountAwayForADay
+            | Fault::MountDiesWithLeader => {
+                if random_bool(0.75) {
+                    bursts::wait_for_next(mount).await;
+                }
+                mount
+            }
             Fault::ClockJump | Fault::OneWay | Fault::BadLinks | Fault::Busy if random_bool(0.4) => mount,
             _ => node.machine,
         };
@@ -166,7 +180,7 @@ impl Faults<'_> {
             Fault::Busy => {
                 victim.set_lag(some_time(300));
                 a_while().await;
-                victim.set_lag(std::time::Duration::ZERO);
+                victim.set_lag(Duration::ZERO);
             }
             Fault::SlowDisks => {
                 let slow = Vec::from_iter(members.into_iter().filter(is_with_victim));
@@ -175,17 +189,26 @@ impl Faults<'_> {
                     .for_each(|machine| machine.set_flush_time(some_time(2_500)));
                 a_while().await;
                 slow.iter()
-                    .for_each(|machine| machine.set_flush_time(some_flush_time()));
+                    .for_each(|machine| machine.set_flush_time(self.plan.some_flush_time()));
             }
-            Fault::FullDisks => {
+            Fault::FullDisks | Fault::NearlyFullDisks => {
                 let full = Vec::from_iter(members.into_iter().filter(is_with_victim));
                 tell_fault(format_args!("full: {}", names(&full)));
-                full.iter()
-                    .for_each(|machine| machine.fill_disk(Some(one_of(&[0, 64 << 10, 10 << 20]))));
+                self.mounts.note_full_disks();
+                for machine in &full {
+                    let free_bytes = if fault == Fault::FullDisks {
+                        one_of(&[0, 64 << 10, 10 << 20])
+                    } else {
+                        // A node keeps 32 MiB of a simulated disk free, and needs more than that to grant write leases.
+                        one_of(&[31 << 20, (32 << 20) + (100 << 10), 33 << 20, 40 << 20, 72 << 20])
+                    };
+                    machine.fill_disk(Some(free_bytes));
+                }
                 a_while().await;
                 full.iter().for_each(|machine| machine.fill_disk(None));
             }
             Fault::MountCrash => {
+                self.mounts.risk_of(victim).note_crash();
                 // A silent end costs a minute, until the session lapses.
                 if random_bool(0.1) {
                     victim.cut_power()
@@ -195,17 +218,25 @@ impl Faults<'_> {
                 sleep_up_to(2_000).await;
                 self.mounts.revive_all();
             }
-            Fault::MountAway | Fault::MountLongAway => {
-                let away = sleep_ms(random_range(if fault == Fault::MountAway {
-                    0..LASTS_MS_MAX
+            Fault::MountDiesWithLeader => {
+                self.mounts.risk_of(victim).note_crash();
+                victim.cut_power();
+                self.down(node, Machine::cut_power).await;
+                self.mounts.revive_all();
+            }
+            Fault::MountAway | Fault::MountEvicted | Fault::MountLongAway => {
+                let away = sleep_ms(match fault {
+                    Fault::MountAway => one_of(&[3_000, random_range(0..LASTS_MS_MAX)]),
+                    Fault::MountEvicted => 20_000,
+                    _ => one_of(&[70_000, random_range(58_000..80_000)]),
+                });
+                if random_bool(0.5) {
+                    paused(victim, away).await;
                 } else {
-                    58_000..80_000
-                }));
-                match random_bool(0.5) {
-                    true => paused(victim, away).await,
-                    false => both_ways(&alone, &all, cut(), away).await,
+                    both_ways(&alone, &all, cut(), away).await;
                 }
             }
+            Fault::MountAwayForADay => paused(victim, self.let_a_day_pass(victim, &all)).await,
             Fault::FlippedBits => {
                 flip_bits(
                     victim,
@@ -227,6 +258,20 @@ impl Faults<'_> {
         self.nodes.revive(node);
     }
 
+    /// Simulating a day of heartbeats would take half an hour. Once the session has expired, only the clocks can tell the difference.
+    async fn let_a_day_pass(&self, sleeper: Machine, all: &[Machine]) {
+        sleep_ms(70_000).await;
+        // Another fault may have restarted or resumed the mount.
+        if sleeper.is_paused() {
+            self.mounts.risk_of(sleeper).note_day_away();
+            sleeper.skip_time(DAY);
+            for machine in all.iter().filter(|machine| **machine != sleeper) {
+                machine.set_clock_error(DAY.as_secs() as i64);
+            }
+            sleep_ms(5_000).await;
+        }
+    }
+
     /// A node that forgets its vote does harm only if it is asked again in the same term, which a storm hardly ever meets. So this looks at
     /// the votes themselves: who was elected, a majority remembers.
     async fn blackout_at_election(&self) {
@@ -236,7 +281,7 @@ impl Faults<'_> {
         let members = self.members();
         members
             .iter()
-            .for_each(|machine| machine.set_flush_time(std::time::Duration::from_millis(150)));
+            .for_each(|machine| machine.set_flush_time(Duration::from_millis(150)));
         old.machine.kill();
         let mut elected = old_term;
         for _ in 0..60 {
@@ -248,7 +293,7 @@ impl Faults<'_> {
         }
         for machine in &members {
             machine.cut_power();
-            machine.set_flush_time(some_flush_time());
+            machine.set_flush_time(self.plan.some_flush_time());
         }
         with_links(&members, &members, cut(), async {
             self.nodes.revive_all();

@@ -18,6 +18,7 @@ use quorumfs_tasks::Tasks;
 
 use crate::calls::{blocking_call, call, note_commit};
 use crate::content;
+use crate::risk::{Risk, next_sequence};
 
 pub type Outcome<T = ()> = Result<T, FsError>;
 type Mounted = Filesystem<Client>;
@@ -31,6 +32,7 @@ pub struct Mount {
     pub number: u32,
     pub durability: Durability,
     pub fs: Arc<Mounted>,
+    pub risk: &'static Risk,
     client: Client,
 }
 
@@ -51,7 +53,12 @@ impl LeaseHolder for NoKernel {
 }
 
 impl Mount {
+    /// Starts a mount that no fault strikes.
     pub async fn new(addresses: Vec<String>, durability: Durability) -> Mount {
+        Mount::at_risk(addresses, durability, Risk::new(durability == Durability::Fsync)).await
+    }
+
+    pub async fn at_risk(addresses: Vec<String>, durability: Durability, risk: &'static Risk) -> Mount {
         let tasks = Arc::new(Tasks::default());
         let options = ClientOptions {
             addresses,
@@ -59,7 +66,12 @@ impl Mount {
             tasks: tasks.clone(),
             ..ClientOptions::default()
         };
-        let client = Client::connect(options).await.expect("a mount starts");
+        let client = match Client::connect(options.clone()).await {
+            // The timeout has expired while the machine was suspended, and its user mounts again.
+            Err(_) if risk.was_away_for_a_day() => Client::connect(options).await,
+            connected => connected,
+        };
+        let client = client.expect("a mount starts");
         client.set_statistics_source(Default::default);
         let options = FsOptions {
             durability,
@@ -71,6 +83,7 @@ impl Mount {
             number: content::unique(),
             durability,
             fs,
+            risk,
             client,
         }
     }
@@ -193,6 +206,23 @@ impl Mount {
         .await
     }
 
+    pub async fn link(&self, inode: InodeNumber, to: &str) -> Outcome {
+        self.at(&format!("link {inode:?} as"), to, async |parent, name| {
+            self.require_free(parent, name).await?;
+            self.fs.link(inode, parent, name).await.map(drop)
+        })
+        .await
+    }
+
+    pub async fn sync_directory(&self, path: &str) -> Outcome {
+        let began = next_sequence();
+        self.on("fsync", path, async |directory| {
+            self.fs.fsync_directory(directory).await
+        })
+        .await
+        .inspect(|()| self.risk.note_sync(began))
+    }
+
     pub async fn list(&self, path: &str) -> Outcome<Vec<String>> {
         self.on("list", path, async |directory| {
             let (mut names, mut after) = (Vec::new(), 0);
@@ -221,6 +251,7 @@ impl Mount {
     ) -> Outcome<T> {
         let file = File {
             fs: &self.fs,
+            risk: self.risk,
             path,
             handle: self.open(path, flags).await?,
         };
@@ -275,6 +306,7 @@ impl Mount {
 
 pub struct File<'a> {
     fs: &'a Arc<Mounted>,
+    risk: &'a Risk,
     path: &'a str,
     handle: Handle,
 }
@@ -356,7 +388,10 @@ impl File<'_> {
     }
 
     pub async fn fsync(&self) -> Outcome {
-        self.call("fsync", self.fs.fsync(self.handle)).await
+        let began = next_sequence();
+        self.call("fsync", self.fs.fsync(self.handle))
+            .await
+            .inspect(|()| self.risk.note_sync(began))
     }
 
     pub async fn lock(&self) -> Outcome {

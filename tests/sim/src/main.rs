@@ -3,6 +3,7 @@
 //! One [`storm`]: the seed gives a [`plan`]; [`nodes`] and [`mounts`] start; [`programs`] work while [`faults`] strike; then the programs and
 //! the [`judges`] look at what is left. A finding is a panic. Each storm has a process of its own ([`seeds`]), whose output is its [`story`].
 
+mod bursts;
 mod calls;
 mod content;
 mod faults;
@@ -13,6 +14,7 @@ mod mounts;
 mod nodes;
 mod plan;
 mod programs;
+mod risk;
 #[cfg(test)]
 mod scenes;
 mod seeds;
@@ -37,6 +39,9 @@ struct Arguments {
     /// Skip seeds whose plan lacks one of these words: `Wipe,/counter,Fsync`
     #[arg(long, value_name = "WORD,…", value_delimiter = ',')]
     with: Vec<String>,
+    /// Give every mount durability=close: a failure that remains is not caused by deferring
+    #[arg(long)]
+    no_deferring: bool,
     /// Print the faults, and each line of the story with this text: a path, a chunk, `node-2`, or '' for all
     #[arg(long, value_name = "TEXT")]
     trace: Option<String>,
@@ -63,6 +68,8 @@ fn main() -> ExitCode {
         return seeds::run(&arguments);
     }
     story::begin(arguments.log);
-    quorumfs_machines::simulate(arguments.seed, || time::block_on(storm::run(arguments.with)));
+    quorumfs_machines::simulate(arguments.seed, move || {
+        time::block_on(storm::run(arguments.with, arguments.no_deferring))
+    });
     ExitCode::SUCCESS
 }

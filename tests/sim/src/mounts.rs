@@ -1,17 +1,24 @@
 //! The mounting machines of a storm. Each runs all programs of the storm at the same time.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use quorumfs_fs::Durability;
 use quorumfs_machines::{Machine, elapsed};
 use quorumfs_proto::FsError;
 use rand::seq::SliceRandom as _;
 
 use crate::files::{Mount, Outcome};
-use crate::plan::{Fault, Plan, one_of, some_hardware};
+use crate::nodes::Nodes;
+use crate::plan::{Fault, Plan, one_of};
 use crate::programs::Program;
+use crate::risk::Risk;
 use crate::time::{block_on, sleep_ms, sleep_up_to, wait_until};
+
+/// A link that loses this share of its packets may stall a connection for seconds.
+const STALLING_LOSS: f64 = 0.2;
 
 pub struct Mounts {
     pub machines: Vec<Machine>,
@@ -19,6 +26,9 @@ pub struct Mounts {
     programs: &'static [Box<dyn Program>],
     addresses: Vec<String>,
     is_over: AtomicBool,
+    had_full_disks: AtomicBool,
+    /// The risks of all mount processes that each machine has had; the last one is the current one.
+    risks: Mutex<BTreeMap<Machine, Vec<&'static Risk>>>,
 }
 
 impl Mounts {
@@ -27,15 +37,20 @@ impl Mounts {
         programs: &'static [Box<dyn Program>],
         addresses: Vec<String>,
     ) -> &'static Mounts {
-        let machines = (1..=plan.mounts.len())
-            .map(|number| Machine::new(&format!("mount-{number}"), some_hardware()))
-            .collect();
+        let new_machine = |(number, uplink_mbit): (usize, &Option<u64>)| {
+            let machine = Machine::new(&format!("mount-{number}"), plan.some_hardware());
+            machine.set_uplink(uplink_mbit.map(|mbit| mbit * 1_000_000));
+            machine
+        };
+        let machines = (1..).zip(&plan.uplinks_mbit).map(new_machine).collect();
         let mounts = &*Box::leak(Box::new(Mounts {
             machines,
             plan,
             programs,
             addresses,
             is_over: false.into(),
+            had_full_disks: false.into(),
+            risks: Mutex::default(),
         }));
         mounts.revive_all();
         mounts
@@ -45,8 +60,48 @@ impl Mounts {
     pub fn revive_all(&'static self) {
         for (machine, durability) in self.machines.iter().zip(&self.plan.mounts) {
             if !machine.has_process() {
-                machine.start(|| block_on(self.work(*durability)));
+                let risk = Risk::new(*durability == Durability::Fsync);
+                self.risks.lock().entry(*machine).or_default().push(risk);
+                machine.start(move || block_on(self.work(*durability, risk)));
             }
+        }
+    }
+
+    /// Returns the risk of the latest mount process on `machine`.
+    pub fn risk_of(&self, machine: Machine) -> &'static Risk {
+        self.risks.lock()[&machine]
+            .last()
+            .expect("the machine has mounted")
+    }
+
+    pub fn has_any_crashed(&self) -> bool {
+        self.risks
+            .lock()
+            .values()
+            .flatten()
+            .any(|risk| risk.has_crashed())
+    }
+
+    pub fn note_full_disks(&self) {
+        self.had_full_disks.store(true, Relaxed);
+    }
+
+    /// Keeps recording which mounts are away. It polls the machines, because faults overlap and end each other early.
+    pub async fn watch(&self, nodes: &Nodes) {
+        loop {
+            let members = Vec::from_iter(nodes.members().iter().map(|node| node.machine));
+            // While the members change, the quorum may be that of three nodes.
+            let voters = if self.plan.has(Fault::Members) {
+                3
+            } else {
+                members.len()
+            };
+            let quorum = voters / 2 + 1;
+            for machine in &self.machines {
+                self.risk_of(*machine)
+                    .observe(is_away(*machine, &members, quorum), elapsed());
+            }
+            sleep_ms(100).await;
         }
     }
 
@@ -62,20 +117,15 @@ impl Mounts {
         .await;
     }
 
-    async fn work(&self, durability: Durability) {
+    async fn work(&self, durability: Durability, risk: &'static Risk) {
         let mut addresses = self.addresses.clone();
         addresses.shuffle(&mut rand::rng());
-        let mount = &Mount::new(addresses, durability).await;
+        let mount = &Mount::at_risk(addresses, durability, risk).await;
         join_all(self.programs.iter().map(async |program| {
             // What changes often is not leased, so both paces are needed.
             let pause_ms_max = one_of(&[300, 1_000, 3_000]);
             while !self.is_over.load(Relaxed) {
-                self.require_excuse(
-                    mount,
-                    program.path(),
-                    program.needs_session(),
-                    program.step(mount).await,
-                );
+                self.require_excuse(mount, program.as_ref(), program.step(mount).await);
                 sleep_up_to(pause_ms_max).await;
                 // Steps cost real time, and show little while a storm waits for its last fault to end.
                 if elapsed() > 2 * self.plan.length {
@@ -84,20 +134,50 @@ impl Mounts {
             }
         }))
         .await;
-        self.require_excuse(mount, "umount", false, mount.unmount().await);
+        if self.had_full_disks.load(Relaxed) {
+            // The mount keeps its queue while the disks are full, and may not have retried since they were emptied.
+            wait_until(
+                "a mount commits its queue after the disks were full (P6)",
+                async || {
+                    anyhow::ensure!(mount.fs.commit_all().await != Err(FsError::NoSpace), "ENOSPC");
+                    Ok(())
+                },
+            )
+            .await;
+        }
+        let unmounted = mount.unmount().await;
+        assert!(
+            unmounted.is_ok() || (unmounted == Err(FsError::Io) && risk.may_be_evicted()),
+            "P6: umount got {unmounted:?}"
+        );
     }
 
     /// Calls wait, and do not fail, but where `mount/SEMANTICS.md` says so.
-    fn require_excuse(&self, mount: &Mount, who: &str, needs_session: bool, outcome: Outcome) {
+    fn require_excuse(&self, mount: &Mount, program: &dyn Program, outcome: Outcome) {
+        let risk = mount.risk;
         let is_excused = match outcome {
             Ok(()) => true,
-            Err(FsError::NoSpace) => self.plan.has(Fault::FullDisks),
-            // Where closes are held back, any `fsync` tells of what another program has lost.
+            Err(FsError::NoSpace) => self.had_full_disks.load(Relaxed),
             Err(FsError::Io | FsError::Stale) => {
-                self.plan.has(Fault::MountLongAway) && (needs_session || !mount.is_strict())
+                (risk.may_be_evicted() && !mount.is_strict() && program.may_be_rejected())
+                    || (risk.may_have_lost_session() && program.needs_session())
+                    || risk.was_away_for_a_day()
             }
             Err(_) => false,
         };
-        assert!(is_excused, "P6: {who} got {outcome:?}");
+        assert!(is_excused, "P6: {} got {outcome:?}", program.path());
     }
+}
+
+/// Whether a mount is stopped, or cut off from a node that could be a leader with a quorum.
+fn is_away(mount: Machine, members: &[Machine], quorum: usize) -> bool {
+    let loss = |one: Machine, other: Machine| one.link_to(other).loss.max(other.link_to(one).loss);
+    let reaches_quorum = |node: Machine| {
+        let reached = members.iter().filter(|other| loss(node, **other) < 1.0);
+        reached.count() >= quorum
+    };
+    mount.is_paused()
+        || members
+            .iter()
+            .any(|node| loss(mount, *node) >= STALLING_LOSS && reaches_quorum(*node))
 }

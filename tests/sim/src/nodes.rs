@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use crate::plan::{Fault, Plan, some_hardware};
+use crate::plan::{Fault, Plan};
 use crate::story::tell;
 use crate::time::sleep_ms;
 
@@ -87,8 +87,9 @@ pub struct Nodes {
 impl Nodes {
     /// Starts the founders.
     pub fn start(plan: &Plan) -> Nodes {
-        let machines =
-            Vec::from_iter((1..=SLOTS).map(|slot| Machine::new(&format!("node-{slot}"), some_hardware())));
+        let machines = Vec::from_iter(
+            (1..=SLOTS).map(|slot| Machine::new(&format!("node-{slot}"), plan.some_hardware())),
+        );
         let founders = Vec::from_iter(machines[..plan.founders].iter().map(grpc_address)).join(",");
         let node = |(slot, machine): (usize, Machine)| {
             let others = match slot <= plan.founders {

@@ -41,12 +41,20 @@ pub enum Fault {
     Busy,
     SlowDisks,
     FullDisks,
+    /// Disks have little more or less free space than the nodes keep in reserve.
+    NearlyFullDisks,
     /// A mount is killed, or loses power.
     MountCrash,
-    /// A mount is stopped or cut off, perhaps for longer than its leases last.
+    /// A mount is stopped or cut off, for 3 s or another time of up to 6 s: its read leases expire, but it is not evicted.
     MountAway,
+    /// The same for 20 s, so that it is evicted.
+    MountEvicted,
     /// The same, for longer than its session lasts.
     MountLongAway,
+    /// A mount is stopped until its session has expired, and the clocks then say that a day has passed.
+    MountAwayForADay,
+    /// A mount and the leader lose power at the same moment.
+    MountDiesWithLeader,
     /// A node gets an empty disk.
     Wipe,
     /// Bits flip in the log, the metadata or the content of a node.
@@ -66,7 +74,7 @@ const GENTLE: [Fault; 6] = [
     Fault::Isolation,
     Fault::ClockJump,
 ];
-const ROUGH: [Fault; 10] = [
+const ROUGH: [Fault; 12] = [
     Fault::Blackout,
     Fault::Partition,
     Fault::OneWay,
@@ -75,23 +83,34 @@ const ROUGH: [Fault; 10] = [
     Fault::Busy,
     Fault::SlowDisks,
     Fault::FullDisks,
+    Fault::NearlyFullDisks,
     Fault::MountCrash,
+    Fault::MountAway,
     Fault::MountAway,
 ];
 /// A storm has at most one of these: together they would destroy a majority, or blind a judge.
-const GRAVE: [Fault; 6] = [
-    Fault::BlackoutAtElection,
-    Fault::MountLongAway,
-    Fault::Wipe,
-    Fault::FlippedBits,
-    Fault::RottenMajority,
-    Fault::Members,
+/// The numbers are weights.
+const GRAVE: [(Fault, u32); 9] = [
+    (Fault::BlackoutAtElection, 4),
+    (Fault::MountEvicted, 12),
+    (Fault::MountLongAway, 4),
+    (Fault::MountAwayForADay, 1),
+    (Fault::MountDiesWithLeader, 3),
+    (Fault::Wipe, 4),
+    (Fault::FlippedBits, 4),
+    (Fault::RottenMajority, 4),
+    (Fault::Members, 4),
 ];
+/// The flush time in a run whose disks are slow throughout.
+const SLOW_FLUSH_TIME: Duration = Duration::from_millis(60);
 
 #[derive(Debug)]
 pub struct Plan {
     pub founders: usize,
     pub mounts: Vec<Durability>,
+    /// The bandwidth of each mount's uplink, if it is limited.
+    pub uplinks_mbit: Vec<Option<u64>>,
+    pub has_slow_disks: bool,
     /// One node fails at a time, and the pauses of calls are judged.
     pub is_gentle: bool,
     /// They strike again and again.
@@ -102,21 +121,55 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn draw() -> Plan {
+    pub fn draw(no_deferring: bool) -> Plan {
         let is_gentle = random_bool(0.15);
         let kinds = if is_gentle {
             GENTLE.to_vec()
         } else {
             [&GENTLE[..], &ROUGH].concat()
         };
-        let durability = |_| one_of(&[Durability::Close, Durability::Fsync]);
+        let mut mounts = Vec::from_iter(
+            (0..random_range(2..=3))
+                .map(|_| one_of(&[Durability::Close, Durability::Fsync, Durability::Fsync])),
+        );
+        if no_deferring {
+            mounts.fill(Durability::Close);
+        }
+        let uplink = |_| (!is_gentle && random_bool(0.15)).then(|| one_of(&[2, 10]));
+        let grave = GRAVE.choose_weighted(&mut rand::rng(), |(_, weight)| *weight);
+        let (grave, _) = *grave.expect("the weights are positive");
         Plan {
             founders: one_of(&[3, 3, 3, 5]),
-            mounts: (0..random_range(2..=3)).map(durability).collect(),
+            uplinks_mbit: mounts.iter().map(uplink).collect(),
+            has_slow_disks: !is_gentle && random_bool(0.1),
+            mounts,
             is_gentle,
             faults: (0..random_range(2..=5)).map(|_| one_of(&kinds)).collect(),
-            grave: (!is_gentle && random_bool(0.5)).then(|| one_of(&GRAVE)),
+            grave: (!is_gentle && random_bool(0.6)).then_some(grave),
             length: Duration::from_secs(random_range(4..=12)),
+        }
+    }
+
+    pub fn has_slow_uplink(&self) -> bool {
+        self.uplinks_mbit.iter().any(Option::is_some)
+    }
+
+    /// Returns a flush time for a node's disk while no fault slows it down.
+    pub fn some_flush_time(&self) -> Duration {
+        if self.has_slow_disks {
+            SLOW_FLUSH_TIME
+        } else {
+            Duration::from_micros(one_of(&[200, 2_000, 15_000]))
+        }
+    }
+
+    pub fn some_hardware(&self) -> Hardware {
+        Hardware {
+            flush_time: self.some_flush_time(),
+            writes_directly: random_bool(0.7),
+            // Leases allow for a twentieth between two machines.
+            clock_rate: random_range(0.98..1.02),
+            ..Hardware::default()
         }
     }
 
@@ -127,18 +180,4 @@ impl Plan {
 
 pub fn one_of<T: Clone>(all: &[T]) -> T {
     all.choose(&mut rand::rng()).expect("there is a choice").clone()
-}
-
-pub fn some_flush_time() -> Duration {
-    Duration::from_micros(one_of(&[200, 2_000, 15_000]))
-}
-
-pub fn some_hardware() -> Hardware {
-    Hardware {
-        flush_time: some_flush_time(),
-        writes_directly: random_bool(0.7),
-        // Leases allow for a twentieth between two machines.
-        clock_rate: random_range(0.98..1.02),
-        ..Hardware::default()
-    }
 }

@@ -4,8 +4,12 @@ mod appends;
 mod counter;
 mod diaries;
 mod flood;
+mod links;
+mod moves;
+mod quota;
 mod races;
 mod register;
+mod survivors;
 
 use futures::future::LocalBoxFuture;
 use rand::seq::SliceRandom as _;
@@ -23,6 +27,10 @@ pub trait Program: Send + Sync {
     fn needs_session(&self) -> bool {
         false
     }
+    /// Whether an eviction may make its deferred operations fail with EIO, because they conflict, remove or overwrite.
+    fn may_be_rejected(&self) -> bool {
+        true
+    }
     /// Makes its files, before the storm.
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
     /// Does a little. It may end at any wait, with its mount.
@@ -33,26 +41,38 @@ pub trait Program: Send + Sync {
 
 /// Chooses the programs of a storm.
 pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
+    let count = rand::random_range(1..=4);
+    let has_flood = {
+        // It costs as much as several storms.
+        let has_new_node = plan.has(Fault::Wipe) || plan.has(Fault::Members);
+        !plan.has_slow_uplink() && rand::random_bool(if has_new_node { 0.15 } else { 0.02 })
+    };
+    let has_large_files = !plan.has_slow_uplink();
     let mut all: Vec<Box<dyn Program>> = vec![
-        Box::new(Register::new(Held::AsOwner, plan.is_gentle)),
-        Box::new(Register::new(Held::InPlace, plan.is_gentle)),
-        Box::new(Register::new(Held::ByName, plan.is_gentle)),
+        Box::new(Register::new(Held::AsOwner, has_large_files)),
+        Box::new(Register::new(Held::InPlace, has_large_files)),
+        Box::new(Register::new(Held::ByName, has_large_files)),
         Box::new(appends::Appends::default()),
-        Box::new(races::Races::new(plan.is_gentle)),
+        Box::new(races::Races::default()),
         Box::new(counter::Counter::default()),
-        Box::new(diaries::Diaries::new(
-            plan.has(Fault::FullDisks) || plan.has(Fault::MountLongAway),
-        )),
+        Box::new(diaries::Diaries::new(count == 1 && !has_flood)),
+        Box::new(moves::Moves::default()),
+        Box::new(links::Links::default()),
+        Box::new(quota::Quota::new()),
     ];
     all.shuffle(&mut rand::rng());
     if plan.has(Fault::MountLongAway) {
         // The end of a session matters most to locks.
         all.sort_by_key(|program| program.path() != counter::PATH);
     }
-    all.truncate(rand::random_range(1..=4));
-    // It costs as much as several storms.
-    let has_new_node = plan.has(Fault::Wipe) || plan.has(Fault::Members);
-    if rand::random_bool(if has_new_node { 0.15 } else { 0.02 }) {
+    let evicts =
+        [Fault::MountEvicted, Fault::MountLongAway, Fault::MountAwayForADay].map(|fault| plan.has(fault));
+    if rand::random_bool(if evicts.contains(&true) { 0.6 } else { 0.15 }) {
+        // An eviction matters most to moves.
+        all.sort_by_key(|program| program.path() != moves::PATH);
+    }
+    all.truncate(count);
+    if has_flood {
         all.push(Box::new(flood::Flood::default()));
     }
     all

@@ -106,6 +106,7 @@ fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), Strin
         &arguments.log.to_string(),
     ]);
     command.args(arguments.with.iter().map(|word| format!("--with={word}")));
+    command.args(arguments.no_deferring.then_some("--no-deferring"));
     // Nodes take settings from the environment.
     command
         .env_clear()

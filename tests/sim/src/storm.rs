@@ -14,6 +14,7 @@ use crate::mounts::Mounts;
 use crate::nodes::Nodes;
 use crate::plan::{Fault, Plan, one_of};
 use crate::programs::Program;
+use crate::risk::EVICTION_TIME;
 use crate::story::{tell, tell_fault};
 use crate::time::{sleep_ms, sleep_up_to};
 use crate::{judges, programs};
@@ -26,8 +27,8 @@ const LAST_PAUSE: Duration = Duration::from_secs(10);
 const STORM_MS_MAX: u64 = 900_000;
 
 /// Runs the storm if its plan has all these words; else its story is empty.
-pub async fn run(words: Vec<String>) {
-    let plan = &*Box::leak(Box::new(Plan::draw()));
+pub async fn run(words: Vec<String>, no_deferring: bool) {
+    let plan = &*Box::leak(Box::new(Plan::draw(no_deferring)));
     let programs = &*programs::draw(plan).leak();
     let told = format!(
         "{plan:?} on {:?}",
@@ -61,15 +62,10 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
     mount.unmount().await?;
 
     let mounts = Mounts::start(plan, programs, nodes.addresses());
-    let faults = Faults { nodes, mounts };
-    match plan.is_gentle {
-        true => blow_gently(plan, &faults).await,
-        false => blow(plan, &faults).await,
+    tokio::select! {
+        () = Box::pin(strike_and_recover(Faults { plan, nodes, mounts })) => {}
+        () = mounts.watch(nodes) => {}
     }
-    tell_fault("the storm is over");
-    judges::all_take_part(nodes).await;
-    limit_pauses(LAST_PAUSE);
-    mounts.end().await;
 
     let mount = Mount::new(nodes.addresses(), Durability::Close).await;
     for program in programs {
@@ -91,6 +87,23 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
     mount.unmount().await?;
     judges::nothing_is_left(nodes).await;
     Ok(())
+}
+
+async fn strike_and_recover(faults: Faults<'_>) {
+    if faults.plan.is_gentle {
+        blow_gently(faults.plan, &faults).await;
+    } else {
+        blow(faults.plan, &faults).await;
+    }
+    tell_fault("the storm is over");
+    judges::all_take_part(faults.nodes).await;
+    if faults.mounts.has_any_crashed() {
+        // A leader that did not see the mount's connection close keeps its write leases for the eviction time.
+        limit_pauses(LAST_PAUSE + EVICTION_TIME);
+    } else {
+        limit_pauses(LAST_PAUSE);
+    }
+    faults.mounts.end().await;
 }
 
 /// One fault after the other, each in a cluster that has come to rest.
@@ -128,6 +141,7 @@ async fn blow(plan: &Plan, faults: &Faults<'_>) {
     }
 }
 
+/// Removes everything below `directory`. The recovery directory in the root is removed like any other.
 async fn empty(mount: &Mount, directory: &str) -> Outcome {
     for name in mount.list(directory).await? {
         let path = format!("{directory}/{name}");

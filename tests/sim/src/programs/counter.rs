@@ -49,6 +49,10 @@ impl Program for Counter {
         true
     }
 
+    fn may_be_rejected(&self) -> bool {
+        false
+    }
+
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(mount.create(PATH, 0, LENGTH_BYTES))
     }

@@ -1,5 +1,5 @@
-//! Each mount changes a directory of its own, where it may hold changes back, while others look in and quotas come and go. What is left is a
-//! prefix of what it did, with all that was durable (P1).
+//! Each mount changes a directory of its own, where it may hold changes back, while others look in and quotas come and go. Everybody sees
+//! exactly what it did; a crash leaves a prefix with all that was synced, and an eviction loses no file (P1, P5).
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,13 @@ use quorumfs_proto::FsError;
 use quorumfs_proto::quota::QuotaLimits;
 use rand::{random_bool, random_range};
 
+use super::survivors::values_below;
 use super::{Program, Work};
+use crate::bursts;
 use crate::content::{some_length, unique};
 use crate::files::{Mount, Outcome};
 use crate::plan::one_of;
+use crate::risk::{Receipt, Risk, next_sequence};
 use crate::time::wait_until;
 
 const PATH: &str = "/diaries";
@@ -25,18 +28,28 @@ const LIMITS: QuotaLimits = QuotaLimits {
 /// The values in each file of a directory, by path.
 type Files = BTreeMap<String, Vec<u32>>;
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct Diary {
+    risk: &'static Risk,
     /// The directory at first, and after each change that was begun.
     states: Vec<Files>,
-    /// The last state that was promised to stay.
-    durable: usize,
+    /// The changes that have returned, each with the index of its state.
+    returned: Vec<(usize, Receipt)>,
     /// A change has failed, so it is not known what follows.
     is_closed: bool,
 }
 
+impl Diary {
+    /// Returns the states from the last change on whose receipt `counts`.
+    fn states_since(&self, counts: impl Fn(Receipt) -> bool) -> &[Files] {
+        let last = self.returned.iter().rfind(|(_, receipt)| counts(*receipt));
+        &self.states[last.map_or(0, |(index, _)| *index)..]
+    }
+}
+
 pub struct Diaries {
-    may_be_refused: bool,
+    /// No other program runs. Nothing conflicts with a diary, so then no entry is rejected, not even after an eviction.
+    is_alone: bool,
     has_visitors: bool,
     has_quotas: bool,
     by_mount: Mutex<BTreeMap<u32, Diary>>,
@@ -47,9 +60,9 @@ fn some_path(owner: u32) -> String {
 }
 
 impl Diaries {
-    pub fn new(may_be_refused: bool) -> Diaries {
+    pub fn new(is_alone: bool) -> Diaries {
         Diaries {
-            may_be_refused,
+            is_alone,
             has_visitors: random_bool(0.5),
             has_quotas: random_bool(0.3),
             by_mount: Mutex::default(),
@@ -60,22 +73,29 @@ impl Diaries {
         look(self.by_mount.lock().get_mut(&owner).expect("it was begun"))
     }
 
+    /// Whether a rejected entry of another program may have stopped the diary's later removals and overwrites.
+    fn may_have_gaps(&self, risk: &Risk) -> bool {
+        risk.may_be_evicted() && risk.defers() && !self.is_alone
+    }
+
     async fn sync(&self, mount: &Mount) -> Outcome {
-        mount
-            .on("fsync", PATH, async |directory| {
-                mount.fs.fsync_directory(directory).await
-            })
-            .await
+        mount.sync_directory(&format!("{PATH}/{}", mount.number)).await
     }
 
     async fn begin(&self, mount: &Mount) -> Outcome {
-        mount.mkdir(&format!("{PATH}/{}", mount.number)).await?;
+        match mount.mkdir(&format!("{PATH}/{}", mount.number)).await {
+            // An earlier attempt failed in its `fsync`.
+            Err(FsError::Exists) => {}
+            made => made?,
+        }
         self.sync(mount).await?;
         self.by_mount.lock().insert(
             mount.number,
             Diary {
                 states: vec![Files::new()],
-                ..Diary::default()
+                risk: mount.risk,
+                returned: Vec::new(),
+                is_closed: false,
             },
         );
         Ok(())
@@ -101,6 +121,9 @@ impl Diaries {
             }
             (Some(_), 1) => {
                 let length = mount.stat(&path, |file| file.size).await? as usize;
+                if self.may_have_gaps(mount.risk) {
+                    return Ok(());
+                }
                 assert!(length > 0, "P5: {path} is empty for who wrote it");
                 files.insert(path.clone(), vec![value]);
                 note(&files);
@@ -115,25 +138,38 @@ impl Diaries {
                 mount.remove(&path).await?;
             }
         }
-        if !mount.is_strict() {
-            if random_bool(0.95) {
-                return Ok(());
-            }
+        let receipt = mount.risk.receipt();
+        self.of(owner, |diary| {
+            diary.returned.push((diary.states.len() - 1, receipt))
+        });
+        if !mount.is_strict() && random_bool(0.05) {
             self.sync(mount).await?;
         }
-        self.of(owner, |diary| diary.durable = diary.states.len() - 1);
         Ok(())
     }
 
-    /// Reads a file of a diary. Its own mount sees all that it did, others what is durable at least.
-    async fn visit(&self, mount: &Mount, owner: u32) -> Outcome {
-        let least = self.of(owner, |diary| {
-            if owner == mount.number && !diary.is_closed {
-                diary.states.len() - 1
-            } else {
-                diary.durable
+    /// Makes a few changes, unless the state of the directory is no longer known.
+    async fn write_burst(&self, mount: &Mount) -> Outcome {
+        for _ in 0..random_range(1..=4) {
+            if self.of(mount.number, |diary| diary.is_closed) || self.may_have_gaps(mount.risk) {
+                return Ok(());
             }
-        });
+            match self.change(mount).await {
+                Ok(()) => {}
+                Err(FsError::NotFound | FsError::Exists) if self.may_have_gaps(mount.risk) => {}
+                Err(error) => {
+                    self.of(mount.number, |diary| diary.is_closed = true);
+                    return Err(error);
+                }
+            }
+        }
+        bursts::note_end();
+        Ok(())
+    }
+
+    /// Reads a file of a diary. Every mount sees all changes that have returned, unless the owner has crashed or may be evicted.
+    async fn visit(&self, mount: &Mount, owner: u32) -> Outcome {
+        let began = next_sequence();
         let path = some_path(owner);
         let found = match mount.read(&path).await {
             Err(FsError::NotFound) => None,
@@ -144,7 +180,10 @@ impl Diaries {
             Some(found) => files.values().any(|values| values == found),
             None => !files.contains_key(&path),
         };
-        let states = self.of(owner, |diary| diary.states[least..].to_vec());
+        let is_own_and_exact = owner == mount.number && !self.may_have_gaps(mount.risk);
+        let counts =
+            |receipt: Receipt| receipt.sequence < began && (is_own_and_exact || receipt.is_binding());
+        let states = self.of(owner, |diary| diary.states_since(counts).to_vec());
         assert!(
             states.iter().any(explains),
             "P5: {path} is {found:?}, which is older than {:?}",
@@ -169,21 +208,11 @@ impl Program for Diaries {
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            // What was held back is refused by full disks, or ends with its session, and later changes go on without it.
-            if self.may_be_refused && !mount.is_strict() {
-                return Ok(());
-            }
             let owners = Vec::from_iter(self.by_mount.lock().keys().copied());
             if !owners.contains(&mount.number) {
                 return self.begin(mount).await;
             }
-            for _ in 0..random_range(1..=4) {
-                if !self.of(mount.number, |diary| diary.is_closed) {
-                    self.change(mount)
-                        .await
-                        .inspect_err(|_| self.of(mount.number, |diary| diary.is_closed = true))?;
-                }
-            }
+            self.write_burst(mount).await?;
             if self.has_quotas && random_bool(0.1) {
                 let limits = random_bool(0.5).then_some(LIMITS);
                 match mount
@@ -214,7 +243,22 @@ impl Program for Diaries {
                     bytes += mount.stat(&path, |file| file.size).await?;
                     files.insert(path.clone(), mount.read(&path).await?);
                 }
-                let allowed = &diary.states[diary.durable..];
+                let allowed = diary.states_since(Receipt::must_survive);
+                if self.may_have_gaps(diary.risk) {
+                    let found = values_below(mount, &format!("{PATH}/{owner}")).await?;
+                    let is_kept = |value: &&u32| {
+                        allowed
+                            .iter()
+                            .all(|files| files.values().flatten().any(|kept| kept == *value))
+                    };
+                    for value in allowed[0].values().flatten().filter(is_kept) {
+                        assert!(
+                            found.contains(value),
+                            "P1: {PATH}/{owner} has lost {value} in an eviction"
+                        );
+                    }
+                    continue;
+                }
                 assert!(
                     allowed.contains(&files),
                     "P1: {files:?} is no prefix of what was done after {:?}",

@@ -8,6 +8,7 @@ use quorumfs_proto::FsError;
 
 use super::{Program, Work};
 use crate::files::Mount;
+use crate::risk::Receipt;
 use crate::time::sleep_ms;
 
 const PATH: &str = "/races";
@@ -17,20 +18,20 @@ const ROUND_MS: u64 = 300;
 struct Round {
     /// Mounts that have begun, and were not told that the name is taken.
     runners: Vec<u32>,
-    winner: Option<u32>,
+    /// Mounts that were told that they made the name. A second one needs a crash or an eviction.
+    winners: Vec<(u32, Receipt)>,
 }
 
+impl Round {
+    fn binding_winners(&self) -> Vec<u32> {
+        let binding = self.winners.iter().filter(|(_, receipt)| receipt.is_binding());
+        binding.map(|(winner, _)| *winner).collect()
+    }
+}
+
+#[derive(Default)]
 pub struct Races {
     rounds: Mutex<BTreeMap<u64, Round>>,
-    /// Whether no mount is cut off or killed: then nobody can tell what it holds back.
-    keeps_leases: bool,
-}
-
-impl Races {
-    pub fn new(keeps_leases: bool) -> Races {
-        let rounds = Mutex::default();
-        Races { rounds, keeps_leases }
-    }
 }
 
 fn is_for_file(round: u64) -> bool {
@@ -48,10 +49,6 @@ impl Program for Races {
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            // What it holds back may be refused after it has returned.
-            if !mount.is_strict() && !self.keeps_leases {
-                return mount.list(PATH).await.map(drop);
-            }
             let now_ms = elapsed().as_millis() as u64;
             let number = now_ms / ROUND_MS + 1;
             sleep_ms(number * ROUND_MS - now_ms).await;
@@ -69,12 +66,16 @@ impl Program for Races {
             let mut rounds = self.rounds.lock();
             let round = rounds.entry(number).or_default();
             match made {
-                Ok(()) => assert!(
-                    round.winner.replace(mount.number).is_none(),
-                    "P5: two mounts have made {path}"
-                ),
-                // The name was taken while this mount was away with it.
-                Err(FsError::Io) if is_for_file(number) && round.runners.len() > 1 => {}
+                Ok(()) => {
+                    round.winners.push((mount.number, mount.risk.receipt()));
+                    assert!(
+                        round.binding_winners().len() <= 1,
+                        "P5: two mounts have made {path}"
+                    );
+                }
+                // The name was taken after this mount was evicted with the file open.
+                Err(FsError::Io)
+                    if is_for_file(number) && round.runners.len() > 1 && mount.risk.may_be_evicted() => {}
                 Err(FsError::Exists) => {
                     let at = round.runners.iter().position(|runner| *runner == mount.number);
                     round.runners.swap_remove(at.expect("it has begun"));
@@ -93,7 +94,7 @@ impl Program for Races {
         Box::pin(async {
             let (names, rounds) = (mount.list(PATH).await?, self.rounds.lock().clone());
             for (number, round) in rounds {
-                let (Some(winner), path) = (round.winner, format!("{PATH}/{number}")) else {
+                let (Some(winner), path) = (round.binding_winners().pop(), format!("{PATH}/{number}")) else {
                     continue;
                 };
                 assert!(names.contains(&number.to_string()), "P1: {path} is gone");

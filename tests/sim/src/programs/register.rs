@@ -1,5 +1,8 @@
 //! One value that all mounts write and read: attributes, content and names are linearizable, and so is the moment of a snapshot (P1, P5).
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use parking_lot::Mutex;
 use quorumfs_machines::elapsed;
 use quorumfs_proto::Name;
@@ -11,6 +14,7 @@ use crate::calls::blocking_call;
 use crate::content::{some_length, unique};
 use crate::files::{Mount, Outcome};
 use crate::linearizable::History;
+use crate::risk::Receipt;
 use crate::time::sleep_up_to;
 
 /// Of a file with several chunks.
@@ -27,31 +31,93 @@ pub enum Held {
     ByName,
 }
 
+struct Write {
+    mount: u32,
+    began: Duration,
+    /// Set if the write has returned without an `fsync`.
+    unsynced: Option<Receipt>,
+}
+
+/// A call that has written or read `value`.
+struct Call {
+    mount: u32,
+    value: u32,
+    began: Duration,
+    returned: Duration,
+}
+
+#[derive(Default)]
+struct Calls {
+    writes: BTreeMap<u32, Write>,
+    returned: Vec<Call>,
+    history: History,
+}
+
+impl Calls {
+    fn begin_write(&mut self, mount: u32, value: u32) {
+        let write = Write {
+            mount,
+            began: elapsed(),
+            unsynced: None,
+        };
+        self.history.begin_write(value, write.began);
+        self.writes.insert(value, write);
+    }
+
+    fn add(&mut self, call: Call) -> Result<(), String> {
+        let outcome = self.history.returned(call.value, call.began, call.returned);
+        self.returned.push(call);
+        outcome.or_else(|_| self.rebuild_history())
+    }
+
+    /// A deferred write may be lost or late once its mount has crashed or may be evicted. It then counts as a write that never returned,
+    /// and its own mount's reads of the value prove nothing. All other calls must still be linearizable.
+    fn rebuild_history(&mut self) -> Result<(), String> {
+        self.history = History::default();
+        for (value, write) in &self.writes {
+            self.history.begin_write(*value, write.began);
+        }
+        for call in &self.returned {
+            let is_void = self.writes.get(&call.value).is_some_and(|write| {
+                write.mount == call.mount && write.unsynced.is_some_and(|receipt| !receipt.is_binding())
+            });
+            if !is_void {
+                self.history.returned(call.value, call.began, call.returned)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 pub struct Register {
     held: Held,
     length: usize,
     makes_snapshots: bool,
-    /// Whether no mount is cut off or killed: then nobody can tell what it holds back.
-    keeps_leases: bool,
-    history: Mutex<History>,
+    has_large_files: bool,
+    calls: Mutex<Calls>,
 }
 
 impl Register {
-    pub fn new(held: Held, keeps_leases: bool) -> Register {
+    pub fn new(held: Held, has_large_files: bool) -> Register {
         Register {
             held,
             length: some_length(),
             makes_snapshots: random_bool(0.3),
-            keeps_leases,
-            history: Mutex::default(),
+            has_large_files,
+            calls: Mutex::default(),
         }
     }
 
     /// Notes and judges a call that writes or reads the value that it returns.
-    async fn judged(&self, call: impl Future<Output = Outcome<u32>>) -> Outcome {
+    async fn judged(&self, mount: &Mount, call: impl Future<Output = Outcome<u32>>) -> Outcome {
         let began = elapsed();
-        let value = call.await?;
-        if let Err(why) = self.history.lock().returned(value, began, elapsed()) {
+        let call = Call {
+            mount: mount.number,
+            value: call.await?,
+            began,
+            returned: elapsed(),
+        };
+        if let Err(why) = self.calls.lock().add(call) {
             panic!("P5: {} is not linearizable: {why}", self.path());
         }
         Ok(())
@@ -59,36 +125,31 @@ impl Register {
 
     async fn write(&self, mount: &Mount) -> Outcome<u32> {
         let (path, value) = (self.path(), unique());
-        self.history.lock().begin_write(value, elapsed());
+        let syncs = self.held == Held::InPlace && random_bool(0.3);
+        self.calls.lock().begin_write(mount.number, value);
         match self.held {
             Held::AsOwner => mount.chown(path, value).await?,
             Held::InPlace => {
                 mount
                     .with_file(path, libc::O_WRONLY, async |file| {
                         file.write(value, self.length).await?;
-                        if mount.is_strict() || self.keeps_leases {
-                            Ok(())
-                        } else {
-                            file.fsync().await
-                        }
+                        if syncs { file.fsync().await } else { Ok(()) }
                     })
                     .await?
             }
             Held::ByName => {
                 let new = format!("{path}.{value}");
-                mount
-                    .create(
-                        &new,
-                        value,
-                        if random_bool(0.03) {
-                            LARGE_BYTES
-                        } else {
-                            some_length()
-                        },
-                    )
-                    .await?;
+                let length = if self.has_large_files && random_bool(0.03) {
+                    LARGE_BYTES
+                } else {
+                    some_length()
+                };
+                mount.create(&new, value, length).await?;
                 mount.rename(&new, path).await?;
             }
+        }
+        if !syncs && let Some(write) = self.calls.lock().writes.get_mut(&value) {
+            write.unsynced = Some(mount.risk.receipt());
         }
         Ok(value)
     }
@@ -143,22 +204,23 @@ impl Program for Register {
     }
 
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
-        self.history.lock().begin_write(0, elapsed());
-        Box::pin(self.judged(async { mount.create(self.path(), 0, self.length).await.and(Ok(0)) }))
+        self.calls.lock().begin_write(mount.number, 0);
+        Box::pin(self.judged(mount, async {
+            mount.create(self.path(), 0, self.length).await.and(Ok(0))
+        }))
     }
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
-        // A rename that is held back may be refused after it has returned.
-        if random_bool(0.35) && (mount.is_strict() || self.keeps_leases || self.held != Held::ByName) {
-            Box::pin(self.judged(self.write(mount)))
+        if random_bool(0.35) {
+            Box::pin(self.judged(mount, self.write(mount)))
         } else if self.makes_snapshots && random_bool(0.1) {
-            Box::pin(self.judged(self.read_in_snapshot(mount)))
+            Box::pin(self.judged(mount, self.read_in_snapshot(mount)))
         } else {
             self.judge(mount)
         }
     }
 
     fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
-        Box::pin(self.judged(self.read(mount, self.path())))
+        Box::pin(self.judged(mount, self.read(mount, self.path())))
     }
 }

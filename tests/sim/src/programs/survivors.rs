@@ -1,0 +1,87 @@
+//! The invariant of every run: acknowledged data exists intact in at least one place, unless a later operation deliberately removed it (P1).
+
+use std::collections::BTreeSet;
+
+use parking_lot::Mutex;
+use quorumfs_proto::{FileKind, FsError};
+
+use crate::files::{Mount, Outcome};
+use crate::risk::Receipt;
+
+/// The cluster stores files here that could not take their place after an eviction.
+const RECOVERED: &str = "/quorumfs-recovered";
+
+/// Returns the values in all files below `directory` and below the recovery directory.
+pub async fn values_below(mount: &Mount, directory: &str) -> Outcome<BTreeSet<u32>> {
+    let (mut values, mut pending) = (BTreeSet::new(), vec![directory.to_owned(), RECOVERED.to_owned()]);
+    while let Some(path) = pending.pop() {
+        match mount.stat(&path, |found| found.kind).await {
+            Ok(FileKind::Directory) => {
+                let names = mount.list(&path).await?;
+                pending.extend(names.iter().map(|name| format!("{path}/{name}")));
+            }
+            Ok(_) => values.extend(mount.read(&path).await?),
+            Err(FsError::NotFound) if path == RECOVERED => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(values)
+}
+
+struct Claim {
+    /// One of these values must exist.
+    values: Vec<u32>,
+    /// Set if the data was not synced, so that a crash of its mount may lose it.
+    receipt: Option<Receipt>,
+    failure: String,
+}
+
+/// The data that a program expects to find at the end of the run.
+#[derive(Default)]
+pub struct Survivors(Mutex<Vec<Claim>>);
+
+impl Survivors {
+    fn claim(&self, values: &[u32], receipt: Option<Receipt>, failure: String) {
+        self.0.lock().push(Claim {
+            values: values.to_vec(),
+            receipt,
+            failure,
+        });
+    }
+
+    /// Records that `fsync` has acknowledged `value` in the file `path`.
+    pub fn synced(&self, path: &str, value: u32) {
+        self.claim(&[value], None, format!("fsynced data is lost: {path}"));
+    }
+
+    /// Records that the fsynced file `path` is about to be moved or replaced, which must leave one of `values`.
+    pub fn moving(&self, path: &str, values: &[u32]) {
+        self.claim(values, None, format!("a moved file is in no place: {path}"));
+    }
+
+    /// Records that `path` was closed or linked with `value` in it.
+    pub fn closed(&self, path: &str, value: u32, receipt: Receipt) {
+        let failure = format!("a closed or linked file is lost without a crash: {path}");
+        self.claim(&[value], Some(receipt), failure);
+    }
+
+    /// Records that an operation is about to remove `value` deliberately.
+    pub fn release(&self, value: u32) {
+        self.0.lock().retain(|claim| !claim.values.contains(&value));
+    }
+
+    /// Checks all claims against the files below `directory` and the recovery directory.
+    pub async fn check(&self, mount: &Mount, directory: &str) -> Outcome {
+        let found = values_below(mount, directory).await?;
+        for claim in self.0.lock().iter() {
+            assert!(
+                claim.values.iter().any(|value| found.contains(value))
+                    || claim.receipt.is_some_and(|receipt| !receipt.must_survive()),
+                "P1: {}, with {:?}",
+                claim.failure,
+                claim.values
+            );
+        }
+        Ok(())
+    }
+}
