@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Parser};
 use nix::mount::MsFlags;
+use quorumfs_fs::Synchronous;
 use quorumfs_tls::{IdentityFiles, TlsFiles};
 
 mod mount_options;
@@ -109,6 +110,19 @@ pub enum Usage {
     Invalid(String),
 }
 
+impl MountRequest {
+    /// Returns what the options `sync` and `dirsync` ask for.
+    pub fn synchronous(&self) -> Synchronous {
+        if self.flags.contains(MsFlags::MS_SYNCHRONOUS) {
+            Synchronous::Everything
+        } else if self.flags.contains(MsFlags::MS_DIRSYNC) {
+            Synchronous::Directories
+        } else {
+            Synchronous::Nothing
+        }
+    }
+}
+
 /// Mounts a QuorumFS cluster as a local directory.
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs-mount", version)]
@@ -119,7 +133,8 @@ struct PlainArguments {
     directory: PathBuf,
     /// Mount options, comma-separated: those of any filesystem (ro, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
     /// durability=close|fsync, cache_ms=MILLISECONDS, cache-dir=FOLDER, cache-size=SIZE, allow_other,
-    /// noallow_other, stack, fsname=NAME, tls-ca=FILE, tls-cert=FILE, tls-key=FILE, log-file=FILE
+    /// noallow_other, stack, fsname=NAME, tls-ca=FILE, tls-cert=FILE, tls-key=FILE, log-file=FILE. With dirsync every change of a
+    /// directory is durable when it returns, with sync also every write; both override durability=fsync
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Stay in the foreground and log to standard error

@@ -29,7 +29,7 @@ use crate::fuse::{FuseEdge, serve_kernel};
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
 use crate::options::{Access, DiskCacheOptions, MountRequest};
-use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions, spawn_commit};
+use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions, Synchronous, spawn_commit};
 
 /// Longest time that a stopping mount serves its users: service managers kill after 90 s, and flushed data is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -351,12 +351,7 @@ async fn start(
     .await
     .map_err(ServeError::Connect)?;
     let root = resolve_root(&client, &request.spec.subdirectory).await?;
-    let durability = match request.durability {
-        Some(chosen) => chosen,
-        // Nodes of an earlier version have no such setting. Without an answer nothing is promised that may not be wanted.
-        None => client.ask(Query::durability()).await.unwrap_or(Durability::Close),
-    };
-    tracing::info!("durability={durability}");
+    let durability = choose_durability(&client, request).await;
     let filesystem = Filesystem::with_leases(
         client.clone(),
         filesystem_options(request, root, durability),
@@ -442,10 +437,33 @@ async fn resolve_root(client: &Client, path: &[Name]) -> Result<InodeNumber, Ser
     })
 }
 
+/// Returns the durability of the mount and logs it. `sync` and `dirsync` override `durability=fsync`.
+async fn choose_durability(client: &Client, request: &MountRequest) -> Durability {
+    let (durability, reason) = match (request.synchronous(), request.durability) {
+        (Synchronous::Everything, _) => (
+            Durability::Close,
+            ", sync: every change and write is durable on return",
+        ),
+        (Synchronous::Directories, _) => (
+            Durability::Close,
+            ", dirsync: every change of a directory is durable on return",
+        ),
+        (Synchronous::Nothing, Some(chosen)) => (chosen, ""),
+        // Nodes of an earlier version have no such setting. Without an answer nothing is promised that may not be wanted.
+        (Synchronous::Nothing, None) => (
+            client.ask(Query::durability()).await.unwrap_or(Durability::Close),
+            "",
+        ),
+    };
+    tracing::info!("durability={durability}{reason}");
+    durability
+}
+
 fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Durability) -> FsOptions {
     FsOptions {
         call_timeout: request.call_timeout,
         durability,
+        synchronous: request.synchronous(),
         read_only: request.flags.contains(MsFlags::MS_RDONLY),
         access_times: !request.flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
         root,

@@ -54,6 +54,7 @@ mod recent_lookups;
 mod seek;
 mod send;
 mod snapshots;
+mod synchronous;
 mod together;
 mod unlinked;
 mod unnamed;
@@ -87,6 +88,7 @@ pub use self::quota::Room;
 pub use self::ranges::Allocation;
 pub use self::recent_lookups::ThreadId;
 pub use self::seek::Sought;
+pub use self::synchronous::Synchronous;
 pub use self::together::Apart;
 pub use self::unlinked::InUseCheck;
 pub use self::unnamed::{Destination, Stored};
@@ -125,6 +127,8 @@ const TICK_MS_MIN: u64 = 10;
 pub struct FsOptions {
     /// Which calls wait for their commit.
     pub durability: Durability,
+    /// Which calls are durable when they return because of the mount options `dirsync` and `sync`.
+    pub synchronous: Synchronous,
     /// Whether all changes are refused.
     pub read_only: bool,
     /// Most bytes of chunks in the cache.
@@ -150,6 +154,7 @@ impl Default for FsOptions {
     fn default() -> FsOptions {
         FsOptions {
             durability: Durability::Close,
+            synchronous: Synchronous::Nothing,
             read_only: false,
             cache_bytes: 128 << 20,
             dirty_bytes_max: 64 << 20,
@@ -204,7 +209,7 @@ impl<C: Cluster> Filesystem<C> {
         let filesystem = Filesystem::start(cluster, options, tasks, true);
         let (cluster, own) = (&filesystem.cluster, &filesystem.own);
         cluster.take_leases(Box::new(leased::Holder(own.clone())));
-        if !filesystem.options.read_only {
+        if !filesystem.options.read_only && filesystem.options.synchronous == Synchronous::Nothing {
             cluster.take_writes(Box::new(journal::Holder(
                 own.clone(),
                 filesystem.options.durability,

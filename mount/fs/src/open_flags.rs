@@ -13,6 +13,8 @@ pub struct OpenFlags {
     pub exclusive: bool,
     /// O_DIRECT: reads and writes pass by all caches.
     pub direct: bool,
+    /// O_SYNC or O_DSYNC: each write is durable when it returns.
+    pub sync: bool,
     /// O_NOATIME: reads are not noted in the time of access.
     pub keeps_atime: bool,
 }
@@ -35,6 +37,7 @@ impl From<i32> for OpenFlags {
             append: flags & libc::O_APPEND != 0,
             exclusive: flags & libc::O_EXCL != 0,
             direct: flags & libc::O_DIRECT != 0,
+            sync: flags & libc::O_DSYNC != 0,
             keeps_atime: flags & libc::O_NOATIME != 0,
         }
     }

@@ -72,7 +72,7 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NoSpace);
         }
         // Only a handle that bypasses the kernel's pages may defer: the kernel puts the bytes of others where it believes the end to be.
-        let may_defer = file.flags.append && !file.flags.direct;
+        let may_defer = file.flags.append && !file.flags.direct && !file.flags.sync;
         match position {
             WritePosition::End { .. } if may_defer && self.defer_append(&file.node, &data, privileges) => {
                 self.page_versions.forget(file.node.inode);

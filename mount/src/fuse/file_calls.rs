@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::time::Duration;
 
 use fuser::{FileHandle, INodeNo, ReplyCreate, ReplyEmpty, ReplyLseek, ReplyWrite, Request, WriteFlags};
-use quorumfs_fs::{Cluster, Filesystem, Opened, Order, Sought, WritePosition};
+use quorumfs_fs::{Cluster, Filesystem, Opened, Order, Sought};
 use quorumfs_proto::command::FileRange;
 use quorumfs_proto::{Attributes, FsError};
 
@@ -68,12 +68,7 @@ impl<C: Cluster> FuseEdge<C> {
         self.serve_write((thread, reply), data, move |fs, data| async move {
             let position = write_call::with_rest(position, thread, data.len()).await;
             let written = fs.write(handle.0, position, data, privileges, order).await?;
-            if matches!(position, WritePosition::End { .. })
-                && flags.0 & (libc::O_DSYNC | libc::O_DIRECT) != 0
-            {
-                // The append may have been deferred, and the kernel sends no FSYNC after a write that bypasses its pages.
-                fs.fsync(handle.0).await?;
-            }
+            fs.sync_after_write(handle.0, position, flags.0.into()).await?;
             content_changed(&fs, handle, program).await?;
             Ok(written)
         });
@@ -143,6 +138,7 @@ impl<C: Cluster> FuseEdge<C> {
                 let copied = fs
                     .copy_range((from.0, range), (to.0, to_offset), privileges)
                     .await?;
+                fs.sync_after_copy(to.0).await?;
                 content_changed(&fs, to, program).await?;
                 Ok(copied)
             },

@@ -39,6 +39,7 @@ mod requests;
 mod rest;
 mod sessions;
 mod snapshots;
+mod sync_options;
 mod tls;
 mod undo;
 mod upgrades;
