@@ -9,15 +9,17 @@
 //!   dropped) and does not end a thread.
 //! - The kernel caches names and attributes as long as the leases that cover them last (`kernel_caches`), and a file's
 //!   pages only if it is told at open that they are still valid. It drops them when it is told another size. Look-ups
-//!   are not counted and FORGET does nothing: for inodes without a name the kernel is asked (`notices`).
+//!   are not counted and FORGET does nothing: for inodes without a name the kernel is asked (`inode_use`).
 
 mod answer;
 mod convert;
+mod dentries;
 mod edge;
 mod entrances;
 mod file_calls;
 mod groups;
 mod inode_map;
+mod inode_use;
 mod kernel_caches;
 mod lock_calls;
 mod name_calls;
@@ -213,8 +215,9 @@ impl<C: Cluster> fuser::Filesystem for FuseEdge<C> {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let answer = answer_moved(self.view.clone(), from_parent, to_parent);
         let (from_name, to_name) = (name_bytes(from_name), name_bytes(to_name));
+        let (from, to) = ((from_parent, from_name.clone()), (to_parent, to_name.clone()));
+        let answer = answer_moved(self.view.clone(), from, to, flags);
         self.view.caches.may_move(from_parent, &from_name);
         self.view.caches.may_move(to_parent, &to_name);
         let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));

@@ -90,7 +90,7 @@ pub use self::recent_lookups::ThreadId;
 pub use self::seek::Sought;
 pub use self::synchronous::Synchronous;
 pub use self::together::Apart;
-pub use self::unlinked::InUseCheck;
+pub use self::unlinked::{KernelInodes, UnlinkedBy};
 pub use self::unnamed::{Destination, Stored};
 pub use self::write::WritePosition;
 pub use crate::caches::page_tail::{Order, Reader};

@@ -97,6 +97,7 @@ struct State {
     looked_up: RecentSet,
     revoked: RecentSet,
     existing: HashMap<ThreadId, ExistingFile>,
+    opens_need_lookup: bool,
 }
 
 impl ExistingFile {
@@ -131,6 +132,7 @@ impl RecentLookups {
                 looked_up: RecentSet::new(kept_ms),
                 revoked: RecentSet::new(kept_ms.max(EXISTING_MS_MAX)),
                 existing: HashMap::new(),
+                opens_need_lookup: true,
             }),
         }
     }
@@ -140,9 +142,20 @@ impl RecentLookups {
         self.state.lock().looked_up.insert(inode, Instant::now());
     }
 
+    /// Allows opens of all inodes that are not revoked. This is for a mount that holds every inode that its kernel uses: the
+    /// kernel opens a bind-mounted file or an O_PATH descriptor without a lookup, possibly before the cluster has asked about it.
+    pub(super) fn allow_opens_without_lookup(&self) {
+        self.state.lock().opens_need_lookup = false;
+    }
+
     /// Whether `inode` can be opened although it has no name and is not open here.
     pub(super) fn may_open(&self, inode: InodeNumber) -> bool {
-        self.state.lock().is_recent(inode, Instant::now())
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if state.opens_need_lookup {
+            state.is_recent(inode, now)
+        } else {
+            !state.revoked.contains(inode, now)
+        }
     }
 
     /// Returns those of `inodes` for which no lookup after a failed creation is pending.

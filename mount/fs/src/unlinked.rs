@@ -5,11 +5,12 @@
 //!
 //! - A command of this mount that may remove a last name always asks the cluster to keep the inode (`Held::Open`).
 //!   Whether it is open when the command is sent does not matter, because an open may arrive before the answer.
-//! - The inode is released soon after, unless it is open or the kernel still knows it (`InUseCheck`). The kernel
+//! - The inode is released soon after, unless it is open or the kernel still knows it (`KernelInodes`). The kernel
 //!   forgets an unlinked inode with its last user and cannot learn of it again, because no answer contains it. So
 //!   polling these few inodes is enough; lookups need not be counted.
-//! - An inode that another mount unlinked is held while it is open here, and while an open after a recent lookup may be
-//!   in flight (`recent_lookups`). The kernel is not asked: it may remember unused names for days.
+//! - An inode that another mount unlinked is held while it is open here, while an open after a recent lookup may be
+//!   in flight (`recent_lookups`), and while the kernel uses it. The kernel may cache the removed name for days, so
+//!   it is first told to drop the name; if it still knows the inode then, a program uses it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -26,13 +27,21 @@ const UNLINKED_MAX: usize = 65_536;
 /// Inodes in one `ReleaseUnlinked` command, which has about 10 KiB.
 const INODES_PER_RELEASE_MAX: usize = 1000;
 
-/// Returns whether the kernel may still use this inode. May block.
-pub type InUseCheck = dyn Fn(InodeNumber) -> bool + Send + Sync;
+/// What the kernel knows of inodes without a name.
+pub trait KernelInodes: Send + Sync {
+    /// Returns whether the kernel may know `inode`, if only by an unused name in its cache. Waits for no request.
+    fn may_know(&self, inode: InodeNumber) -> bool;
+
+    /// Makes the kernel drop the unused names of `inode`, and returns whether it still uses the inode. May block.
+    fn uses(&self, inode: InodeNumber, unlinked_by: UnlinkedBy) -> bool;
+}
 
 /// Who removed the last name of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UnlinkedBy {
+pub enum UnlinkedBy {
+    /// A call of this mount, so the kernel has dropped the name.
     ThisMount,
+    /// Another session, so the kernel may still cache the name.
     Another,
 }
 
@@ -43,7 +52,7 @@ pub(super) struct Unlinked {
     pending: Mutex<PendingCalls>,
     /// Directories that are filled before they get their name.
     apart: Mutex<HashSet<InodeNumber>>,
-    in_use: OnceLock<Arc<InUseCheck>>,
+    kernel: OnceLock<Arc<dyn KernelInodes>>,
 }
 
 /// Invariant: an inode is in at most one of the two sets.
@@ -156,10 +165,11 @@ impl Unlinked {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Sets the check for other uses than open files. Without it only open files count.
-    pub fn set_in_use_check(&self, in_use: Arc<InUseCheck>) {
+    /// Sets the kernel that is asked about other uses than open files. Without it only open files count.
+    pub fn set_kernel_inodes(&self, kernel: Arc<dyn KernelInodes>) {
         // A filesystem has one edge, so it was not set before.
-        let _ = self.unlinked.in_use.set(in_use);
+        let _ = self.unlinked.kernel.set(kernel);
+        self.recent_lookups.allow_opens_without_lookup();
     }
 
     /// Returns those of `inodes`, which have no name, that are not held here. Answers the cluster's question.
@@ -169,7 +179,12 @@ impl<C: Cluster> Filesystem<C> {
         unaffected.retain(|inode| !self.unlinked.holds(*inode));
         // If a deferred link or rename of it comes too late, its data must still be there to be saved.
         unaffected.retain(|inode| !self.leased.lock().journal.changes(*inode));
-        let not_held = self.revoke_closed(&self.recent_lookups.not_recent(&unaffected));
+        let mut unknown = self.recent_lookups.not_recent(&unaffected);
+        if let Some(kernel) = self.unlinked.kernel.get() {
+            // Dropping cached names may block, so `unused` finds out later whether a program uses the others.
+            unknown.retain(|inode| !kernel.may_know(*inode));
+        }
+        let not_held = self.revoke_closed(&unknown);
         // The others are released as soon as possible, not at the cluster's next question.
         let free: HashSet<InodeNumber> = not_held.iter().copied().collect();
         for inode in unaffected.into_iter().filter(|inode| !free.contains(inode)) {
@@ -216,18 +231,20 @@ impl<C: Cluster> Filesystem<C> {
         let by_this_mount = self
             .recent_lookups
             .without_existing(&self.open.not_open(&by_this_mount));
-        let mut unused = self.recent_lookups.not_recent(&self.open.not_open(&by_others));
-        match self.unlinked.in_use.get().cloned() {
-            None => unused.extend(by_this_mount),
+        let by_others = self.recent_lookups.not_recent(&self.open.not_open(&by_others));
+        let unused = match self.unlinked.kernel.get().cloned() {
+            None => [by_this_mount, by_others].concat(),
             // The check waits for a last user that is just releasing the inode. After a panic nothing is released.
-            Some(in_use) => {
-                let is_unused = move |inode: &InodeNumber| !in_use(*inode);
+            Some(kernel) => {
                 let checked = quorumfs_tasks::blocking(move || {
-                    by_this_mount.into_iter().filter(is_unused).collect::<Vec<_>>()
+                    let (mut own, mut others) = (by_this_mount, by_others);
+                    own.retain(|inode| !kernel.uses(*inode, UnlinkedBy::ThisMount));
+                    others.retain(|inode| !kernel.uses(*inode, UnlinkedBy::Another));
+                    [own, others].concat()
                 });
-                unused.extend(checked.await.unwrap_or_default());
+                checked.await.unwrap_or_default()
             }
-        }
+        };
         self.revoke_closed(&unused)
     }
 }

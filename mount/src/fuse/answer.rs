@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{
-    FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr,
+    FileAttr, FileType, FopenFlags, Generation, INodeNo, RenameFlags, ReplyAttr, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr,
 };
 use quorumfs_proto::Attributes;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 
 use super::convert::{self, XattrFit};
+use super::dentries::Dentries;
 use super::entrances::{Entrances, entrance_of};
 use super::inode_map::InodeMap;
 use super::kernel_caches::{Answering, KernelCaches};
@@ -37,6 +38,8 @@ pub struct View {
     pub places: Arc<Places>,
     /// Those of snapshots.
     pub entrances: Arc<Entrances>,
+    /// The names under which the kernel may cache each inode.
+    pub dentries: Arc<Dentries>,
     /// What the kernel may keep.
     pub caches: Arc<KernelCaches>,
 }
@@ -56,6 +59,9 @@ impl View {
             Place::Itself(_) | Place::Above(_) => Duration::ZERO,
         };
         let mut attr = self.attr(attributes);
+        if let Place::In(parent, name) = &place {
+            self.dentries.record(*parent, name, attr.ino);
+        }
         if attr.kind == FileType::Directory {
             attr.ino = match attributes.inode.is_past() {
                 true => self.entrances.number(attributes.inode, &place),
@@ -115,9 +121,15 @@ pub fn answer_made(view: View, place: Place) -> impl FnOnce(ReplyEntry, Attribut
 }
 
 /// Answers rename.
-pub fn answer_moved(view: View, from: INodeNo, to: INodeNo) -> impl FnOnce(ReplyEmpty, MovedDirectories) {
+pub fn answer_moved(
+    view: View,
+    from: (INodeNo, Bytes),
+    to: (INodeNo, Bytes),
+    flags: RenameFlags,
+) -> impl FnOnce(ReplyEmpty, MovedDirectories) {
     move |reply, moved| {
-        view.moved(&moved, from, to);
+        view.moved(&moved, from.0, to.0);
+        view.dentries.rename((from.0, &from.1), (to.0, &to.1), flags);
         reply.ok();
     }
 }

@@ -20,6 +20,7 @@ use quorumfs_tasks::Tasks;
 use super::answer::{View, answer_xattr};
 use super::convert;
 use super::inode_map::InodeMap;
+use super::inode_use::InodeUse;
 use super::kernel_caches::{KernelCaches, KernelLeases};
 use super::notices::Notices;
 use super::payloads::WaitingPayloads;
@@ -136,6 +137,7 @@ impl<C: Cluster> FuseEdge<C> {
             view: View {
                 inodes,
                 places: Arc::default(),
+                dentries: Arc::default(),
                 entrances: Arc::default(),
                 caches: Arc::new(KernelCaches::new(leases, inodes, cache)),
             },
@@ -149,23 +151,16 @@ impl<C: Cluster> FuseEdge<C> {
     /// Connects the filesystem to the kernel: which unlinked inodes programs still use, which pages are invalid, and which
     /// names and attributes.
     pub(super) fn attach_notices(&self, notices: Notices) {
-        let (inodes, notices) = (self.view.inodes, Arc::new(notices));
+        let notices = Arc::new(notices);
         self.filesystem.share_leases_with(Box::new(KernelHolder {
             filesystem: Arc::downgrade(&self.filesystem),
             view: self.view.clone(),
             kernel: Arc::clone(&notices),
         }));
-        let kernel = Arc::clone(&notices);
-        let places = Arc::clone(&self.view.places);
-        let used = move |inode| {
-            let plain = inodes.to_kernel(inode);
-            for (parent, name) in places.take_left(plain).into_iter().chain(places.place(plain)) {
-                kernel.forget_name(parent, &name);
-            }
-            let numbers = places.numbers(plain);
-            numbers.into_iter().any(|number| kernel.may_know(number))
-        };
-        self.filesystem.set_in_use_check(Arc::new(used));
+        self.filesystem.set_kernel_inodes(Arc::new(InodeUse {
+            view: self.view.clone(),
+            kernel: Arc::clone(&notices),
+        }));
         self.filesystem.set_page_cache(notices);
     }
 

@@ -21,6 +21,8 @@ use quorumfs_fs::{PageCache, Reader};
 const NOTIFY_INVAL_INODE: i32 = 2;
 const NOTIFY_INVAL_ENTRY: i32 = 3;
 const NOTIFY_STORE: i32 = 4;
+/// FUSE_NOTIFY_PRUNE, since Linux 6.18.
+const NOTIFY_PRUNE: i32 = 9;
 /// FUSE_EXPIRE_ONLY, a flag of FUSE_NOTIFY_INVAL_ENTRY.
 const EXPIRE_ONLY: u32 = 1;
 /// `fuse_out_header`.
@@ -68,6 +70,15 @@ impl Notices {
     /// in the directory have a path as long, and what is mounted there stays. Before Linux 6.2 the kernel forgets it.
     pub(super) fn expire_name(&self, parent: INodeNo, name: &[u8]) {
         self.invalidate_name(parent, name, EXPIRE_ONLY);
+    }
+
+    /// Makes the kernel drop the names of `inode` that no program uses and that have no cached names below them. Returns false
+    /// if the kernel is too old for that.
+    pub(super) fn prune(&self, inode: INodeNo) -> bool {
+        // `fuse_notify_prune_out` has the number of inodes, padding and a spare field.
+        let mut body = [1u32, 0, 0, 0].map(u32::to_ne_bytes).concat();
+        body.extend(inode.0.to_ne_bytes());
+        self.send(&message(NOTIFY_PRUNE, &body)).is_ok()
     }
 
     fn invalidate_name(&self, parent: INodeNo, name: &[u8], flags: u32) {

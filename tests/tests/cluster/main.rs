@@ -35,6 +35,7 @@ mod programs;
 mod quotas;
 mod recovery;
 mod released;
+mod removed_in_use;
 mod requests;
 mod rest;
 mod sessions;

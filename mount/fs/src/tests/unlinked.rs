@@ -9,7 +9,7 @@ use quorumfs_proto::command::RenameMode;
 use quorumfs_proto::{FsError, InodeNumber, Operation};
 
 use super::support::{ROOT, close, create, mount, mount_with, read_write, write, written_operations};
-use crate::{Filesystem, FsOptions, Order, Reader};
+use crate::{Filesystem, FsOptions, KernelInodes, Order, Reader, UnlinkedBy};
 use quorumfs_memory::{Connection, MemoryCluster};
 
 fn fast_release() -> FsOptions {
@@ -19,11 +19,23 @@ fn fast_release() -> FsOptions {
     }
 }
 
+/// A kernel that uses all inodes that it knows.
+struct Kernel(Arc<Mutex<BTreeSet<InodeNumber>>>);
+
+impl KernelInodes for Kernel {
+    fn may_know(&self, inode: InodeNumber) -> bool {
+        self.0.lock().contains(&inode)
+    }
+
+    fn uses(&self, inode: InodeNumber, _: UnlinkedBy) -> bool {
+        self.may_know(inode)
+    }
+}
+
 /// Returns the inodes that the simulated kernel knows.
 fn kernel_inodes(fs: &Arc<Filesystem<Connection>>) -> Arc<Mutex<BTreeSet<InodeNumber>>> {
     let known: Arc<Mutex<BTreeSet<InodeNumber>>> = Arc::default();
-    let checked = Arc::clone(&known);
-    fs.set_in_use_check(Arc::new(move |inode| checked.lock().contains(&inode)));
+    fs.set_kernel_inodes(Arc::new(Kernel(Arc::clone(&known))));
     known
 }
 
