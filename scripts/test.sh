@@ -139,7 +139,7 @@ optimize_meanwhile() {
 }
 
 # Builds the programs of the releases that the tests of upgrades begin with.
-releases=(1281b58 383fea2) left_out='none()'
+releases=(1281b58 383fea2 b44cbbd) left_out='none()'
 build_earlier() {
   step "building earlier releases"
   if git cat-file -e "${releases[0]}"; then

@@ -50,6 +50,7 @@ pub mod random;
 pub mod sandbox;
 pub mod shell;
 pub mod simulated;
+pub mod slow_link;
 pub mod sources;
 pub mod stopwatch;
 pub mod together;

@@ -117,6 +117,20 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Like [`std::fs::write`], but also returns the error of close(2).
+pub fn write_closed(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    io::Write::write_all(&mut file, content)?;
+    close(file)
+}
+
+/// Like [`std::fs::write`], followed by fsync(2).
+pub fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    io::Write::write_all(&mut file, content)?;
+    file.sync_all()
+}
+
 /// close(2), whose error std drops.
 pub fn close(file: File) -> io::Result<()> {
     use std::os::fd::IntoRawFd as _;

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use quorumfs_tests::environment::{Finally, HANG, earlier_binary, wait_for};
@@ -12,12 +12,14 @@ use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::shell::shell_fails;
 use quorumfs_tests::together::change_and_look;
 use quorumfs_tests::tree::{self, TreeSize};
-use quorumfs_tests::{Cluster, Mount, Random, Sandbox, shell};
+use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
 
 /// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes do not work beside later ones.
 const FIRST: &str = "1281b58";
 /// The first release whose nodes can be replaced one by one.
 const ROLLING: &str = "383fea2";
+/// The last release whose write leases expired after 2 s. Its mounts cannot defer changes safely.
+const EXPIRING_LEASES: &str = "b44cbbd";
 
 fn start_old<'a>(sandbox: &'a Sandbox, release: &str) -> Cluster<'a> {
     let cluster = Cluster::builder(sandbox).for_faults().build();
@@ -215,6 +217,45 @@ fn p5_an_earlier_mount_works_beside_one_that_holds_all_back() {
         new.directory().display()
     ));
     tree::assert_equal(&original, &old.path("tree"));
+}
+
+#[test]
+fn p1_a_mount_with_expiring_write_leases_works_and_defers_nothing() {
+    let sandbox = Sandbox::light("upgrade-defers-nothing");
+    let cluster = Cluster::start(&sandbox);
+    let new = cluster.mount_by_default();
+    let mount_old = || {
+        cluster.mount_with(MountOptions {
+            program: Some(earlier_binary(EXPIRING_LEASES, "quorumfs-mount")),
+            ..MountOptions::by_default()
+        })
+    };
+    // Each call is the last one of its mount, because a later call might commit it.
+    let kill_after = |name: &str, call: fn(&Path) -> std::io::Result<()>| {
+        let mut old = mount_old();
+        assert!(old.log().contains("durability=fsync"), "{}", old.log());
+        let directory = old.path(name);
+        fs::create_dir(&directory).expect("mkdir");
+        for name in ["first", "second"] {
+            posix::write_synced(&directory.join(name), name.as_bytes()).expect("write");
+        }
+        call(&directory).expect(name);
+        old.kill();
+    };
+    kill_after("close", |directory| {
+        posix::write_closed(&directory.join("closed"), b"closed")
+    });
+    kill_after("mkdir", |directory| fs::create_dir(directory.join("made")));
+    kill_after("rename", |directory| {
+        fs::rename(directory.join("second"), directory.join("first"))
+    });
+    assert_eq!(
+        fs::read(new.path("close/closed")).expect("the closed file"),
+        b"closed"
+    );
+    assert!(new.path("mkdir/made").is_dir());
+    assert_eq!(fs::read(new.path("rename/first")).expect("read"), b"second");
+    change_and_look([mount_old().directory(), new.directory()]);
 }
 
 #[test]

@@ -1,0 +1,154 @@
+//! Deferred changes when a disk or a quota is full: programs get an error, and nothing that succeeded is lost.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::posix::{self, sync_directory, write_closed, write_synced};
+use quorumfs_tests::{Cluster, Mount, Random, Sandbox};
+
+const CONTENT: &[u8] = b"the only copy";
+const FILES: usize = 300;
+
+fn start_on_small_disks(sandbox: &Sandbox) -> Cluster<'_> {
+    let mut builder = Cluster::builder(sandbox).for_faults();
+    for slot in 1..=3 {
+        builder = builder.data_folder(
+            slot,
+            sandbox.small_disk(&format!("disk-{slot}"), 400).join("data"),
+        );
+    }
+    builder.start()
+}
+
+/// Allocates the file `path` so that `left_bytes` stay available on its filesystem.
+fn fill(path: &Path, left_bytes: u64) {
+    let file = File::create(path).expect("create");
+    let space = nix::sys::statvfs::fstatvfs(&file).expect("statvfs");
+    let bytes = space.blocks_available() * space.fragment_size() - left_bytes;
+    nix::fcntl::posix_fallocate(&file, 0, bytes as i64).expect("fallocate");
+}
+
+fn write_sources(mount: &Mount) {
+    fs::create_dir(mount.path("logs")).expect("mkdir");
+    for number in 0..FILES {
+        write_closed(&mount.path(format!("logs/{number}")), CONTENT).expect("write");
+    }
+    sync_directory(&mount.path("logs")).expect("fsync");
+}
+
+/// Copies each file and removes its source, as gzip does, until a call fails. `exhaust_space` runs after the first files.
+fn compress_until_full(mount: &Mount, exhaust_space: impl FnOnce() + Send) {
+    let compress = |number: usize| {
+        let source = mount.path(format!("logs/{number}"));
+        write_closed(&source.with_extension("gz"), &fs::read(&source)?)?;
+        // Slow enough that files are left when the nodes notice the lack of space.
+        std::thread::sleep(Duration::from_millis(20));
+        fs::remove_file(&source)
+    };
+    assert_eq!(fs::read_dir(mount.path("logs")).expect("list").count(), FILES);
+    (0..20).try_for_each(compress).expect("there is space");
+    let compressed = std::thread::scope(|scope| {
+        scope.spawn(exhaust_space);
+        (20..FILES).try_for_each(compress)
+    });
+    // The queue meets the full disks before the test frees them.
+    let synced = sync_directory(&mount.path("logs"));
+    eprintln!("compressing ended with {compressed:?}, and fsync with {synced:?}");
+    if let Err(error) = compressed {
+        assert_eq!(error.raw_os_error(), Some(libc::ENOSPC), "{error}");
+    }
+}
+
+fn assert_each_file_has_a_copy(mount: &Mount, other: &Mount) {
+    wait_for("there is space again", HANG, || {
+        write_synced(&mount.path("logs/again"), CONTENT).is_ok()
+    });
+    let is_whole = |name: String| fs::read(other.path("logs").join(name)).is_ok_and(|read| read == CONTENT);
+    let is_lost = |number: &usize| !is_whole(number.to_string()) && !is_whole(format!("{number}.gz"));
+    let lost: Vec<usize> = (0..FILES).filter(is_lost).collect();
+    assert!(lost.is_empty(), "both source and copy are gone: {lost:?}");
+}
+
+#[test]
+fn p1_no_source_is_removed_without_its_copy_when_another_mount_takes_the_space() {
+    let sandbox = Sandbox::heavy("deferred-space-taken");
+    let cluster = start_on_small_disks(&sandbox);
+    let (mount, other) = (cluster.mount_by_default(), cluster.mount());
+    fs::create_dir(other.path("images")).expect("mkdir");
+    write_sources(&mount);
+    compress_until_full(&mount, || fill(&other.path("images/image"), 20 << 20));
+    fs::remove_file(other.path("images/image")).expect("unlink");
+    assert_each_file_has_a_copy(&mount, &other);
+}
+
+#[test]
+fn p1_no_source_is_removed_without_its_copy_when_one_node_is_full_and_another_dies() {
+    let sandbox = Sandbox::heavy("deferred-space-dead");
+    let cluster = start_on_small_disks(&sandbox);
+    let (mount, other) = (cluster.mount_by_default(), cluster.mount());
+    write_sources(&mount);
+    let followers = cluster.followers();
+    let (full, dead) = (followers[0], followers[1]);
+    let foreign = sandbox.path(format!("disk-{full}/foreign"));
+    fill(&foreign, 2 << 20);
+    compress_until_full(&mount, || cluster.kill(dead));
+    fs::remove_file(foreign).expect("unlink");
+    cluster.start_node(dead);
+    assert_each_file_has_a_copy(&mount, &other);
+}
+
+#[test]
+fn a_program_that_only_writes_gets_enospc_from_write() {
+    const DISK_MEBIBYTES: u64 = 300;
+    let sandbox = Sandbox::heavy("deferred-space-write");
+    let disk = sandbox.small_disk("disk", DISK_MEBIBYTES);
+    let cluster = Cluster::builder(&sandbox).nodes(1).data_folder(1, disk).start();
+    let mount = cluster.mount_by_default();
+    let mut file = File::create(mount.path("recording")).expect("create");
+    let mebibyte = Random::announced().bytes(1 << 20);
+    // The mount buffers 64 MiB, so the error is due long before the end.
+    let written = (0..2 * DISK_MEBIBYTES).try_for_each(|_| file.write_all(&mebibyte));
+    assert!(written.is_err(), "twice the size of the disk was accepted");
+    assert_eq!(posix::errno(written), libc::ENOSPC);
+}
+
+#[test]
+fn a_quota_holds_for_a_directory_that_was_just_moved_below_it() {
+    const INODES_MAX: usize = 10;
+    let sandbox = Sandbox::light("deferred-quota");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, other) = (cluster.mount_by_default(), cluster.mount());
+    fs::create_dir(mount.path("limited")).expect("mkdir");
+    let quota = format!("bytes=1MiB inodes={INODES_MAX}");
+    posix::set_xattr(&mount.path("limited"), "user.quorumfs.quota", quota.as_bytes(), 0)
+        .expect("set a quota");
+    fs::create_dir(mount.path("work")).expect("mkdir");
+    write_synced(&mount.path("work/large"), &vec![1; 2 << 20]).expect("write");
+    fs::create_dir(mount.path("work/moved")).expect("mkdir");
+    sync_directory(&mount.path("work")).expect("fsync");
+    // Listing gets the mount write leases on both directories while no quota is above them.
+    for (name, entries) in [("work", 2), ("work/moved", 0)] {
+        assert_eq!(fs::read_dir(mount.path(name)).expect("list").count(), entries);
+    }
+    let moved = mount.path("limited/moved");
+    fs::rename(mount.path("work/moved"), &moved).expect("rename");
+
+    let renamed = fs::rename(mount.path("work/large"), moved.join("large"));
+    assert!(renamed.is_err(), "2 MiB were moved below a quota of 1 MiB");
+    assert_eq!(posix::errno(renamed), libc::EDQUOT);
+    let mkdir = |number: usize| fs::create_dir(moved.join(number.to_string()));
+    let made = (0..10 * INODES_MAX)
+        .take_while(|number| mkdir(*number).is_ok())
+        .count();
+    assert!((1..=INODES_MAX).contains(&made), "{made} directories were made");
+    assert_eq!(posix::errno(mkdir(made)), libc::EDQUOT);
+    sync_directory(&moved).expect("fsync");
+    assert_eq!(
+        fs::read_dir(other.path("limited/moved")).expect("list").count(),
+        made
+    );
+    assert!(other.path("work/large").is_file());
+}
