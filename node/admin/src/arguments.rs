@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use bytesize::ByteSize;
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use quorumfs_proto::Durability;
+use quorumfs_proto::durability::WriteBackSettings;
+use serde::Serialize;
 
 /// Asks and changes a QuorumFS cluster.
 ///
@@ -86,13 +88,8 @@ pub enum Command {
         #[command(subcommand)]
         action: QuotaAction,
     },
-    /// Show or set when the changes of mounts are durable, unless a mount says otherwise.
-    Durability {
-        /// `close`: when close, mkdir or rename returns. `fsync`: with fsync or within a second, as on a local disk, which is
-        /// several times as fast.
-        #[arg(value_name = "close|fsync", value_parser = |text: &str| text.parse::<Durability>().map_err(|expected| format!("expected {expected}")))]
-        new: Option<Durability>,
-    },
+    /// Show or set when the changes of mounts are durable, and how they are deferred.
+    Durability(DurabilityChange),
     /// Make, show and revoke the tokens of the REST interface.
     Token {
         /// What to do.
@@ -443,6 +440,44 @@ pub enum TlsAction {
         /// Name of the administrator.
         name: String,
     },
+}
+
+/// The settings that `quorumfs durability` changes; serialized as the body of `PUT /durability`.
+#[derive(Debug, Args, Serialize)]
+pub struct DurabilityChange {
+    /// For mounts that do not choose. `close`: when close, mkdir or rename returns. `fsync`: with fsync or within a second, as on a
+    /// local disk, which is several times as fast.
+    #[arg(value_name = "close|fsync", value_parser = |text: &str| text.parse::<Durability>().map_err(|expected| format!("expected {expected}")))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability: Option<Durability>,
+    /// How long a mount with deferred changes may be silent before other mounts go on without it: 3 to 60 seconds.
+    #[arg(long = "eviction-time", value_name = "SECONDS", value_parser = parse_eviction_time)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub eviction_s: Option<u32>,
+    /// Whether mounts with the durability `fsync` may defer small O_APPEND writes, which makes log files much faster.
+    #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub defer_appends: Option<bool>,
+}
+
+fn parse_eviction_time(text: &str) -> Result<u32, String> {
+    let valid = WriteBackSettings::EVICTION_S;
+    let seconds = text.parse().ok().filter(|seconds| valid.contains(seconds));
+    seconds.ok_or_else(|| {
+        format!(
+            "expected a number of seconds from {} to {}",
+            valid.start(),
+            valid.end()
+        )
+    })
+}
+
+fn parse_yes_or_no(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "yes" => Ok(true),
+        "no" => Ok(false),
+        _ => Err("expected `yes` or `no`"),
+    }
 }
 
 #[cfg(test)]

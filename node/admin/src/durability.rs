@@ -1,39 +1,54 @@
-//! The durability of mounts that do not choose one.
+//! The durability of mounts that do not choose one, and the settings of the cluster for deferred changes.
 
 use quorumfs_proto::Durability;
 use reqwest::Method;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::arguments::DurabilityChange;
 use crate::node::Node;
 use crate::output::say;
 
-#[derive(Deserialize)]
-struct Setting {
+/// The response of `GET /durability`. A node of an earlier version sends only the durability.
+#[derive(Deserialize, Serialize)]
+struct Settings {
     durability: Durability,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    eviction_s: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    defer_appends: Option<bool>,
 }
 
-/// Shows the setting, after it has become `new`.
-pub fn run(node: &Node, new: Option<Durability>, json: bool) -> anyhow::Result<()> {
-    if let Some(durability) = new {
-        node.send_json(
-            &Method::PUT,
-            "/durability",
-            Some(&json!({"durability": durability})),
-        )?;
+/// Applies `change`, and shows the resulting settings.
+pub fn run(node: &Node, change: &DurabilityChange, json: bool) -> anyhow::Result<()> {
+    let body = json!(change);
+    if body != json!({}) {
+        node.send_json(&Method::PUT, "/durability", Some(&body))?;
     }
-    let Setting { durability } = node.get("/durability")?;
+    let settings: Settings = node.get("/durability")?;
     if json {
-        say!("{}", json!({"durability": durability}));
+        say!("{}", json!(settings));
         return Ok(());
     }
-    let meaning = match durability {
+    let meaning = match settings.durability {
         Durability::Close => "a change is durable when close, mkdir or rename returns",
         Durability::Fsync => "a change is durable with fsync, or within a second",
     };
-    say!("{durability}: {meaning}");
-    if new.is_some() {
+    say!("{}: {meaning}", settings.durability);
+    if change.durability.is_some() {
         say!("it counts for mounts that are made from now on without the option durability");
+    }
+    if let Some(seconds) = settings.eviction_s {
+        say!(
+            "eviction time: {seconds} s (how long other mounts wait for a silent mount with deferred changes)"
+        );
+    }
+    match settings.defer_appends {
+        Some(true) => say!(
+            "defer appends: yes (with durability fsync, small O_APPEND writes are deferred like other writes)"
+        ),
+        Some(false) => say!("defer appends: no (an O_APPEND write is durable when it returns)"),
+        None => {}
     }
     Ok(())
 }

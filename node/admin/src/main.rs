@@ -68,7 +68,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Command::Status => return status::show(&node()?, arguments.json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), arguments.json)?,
         Command::Quota { action } => quota::run(&node()?, action, arguments.json)?,
-        Command::Durability { new } => durability::run(&node()?, *new, arguments.json)?,
+        Command::Durability(change) => durability::run(&node()?, change, arguments.json)?,
         Command::Token { action } => token::run(&node()?, action, arguments.json)?,
         Command::Tls {
             dir,

@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Sandbox, shell};
+use serde_json::{Value, json};
 
 #[test]
 fn a_mount_has_the_durability_of_its_cluster_unless_it_chooses_one() {
@@ -40,6 +41,65 @@ fn a_mount_has_the_durability_of_its_cluster_unless_it_chooses_one() {
     assert!(admin("quorumfs durability close").starts_with("close: "));
     assert!(!holds_back("set", MountOptions::by_default()));
     assert!(holds_back("chosen", MountOptions::options("durability=fsync")));
+}
+
+#[test]
+fn each_durability_setting_is_changed_alone_and_validated() {
+    let sandbox = Sandbox::light("durability-settings");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let http = cluster.http(1);
+    let shown = || http.get("/durability").expect(&[200]).json::<Value>();
+    let settings = |durability: &str, eviction_s: u32, defer_appends: bool| json!({"durability": durability, "eviction_s": eviction_s, "defer_appends": defer_appends});
+    wait_for("the settings of a new cluster", HANG, || {
+        shown() == settings("fsync", 15, true)
+    });
+    for (body, expected) in [
+        (r#"{"eviction_s": 3}"#, settings("fsync", 3, true)),
+        (r#"{"defer_appends": false}"#, settings("fsync", 3, false)),
+        (r#"{"durability": "close"}"#, settings("close", 3, false)),
+        (
+            r#"{"durability": "fsync", "eviction_s": 60}"#,
+            settings("fsync", 60, false),
+        ),
+    ] {
+        http.ask("PUT", "/durability", body).expect(&[204]);
+        assert_eq!(shown(), expected, "after {body}");
+    }
+    for (body, words) in [
+        ("{}", "at least one"),
+        (r#"{"eviction_s": 2}"#, "between 3 and 60"),
+        (r#"{"eviction_s": -1}"#, "between 3 and 60"),
+        (r#"{"durability": "close", "eviction_s": 61}"#, "between 3 and 60"),
+        (
+            r#"{"durability": "close", "eviction_s": null}"#,
+            "invalid type: null",
+        ),
+        (r#"{"defer_appends": "yes"}"#, "expected a boolean"),
+    ] {
+        let error = http.ask("PUT", "/durability", body).expect(&[400]).text();
+        assert!(error.contains(words), "{body}: {error}");
+        assert_eq!(shown(), settings("fsync", 60, false), "after {body}");
+    }
+    let document: Value = http.get("/openapi.json").json();
+    let schema = &document["components"]["schemas"]["DurabilityChange"];
+    let eviction = &schema["properties"]["eviction_s"];
+    assert_eq!(json!([eviction["minimum"], eviction["maximum"]]), json!([3, 60]));
+    assert_eq!(
+        json!([schema["minProperties"], schema["maxProperties"]]),
+        json!([1, null])
+    );
+
+    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
+    admin("fails 'from 3 to 60' quorumfs durability --eviction-time 61");
+    admin("fails '`yes` or `no`' quorumfs durability --defer-appends maybe");
+    let text = admin("quorumfs durability --eviction-time 30 --defer-appends yes");
+    assert!(
+        text.contains("eviction time: 30 s") && text.contains("defer appends: yes"),
+        "{text}"
+    );
+    let printed = admin("quorumfs --json durability close --defer-appends no");
+    let printed: Value = serde_json::from_str(&printed).expect("JSON");
+    assert_eq!(printed, settings("close", 30, false));
 }
 
 #[test]

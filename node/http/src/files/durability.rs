@@ -1,4 +1,4 @@
-//! `/durability`: when the changes of a mount are durable, unless it says otherwise.
+//! `/durability`: when the changes of a mount are durable, and the settings of the cluster for deferred changes.
 
 use std::sync::Arc;
 
@@ -7,55 +7,146 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use bytes::Bytes;
+use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::{Durability, FsError, Operation, Query};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::openapi::schema::AdditionalProperties;
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
 
 use super::Service;
 use super::access::verdict;
 use super::error::{ApiError, ErrorBody};
 use super::json_body::json_body;
 
-/// The durability of mounts without the option `durability`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+const EVICTION_S_MIN: u32 = *WriteBackSettings::EVICTION_S.start();
+const EVICTION_S_MAX: u32 = *WriteBackSettings::EVICTION_S.end();
+// The schema below accepts only literals as bounds.
+const _: () = assert!(EVICTION_S_MIN == 3 && EVICTION_S_MAX == 60);
+
+const EXAMPLE: &str = r#"{"durability": "fsync", "eviction_s": 15, "defer_appends": true}"#;
+
+/// The durability settings of the cluster.
+#[derive(Debug, Serialize, ToSchema)]
 pub(super) struct DurabilityView {
-    /// `close`: a change is durable when its call returns. `fsync`: with fsync(2), or within a second.
+    /// For mounts without the option `durability`. `close`: a change is durable when its call returns. `fsync`: with fsync(2), or
+    /// within a second.
     #[schema(value_type = String, pattern = "^(close|fsync)$")]
     durability: Durability,
+    /// How long a mount may be silent before it loses its write leases, in seconds. Other mounts may wait that long for it.
+    #[schema(minimum = 3, maximum = 60)]
+    eviction_s: u32,
+    /// Whether mounts with the durability `fsync` may defer small O_APPEND writes.
+    defer_appends: bool,
 }
 
-/// Returns the durability of mounts that do not choose one.
+/// The body of a PUT.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DurabilityChange {
+    #[serde(default, deserialize_with = "not_null")]
+    durability: Option<Durability>,
+    #[serde(default, deserialize_with = "not_null")]
+    eviction_s: Option<i64>,
+    #[serde(default, deserialize_with = "not_null")]
+    defer_appends: Option<bool>,
+}
+
+// Not derived, because utoipa 5.5 emits the attribute `min_properties` as `maxProperties`.
+impl PartialSchema for DurabilityChange {
+    fn schema() -> RefOr<Schema> {
+        let mut schema = DurabilityView::schema();
+        if let RefOr::T(Schema::Object(object)) = &mut schema {
+            object.description =
+                Some("The settings to change, at least one. The others keep their values.".to_string());
+            object.required.clear();
+            object.min_properties = Some(1);
+            object.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        }
+        schema
+    }
+}
+
+impl ToSchema for DurabilityChange {}
+
+/// Rejects `null`, which a client could mean as "reset" as well as "keep".
+fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+impl DurabilityChange {
+    /// Returns only the operations that are needed, so that a cluster without the newer settings still accepts a durability.
+    fn into_operations(self) -> Result<Vec<Operation>, ApiError> {
+        let mut operations = Vec::from_iter(self.durability.map(Operation::SetDurability));
+        if self.eviction_s.is_some() || self.defer_appends.is_some() {
+            operations.push(Operation::SetWriteBack {
+                eviction_s: self.eviction_s.map(valid_eviction_s).transpose()?,
+                defers_appends: self.defer_appends,
+            });
+        }
+        if operations.is_empty() {
+            return Err(
+                ApiError::bad_request("invalid_setting", "the body has no setting")
+                    .hint(format!("send at least one of the fields of {EXAMPLE}")),
+            );
+        }
+        Ok(operations)
+    }
+}
+
+fn valid_eviction_s(seconds: i64) -> Result<u32, ApiError> {
+    match u32::try_from(seconds) {
+        Ok(seconds) if WriteBackSettings::EVICTION_S.contains(&seconds) => Ok(seconds),
+        _ => Err(ApiError::bad_request(
+            "invalid_setting",
+            format!("an eviction time of {seconds} s is out of range"),
+        )
+        .hint(format!(
+            "set eviction_s to between {EVICTION_S_MIN} and {EVICTION_S_MAX}"
+        ))),
+    }
+}
+
+/// Returns the durability of mounts that do not choose one, and the settings for deferred changes.
 #[utoipa::path(
     get,
     path = "/durability",
     tag = "files",
     operation_id = "show_durability",
     responses(
-        (status = 200, description = "The setting", body = DurabilityView),
+        (status = 200, description = "The settings", body = DurabilityView),
         (status = 503, description = "No quorum answered in time", body = ErrorBody),
     )
 )]
 pub(super) async fn show(State(service): State<Arc<Service>>) -> Result<Json<DurabilityView>, ApiError> {
-    let durability = match verdict(service.access().await?.ask(Query::durability()).await)? {
-        // The leader runs an earlier program.
+    let access = service.access().await?;
+    // A leader of an earlier version does not support these queries.
+    let durability = match verdict(access.ask(Query::durability()).await)? {
         Err(FsError::NotSupported) => Durability::Close,
         answer => answer?,
     };
-    Ok(Json(DurabilityView { durability }))
+    let write_back = match verdict(access.ask(Query::write_back()).await)? {
+        Err(FsError::NotSupported) => WriteBackSettings::UPGRADED,
+        answer => answer?,
+    };
+    Ok(Json(DurabilityView {
+        durability,
+        eviction_s: write_back.eviction_s,
+        defer_appends: write_back.defers_appends,
+    }))
 }
 
-/// Sets the durability of mounts that do not choose one.
+/// Changes the given settings, all of them or none.
 ///
-/// Those that are mounted keep theirs. What REST changes is always durable when it is answered.
+/// Running mounts keep their durability; the other settings apply to them too. Changes through REST are always durable on response.
 #[utoipa::path(
     put,
     path = "/durability",
     tag = "files",
     operation_id = "set_durability",
-    request_body = DurabilityView,
+    request_body = DurabilityChange,
     responses(
-        (status = 204, description = "It is set"),
+        (status = 204, description = "The settings are changed"),
         (status = 400, description = "The body is invalid", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 501, description = "Not all nodes know the setting yet", body = ErrorBody),
@@ -66,13 +157,7 @@ pub(super) async fn set(
     State(service): State<Arc<Service>>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, ApiError> {
-    let DurabilityView { durability } = json_body(body, r#"{"durability": "fsync"}"#)?;
-    let set = vec![Operation::SetDurability(durability)];
-    let access = service.access().await?;
-    verdict(
-        access
-            .change(|filesystem| async move { filesystem.together(set).await })
-            .await,
-    )??;
+    let operations = json_body::<DurabilityChange>(body, EXAMPLE)?.into_operations()?;
+    verdict(service.access().await?.together(operations).await)??;
     Ok(StatusCode::NO_CONTENT)
 }
