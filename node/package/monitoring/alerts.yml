@@ -23,6 +23,12 @@ groups:
         annotations:
           summary: A node does not answer
           description: The others go on without it. `quorumfs status` says which one, and how many more may fail.
+      - alert: QuorumFSRecoveredFiles
+        expr: max by (job) (quorumfs_recovered_incidents) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A mount has stored files in /quorumfs-recovered
+          description: As root, move back what you want to keep, then remove the directory.
       - alert: QuorumFSDiskNearlyFull
         expr: quorumfs_space_available_bytes / quorumfs_space_capacity_bytes < 0.1
         for: 10m

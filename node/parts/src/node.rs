@@ -6,7 +6,8 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use quorumfs_proto::{ClusterId, Member};
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
@@ -115,6 +116,19 @@ impl Parts {
             .filter(|(_, record)| record.ended.is_none())
             .count())
     }
+
+    /// Returns the number of entries in the recovery directory, by this node's own metadata. A query through a session would need
+    /// a quorum, and could wait for the write leases of a silent mount.
+    fn recovered_incidents(&self) -> u64 {
+        // Unreadable metadata is reported as the node's trouble.
+        let (Ok(view), Ok(name)) = (self.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {
+            return 0;
+        };
+        match view.lookup(InodeNumber::ROOT, &name) {
+            Ok(found) if found.kind == FileKind::Directory => found.size,
+            _ => 0,
+        }
+    }
 }
 
 impl Node {
@@ -168,6 +182,7 @@ impl Node {
             members: parts.survey.members(),
             voters: parts.consensus.voter_sets(),
             lost_chunks: parts.recovery.status().lost_chunks,
+            recovered_incidents: parts.recovered_incidents(),
             warnings: of_members.into_iter().chain(health.partitions).collect(),
             clock_problems: health.clock_problems,
             notices: open.into_iter().chain(parts.snapshots.why_paused()).collect(),
@@ -287,6 +302,7 @@ impl Node {
             missing_bytes: recovery.missing_bytes,
             recovery_seconds_to_go: recovery.seconds_to_go,
             lost_chunks: recovery.lost_chunks,
+            recovered_incidents: parts.recovered_incidents(),
             corrupt_copies,
             repaired_copies,
             clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),

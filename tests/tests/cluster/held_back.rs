@@ -103,6 +103,34 @@ fn each_durability_setting_is_changed_alone_and_validated() {
 }
 
 #[test]
+fn recovered_files_are_reported_until_they_are_removed() {
+    let sandbox = Sandbox::light("recovered-status");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let http = cluster.http(1);
+    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
+    let counts = |incidents: u32| {
+        let metrics = http.get("/metrics?format=prometheus").expect(&[200]).text();
+        metrics.contains(&format!("\nquorumfs_recovered_incidents {incidents}\n"))
+    };
+    for path in ["first/a", "first/b", "second/a"] {
+        http.post(&format!("/upload/quorumfs-recovered/{path}"), "data")
+            .expect(&[201]);
+    }
+    assert!(counts(2));
+    wait_for("the cluster is well", HANG, || {
+        http.get("/status").json::<Value>()["judgement"]["state"] == "well"
+    });
+    let status = admin("quorumfs status");
+    assert!(
+        status.contains("2 incidents") && status.contains("then remove the directory"),
+        "{status}"
+    );
+    admin("quorumfs rm -r quorumfs-recovered");
+    assert!(counts(0));
+    assert!(!admin("quorumfs status").contains("quorumfs-recovered"));
+}
+
+#[test]
 fn p5_a_new_leader_waits_for_mounts_that_know_what_an_fsync_has_changed() {
     let sandbox = Sandbox::light("held-back-leader");
     let cluster = Cluster::start_for_faults(&sandbox);

@@ -7,6 +7,7 @@
 
 use bytesize::ByteSize;
 use quorumfs_proto::NodeId;
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -68,6 +69,8 @@ pub struct Facts {
     pub voters: VoterSets,
     /// Chunks of which no node has an intact copy.
     pub lost_chunks: u64,
+    /// Entries of the recovery directory: one for each incident in which a mount stored files there.
+    pub recovered_incidents: u64,
     /// What else somebody must mend, such as a partition.
     pub warnings: Vec<String>,
     /// Problems of clocks, for each node.
@@ -207,7 +210,9 @@ impl Facts {
     }
 
     fn into_notices(self) -> Vec<String> {
-        let mut notices = self.notices;
+        // Recovered files are not a reason: the cluster is healthy, and a rolling upgrade waits for the state `well`.
+        let mut notices = Vec::from_iter(recovered_files(self.recovered_incidents));
+        notices.extend(self.notices);
         for NodeView { slot, says, .. } in &self.members {
             let Some(says) = says else { continue };
             if self.voters.iter().all(|voter| voter.slot != *slot) {
@@ -229,6 +234,16 @@ impl Facts {
         }
         notices
     }
+}
+
+fn recovered_files(incidents: u64) -> Option<String> {
+    let noun = if incidents == 1 { "incident" } else { "incidents" };
+    (incidents > 0).then(|| {
+        format!(
+            "recovered files need attention: /{RECOVERY_DIRECTORY} in the root of the cluster has files from {incidents} {noun} \
+             in which a mount could not commit its deferred changes; as root, move back what you want to keep, then remove the directory"
+        )
+    })
 }
 
 fn healing(says: &NodeSummary) -> String {
@@ -350,6 +365,20 @@ mod tests {
             says.lacks_since = Some(std::time::Instant::now() - std::time::Duration::from_secs(seconds));
             assert_eq!(judge(facts).state, state);
         }
+    }
+
+    #[test]
+    fn recovered_files_are_reported_and_leave_the_cluster_well() {
+        assert!(judge(facts("ppp")).notices.is_empty());
+        let judged = judge(Facts {
+            recovered_incidents: 2,
+            ..facts("ppp")
+        });
+        assert_eq!(judged.state, ClusterState::Well);
+        assert!(
+            matches!(&judged.notices[..], [one] if one.contains("/quorumfs-recovered") && one.contains("2 incidents")),
+            "{judged:?}"
+        );
     }
 
     #[test]

@@ -100,6 +100,7 @@ impl Standing {
             "quorumfs_missing_chunks" "Chunks that this node should hold and does not." self.missing_chunks as f64,
             "quorumfs_missing_bytes" "Bytes of the missing chunks." self.missing_bytes as f64,
             "quorumfs_lost_chunks" "Missing chunks that no node has, although all answered." self.lost_chunks as f64,
+            "quorumfs_recovered_incidents" "Entries of /quorumfs-recovered, whose files await an administrator." self.recovered_incidents as f64,
             "quorumfs_sessions" "Mounts, and nodes that serve REST." self.sessions as f64,
             "quorumfs_locked_files" "Files with locks that the cluster knows." self.locked_files as f64,
             "quorumfs_leases" "Leases that this node has granted, as the leader." self.leases as f64,

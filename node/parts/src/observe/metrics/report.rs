@@ -109,6 +109,8 @@ pub struct Standing {
     pub recovery_seconds_to_go: Option<u64>,
     /// Missing chunks that no node has, although all answered.
     pub lost_chunks: u64,
+    /// Entries of `/quorumfs-recovered`: one for each incident in which a mount stored files there.
+    pub recovered_incidents: u64,
     /// Copies on this node that were found to be bad since it started.
     pub corrupt_copies: u64,
     /// Bad copies that were replaced.
