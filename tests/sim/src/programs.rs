@@ -43,7 +43,7 @@ pub trait Program: Send + Sync {
 pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
     let count = rand::random_range(1..=4);
     let has_flood = {
-        // It costs as much as several storms.
+        // It costs as much as several runs.
         let has_new_node = plan.has(Fault::Wipe) || plan.has(Fault::Members);
         !plan.has_slow_uplink() && rand::random_bool(if has_new_node { 0.15 } else { 0.02 })
     };

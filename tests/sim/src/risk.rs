@@ -32,7 +32,7 @@ struct State {
     is_away: bool,
     /// The first and the latest time at which the mount was away, in the latest outage.
     outage: Option<(Duration, Duration)>,
-    /// The longest time for which the cluster may not have heard from the mount.
+    /// The maximum time for which the cluster may not have heard from the mount.
     silence_max: Duration,
     was_away_for_a_day: bool,
 }
