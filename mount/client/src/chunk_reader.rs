@@ -313,7 +313,7 @@ impl NodeReader {
         }
         let reader = self.clone();
         quorumfs_tasks::spawn(async move {
-            let back = match reader.connector.client(&reader.address, Purpose::Calls) {
+            let back = match reader.connector.client(&reader.address, Purpose::Discovery) {
                 Ok(mut client) => {
                     let limit = Duration::from_millis(PROBE_TIMEOUT_MS);
                     let answer = timeout(limit, client.discover(DiscoverRequest {})).await;

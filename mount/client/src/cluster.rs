@@ -390,7 +390,7 @@ impl Cluster {
             .into_iter()
             .filter_map(|address| {
                 if !clients.contains_key(&address) {
-                    match self.connector.client(&address, Purpose::Calls) {
+                    match self.connector.client(&address, Purpose::Discovery) {
                         Ok(client) => {
                             clients.insert(address.clone(), client);
                         }

@@ -24,6 +24,8 @@ use quorumfs_wire::file_system_client::FileSystemClient;
 use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 
+use crate::retired::{RetiredSockets, Socket};
+
 /// Time to establish a connection; far below the 3 s that a failover may take.
 const CONNECT_TIMEOUT_MS: u64 = 1_000;
 /// Interval of HTTP/2 pings and the time for the answer. TCP does not notice a stopped node or a cut cable; these
@@ -34,7 +36,7 @@ const KEEP_ALIVE_PING_TIMEOUT_MS: u64 = 2_000;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 const FRAME_BYTES_MAX: u32 = 256 << 10;
-/// Local addresses that are kept: one connection for calls, and one for discovery to each of seven nodes.
+/// Local addresses that are kept. An abandoned attempt to connect may end after the attempt that replaced it.
 const LOCAL_ADDRESSES_MAX: usize = 8;
 /// First and longest delay between attempts, before jitter. Jitter adds up to the same time again, so that no delay
 /// exceeds 500 ms and clients that lost the same leader do not retry in step.
@@ -44,8 +46,10 @@ const BACKOFF_MS_MAX: u64 = 250;
 /// The use of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Small messages with low latency.
+    /// The calls of the session: small messages with low latency.
     Calls,
+    /// Questions about who leads.
+    Discovery,
     /// Chunks, with large flow-control windows.
     Bulk,
 }
@@ -56,6 +60,7 @@ pub(crate) struct Connector {
     tls: Option<Arc<Certificates>>,
     /// Local addresses of the newest [`LOCAL_ADDRESSES_MAX`] connections for calls.
     local: Arc<Mutex<VecDeque<SocketAddr>>>,
+    retired: RetiredSockets,
 }
 
 impl Connector {
@@ -63,7 +68,13 @@ impl Connector {
         Connector {
             tls,
             local: Arc::default(),
+            retired: RetiredSockets::default(),
         }
+    }
+
+    /// Returns the sockets of connections for calls that have ended.
+    pub(crate) fn retired(&self) -> &RetiredSockets {
+        &self.retired
     }
 
     /// Returns when this client's certificate ends, in seconds since 1970, if it uses TLS.
@@ -109,7 +120,7 @@ impl Connector {
         }
         let connector = self.clone();
         let connect = move |uri: Uri| {
-            let Connector { tls, local } = connector.clone();
+            let Connector { tls, local, retired } = connector.clone();
             async move {
                 let host = uri.host().unwrap_or_default();
                 let default_port = if tls.is_some() { 443 } else { 80 };
@@ -119,6 +130,7 @@ impl Connector {
                     local.push_front(stream.local_addr()?);
                     local.truncate(LOCAL_ADDRESSES_MAX);
                 }
+                let stream = Socket::new(stream, (purpose == Purpose::Calls).then_some(retired));
                 std::io::Result::Ok(TokioIo::new(match tls {
                     Some(tls) => Either::Left(tls.connect(host, stream).await?),
                     None => Either::Right(stream),

@@ -81,6 +81,8 @@ impl KeepAlive {
         let epoch = self.mutator.sessions.current();
         let session = epoch.session;
         let mut call = ClientRequest::KeepAlive { session };
+        // They are closed after the answer, when the leader knows a newer connection.
+        let _retired = self.mutator.calls.cluster().connector().retired().take();
         // A release that the handler enables waits until the answer is decided.
         let _answering = self.mutator.unlinked_answer.lock().await;
         loop {

@@ -53,6 +53,7 @@ mod lease;
 mod mutation;
 mod node_addresses;
 mod renewal;
+mod retired;
 mod session;
 mod sources;
 mod time_limit;

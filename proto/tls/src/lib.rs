@@ -151,7 +151,10 @@ impl Certificates {
     ///
     /// # Errors
     /// If it fails, or takes too long.
-    pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn connect<S>(&self, host: &str, stream: S) -> io::Result<TlsStream<S>>
+    where
+        S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
+    {
         let name =
             ServerName::try_from(host.trim_matches(['[', ']']).to_string()).map_err(io::Error::other)?;
         let handshake = TlsConnector::from(self.present().client.clone()).connect(name, stream);

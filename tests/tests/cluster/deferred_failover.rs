@@ -15,8 +15,9 @@ fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
     /// Whether the followers are restarted instead of paused, and for how many seconds. The first outage is longer than a read
     /// lease, and the second is longer than the eviction time.
     const OUTAGES: [(bool, u64); 2] = [(true, 3), (false, 16)];
-    /// The holder resumes this long after the quorum, so that it cannot win by being faster than the other mount.
-    const HEAD_START: Duration = Duration::from_secs(2);
+    /// The holder resumes this long after the quorum, so that it cannot win by being faster than the other mount. It is more than
+    /// the 2 s after which a holder is evicted whose process has ended.
+    const HEAD_START: Duration = Duration::from_secs(6);
     const FILES: usize = 40;
     let sandbox = Sandbox::light("deferred-quorum");
     let cluster = Cluster::start_for_faults(&sandbox);

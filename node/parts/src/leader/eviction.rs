@@ -23,16 +23,9 @@ use super::write::WritePath;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The record is trimmed once in this many checks.
 const CHECKS_PER_TRIM: u64 = 2;
-/// The silence after which a holder is evicted whose process has ended.
-const CLOSED_SILENCE_MAX: Duration = Duration::from_millis(LEASE_MS as u64);
-
-/// Whether a holder's process has ended, given its `silence` and the time since its machine closed the connection.
-///
-/// A running mount closes its connection too, but only after it has heard nothing for three seconds, in which it cannot have answered
-/// the questions about its leases. So a close counts only if the holder was responsive until then and has not reconnected since.
-fn has_died(silence: Duration, closed_for: Duration) -> bool {
-    silence.saturating_sub(closed_for) < CLOSED_SILENCE_MAX && silence.min(closed_for) >= CLOSED_SILENCE_MAX
-}
+/// The time after which a holder is evicted whose machine has closed its connection. A running mount never closes the connection on
+/// which it was last heard, so its process has ended, unless something else has reset the connection and it connects again.
+const CLOSED_TIME_MAX: Duration = Duration::from_millis(LEASE_MS as u64);
 
 /// See the module documentation.
 pub struct Evictor {
@@ -74,7 +67,7 @@ impl Evictor {
         let eviction_time = Duration::from_secs(view.write_back()?.eviction_s.into());
         for (session, silence) in holders {
             let closed_for = self.sessions.closed_for(session).unwrap_or_default();
-            if silence >= eviction_time || has_died(silence, closed_for) {
+            if silence >= eviction_time || silence.min(closed_for) >= CLOSED_TIME_MAX {
                 self.evict(&view, session, silence).await?;
             }
         }
@@ -111,19 +104,5 @@ impl Evictor {
             .write_path
             .housekeep(LogBody::WriteLeases { session, change });
         committed.await.is_ok()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_close_means_death_only_if_the_holder_was_responsive_until_then() {
-        let ms = Duration::from_millis;
-        assert!(has_died(ms(3_000), ms(2_000)));
-        assert!(!has_died(ms(2_500), ms(1_500)), "it may still reconnect");
-        assert!(!has_died(ms(5_000), ms(2_000)), "it gave up a silent connection");
-        assert!(!has_died(ms(9_000), Duration::ZERO), "the connection is open");
     }
 }
