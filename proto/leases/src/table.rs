@@ -21,6 +21,7 @@ use smallvec::SmallVec;
 use crate::changes::RecentChanges;
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
+use contention::Contention;
 use reserves::Reserves;
 use sharing::Sharing;
 use writes::Writes;
@@ -101,13 +102,6 @@ struct Pending {
     index: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
-#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
-struct Contention {
-    since: Time,
-    recalls: u32,
-}
-
 /// See the module documentation.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
@@ -128,7 +122,7 @@ pub struct LeaseTable {
     /// When void grants were last removed.
     swept_at: Time,
     pending: Map<InodeNumber, SmallVec<[Pending; 1]>>,
-    contention: Map<InodeNumber, Contention>,
+    contention: Contention,
     writes: Writes,
     reserves: Reserves,
     sharing: Sharing,
@@ -151,7 +145,7 @@ impl LeaseTable {
             grants_count: 0,
             swept_at: Time::ZERO,
             pending: Map::new(),
-            contention: Map::new(),
+            contention: Contention::default(),
             writes: Writes::default(),
             reserves: Reserves::default(),
             sharing: Sharing::default(),
@@ -187,7 +181,7 @@ impl LeaseTable {
         self.grants.clear();
         self.grants_count = 0;
         self.pending.clear();
-        self.contention.clear();
+        self.contention = Contention::default();
         self.writes.begin_term(self.through);
         self.reserves.release(|_| true);
         let until = now + self.options.length;
@@ -265,7 +259,7 @@ impl LeaseTable {
         };
         let (mut all, valid_from) = (true, holder.valid_from);
         for inode in inodes {
-            let is_contended = is_contended(&self.options, &self.contention, *inode, now);
+            let is_contended = self.contention.is_contended(&self.options, *inode, now);
             if is_contended
                 || !self.changes.is_current(*inode, as_of)
                 || self.writes.holder(*inode).is_some_and(|holder| holder != session)
@@ -324,6 +318,7 @@ impl LeaseTable {
         let mut recalled: BTreeMap<SessionId, Vec<RecalledInode>> = BTreeMap::new();
         for change in changes {
             self.recall_inode(by, change, now, &mut recalled);
+            self.contention.note_change(&self.options, change.inode, by, now);
         }
         let recalls = recalled.into_iter();
         recalls
@@ -347,7 +342,7 @@ impl LeaseTable {
         grants.retain(|grant| is_valid(sessions, grant, now));
         let mut dropped = before - grants.len();
         if grants.iter().any(|grant| grant.session != by) {
-            count_recall(&self.options, &mut self.contention, change.inode, now);
+            self.contention.count_recall(&self.options, change.inode, by, now);
             for grant in grants.iter().filter(|grant| grant.session != by) {
                 recalled.entry(grant.session).or_default().push(RecalledInode {
                     inode: change.inode,
@@ -531,43 +526,6 @@ impl LeaseTable {
     }
 }
 
-/// Whether the inode is not leased at the moment, because its leases were recalled too often.
-fn is_contended(
-    options: &LeaseOptions,
-    contention: &Map<InodeNumber, Contention>,
-    inode: InodeNumber,
-    now: Time,
-) -> bool {
-    contention.get(&inode).is_some_and(|contention| {
-        contention.recalls >= options.contended_recalls && now < contention.since + options.contended_for
-    })
-}
-
-/// Counts a recall of the leases on `inode`.
-fn count_recall(
-    options: &LeaseOptions,
-    contention: &mut Map<InodeNumber, Contention>,
-    inode: InodeNumber,
-    now: Time,
-) {
-    let is_over = |counted: &Contention| now >= counted.since + options.contended_for;
-    if contention.len() > options.changes_max {
-        contention.retain(|_, counted| !is_over(counted));
-    }
-    let new = Contention {
-        since: now,
-        recalls: 0,
-    };
-    let counted = contention.entry(inode).or_insert(new);
-    if is_over(counted) {
-        *counted = new;
-    }
-    counted.recalls += 1;
-    if counted.recalls == options.contended_recalls {
-        counted.since = now;
-    }
-}
-
 fn is_valid(sessions: &Map<SessionId, Session>, grant: &Grant, now: Time) -> bool {
     let holder = sessions.get(&grant.session);
     holder.is_some_and(|holder| grant.epoch >= holder.valid_from && holder.until > now)
@@ -588,6 +546,7 @@ fn end_pending(
     }
 }
 
+mod contention;
 mod holders;
 mod reserves;
 mod sharing;

@@ -59,10 +59,12 @@ impl KnownNames {
         std::mem::take(&mut self.is_used)
     }
 
-    /// Returns what is known of `name`.
+    /// Returns what is known of `name`. Only a name that exists counts as a use: the lookup before each creation must not keep a lease
+    /// that every change of another mount has to recall.
     pub fn get(&mut self, name: &Name) -> NameState {
-        self.is_used = true;
-        self.peek(name)
+        let state = self.peek(name);
+        self.is_used |= matches!(state, NameState::Present(..));
+        state
     }
 
     /// Like [`KnownNames::get`], but does not count as a use.

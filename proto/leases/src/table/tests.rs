@@ -184,6 +184,24 @@ fn a_contended_directory_is_not_leased_again_for_a_while() {
 }
 
 #[test]
+fn a_directory_stays_contended_only_while_sessions_take_turns_at_it() {
+    for (changers, is_leased) in [([A, B], false), ([A, A], true)] {
+        let mut table = leading();
+        let rounds = u64::from(OPTIONS.contended_recalls);
+        for round in 1..=rounds {
+            assert!(table.grant(B, &[DIRECTORY], round - 1, ms(round)));
+            table.changed(round, A, &name_changed("a"), ms(round));
+            table.returned(B, FIRST + round - 1, &[DIRECTORY]);
+        }
+        for turn in 1..=15 {
+            let by = changers[turn as usize % 2];
+            table.changed(rounds + turn, by, &name_changed("a"), ms(100 * turn));
+        }
+        assert_eq!(table.grant(C, &[DIRECTORY], 100, ms(1600)), is_leased);
+    }
+}
+
+#[test]
 fn a_directory_is_released_unless_it_was_leased_again_after_the_recall() {
     let mut table = leading();
     assert!(table.grant(B, &[DIRECTORY], 0, ms(0)));

@@ -19,7 +19,7 @@ use quorumfs_proto::limits::WRITE_LEASES_MAX;
 use quorumfs_proto::{InodeNumber, SessionId};
 use smallvec::SmallVec;
 
-use super::{Grant, LeaseTable, OpenRecall, QuotaRoom, count_recall, is_contended, is_valid};
+use super::{Grant, LeaseTable, OpenRecall, QuotaRoom, is_valid};
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 
@@ -139,7 +139,7 @@ impl LeaseTable {
             && self.writes.holder(inode).is_none_or(|holder| holder == session)
             && self.writes.owners.len() < self.options.grants_max
             && !self.writes.is_needed_by_others(inode, session)
-            && !is_contended(&self.options, &self.contention, inode, now)
+            && !self.contention.is_contended(&self.options, inode, now)
     }
 
     /// Like [`LeaseTable::may_write_file`], for a directory. Other sessions must not have it in use either.
@@ -343,7 +343,7 @@ impl LeaseTable {
         }
         for (holder, inodes) in opened {
             for inode in inodes.iter().filter(|_| *needed != ShownInodes::Any) {
-                count_recall(&self.options, &mut self.contention, *inode, now);
+                self.contention.count_recall(&self.options, *inode, session, now);
                 self.note_use(session, *inode, now);
             }
             recalls.push((
