@@ -17,6 +17,9 @@
 //! leader does not know which ones earlier leaders granted: it withholds answers until every session has reported, or until they
 //! have expired.
 //!
+//! For the same reason, a leader need not ask a quorum before it answers a session that held its lease when it sent the query: no later
+//! leader had shown anything to anybody by then. Such an answer does not extend the lease.
+//!
 //! A session that changes a directory or a file may get a *write lease* on it, which lets it defer further changes for a moment
 //! ([`table::LeaseTable::grant_write`]). A write lease is recorded in the log, and lasts until it is returned or its holder is evicted.
 //!

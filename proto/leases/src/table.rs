@@ -236,6 +236,25 @@ impl LeaseTable {
         true
     }
 
+    /// Returns the length of the lease that `session` gets with a decided answer to a call that arrived at `arrived`; zero for none.
+    ///
+    /// If no quorum has confirmed the leader for the call, `unconfirmed_for` is what the session had left of its lease when it sent
+    /// the call. The lease is not extended then.
+    pub fn lease_with_answer(
+        &mut self,
+        session: SessionId,
+        arrived: Time,
+        unconfirmed_for: Option<Duration>,
+        now: Time,
+    ) -> Duration {
+        let until = self.sessions.get(&session).map_or(now, |holder| holder.until);
+        match unconfirmed_for {
+            Some(left) => left.min(until.saturating_sub(now)),
+            None if self.renew(session, arrived, now) => self.options.length,
+            None => Duration::ZERO,
+        }
+    }
+
     /// Grants `session` leases on `inodes`, of which it gets the state at the index `as_of`. Returns true if all were
     /// granted.
     pub fn grant(&mut self, session: SessionId, inodes: &[InodeNumber], as_of: u64, now: Time) -> bool {

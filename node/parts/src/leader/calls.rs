@@ -241,12 +241,17 @@ impl LeaderCalls {
         &self,
         session: SessionId,
         query: &Query,
-        call: Option<LeaseCall>,
+        mut call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
         self.snapshots.note_read(query);
         let mut _needed = None;
+        let mut is_leased = call.as_mut().is_some_and(|call| call.skip_confirmation(request));
         let (answer, as_of, shown) = loop {
+            // A repetition waits for the barrier, which lets the state catch up with what the query has waited for.
+            if !std::mem::take(&mut is_leased) {
+                self.read_path.barrier().await?;
+            }
             let (mut answer, as_of, mut shown) = self.read_path.query(query).await?;
             if let Ok(Answer::Entries(page)) = &mut answer
                 && request.accepts_partial_listings

@@ -27,7 +27,7 @@ use quorumfs_metadata::RecordedLeases;
 use quorumfs_proto::lease::{ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::{InodeNumber, SessionId};
-use quorumfs_wire::LeaseGrant;
+use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
@@ -51,6 +51,9 @@ const OPTIONS: LeaseOptions = LeaseOptions {
 
 /// Longest time that a snapshot waits for the mounts: as long as any call may wait for a recall.
 const COMMIT_TIME_MAX: Duration = Duration::from_millis(2 * LEASE_MS as u64);
+
+/// A query of a session with less of its lease left is confirmed by a quorum, which renews the lease.
+const UNCONFIRMED_LEASE_MIN: Duration = Duration::from_millis(LEASE_MS as u64 * 3 / 4);
 
 /// See the module documentation.
 pub struct Leases {
@@ -76,6 +79,20 @@ pub struct LeaseCall {
     session: SessionId,
     arrived: Time,
     term: u64,
+    /// Set if no quorum confirms the leader for this call: the time that the session's lease had left when the call was sent.
+    unconfirmed_for: Option<Duration>,
+}
+
+impl LeaseCall {
+    /// Lets a query be answered without a quorum's confirmation, if its sender has said that it holds a lease of this leader for long
+    /// enough. Returns whether it may. The sender's clock decides, because that of a suspended leader stands still.
+    pub fn skip_confirmation(&mut self, request: &CallRequest) -> bool {
+        // The sender rounds the time up.
+        let left = Duration::from_millis(request.leases_lapse_in_ms.saturating_sub(1).into());
+        let may_skip = request.lease_term == self.term && left >= UNCONFIRMED_LEASE_MIN;
+        self.unconfirmed_for = may_skip.then_some(left);
+        may_skip
+    }
 }
 
 impl Default for Leases {
@@ -157,6 +174,7 @@ impl Leases {
             session,
             arrived,
             term,
+            unconfirmed_for: None,
         }
     }
 
@@ -241,19 +259,26 @@ impl Leases {
         let now = self.now();
         let mut state = self.state.lock();
         let leads = state.table.term() == call.term;
-        let is_renewed = leads && state.table.renew(call.session, call.arrived, now);
+        let length = if leads {
+            state
+                .table
+                .lease_with_answer(call.session, call.arrived, call.unconfirmed_for, now)
+        } else {
+            Duration::ZERO
+        };
+        let has_lease = !length.is_zero();
         let covers = match shown {
-            ShownInodes::These(inodes) if is_renewed => state.table.grant(call.session, inodes, as_of, now),
+            ShownInodes::These(inodes) if has_lease => state.table.grant(call.session, inodes, as_of, now),
             _ => false,
         };
         if !covers
-            && is_renewed
+            && has_lease
             && let Some(recall) = state.table.recall_all_if_full(call.session, now)
         {
             state.send(call.session, recall);
         }
         let mut grant = LeaseGrant {
-            lease_ms: if is_renewed { LEASE_MS } else { 0 },
+            lease_ms: length.as_millis() as u32,
             term: call.term,
             as_of,
             covers,

@@ -1,7 +1,7 @@
 //! The read path: a barrier, then the present metadata; a chunk from this node, or from a peer.
 //!
-//! 1. [`ReadPath::query`] confirms that this node leads and has applied everything that was acknowledged before the query
-//!    came (ReadIndex, Raft dissertation section 6.4), then answers from one consistent view.
+//! 1. [`ReadPath::barrier`] confirms that this node leads and has applied everything that was acknowledged before the call
+//!    (ReadIndex, Raft dissertation section 6.4). [`ReadPath::query`] then answers from one consistent view.
 //! 2. [`ReadPath::chunk`] reads a range of a chunk whose blocks are checked against their CRCs. A copy that fails its
 //!    check is never served: it is set aside, another node's is served, and repair makes a new one. A chunk that this
 //!    node lacks is fetched for the caller; that is no error.
@@ -61,13 +61,12 @@ pub struct ReadPath {
 }
 
 impl ReadPath {
-    /// Answers a query; the answer includes everything that was acknowledged before it came (P5). Returns it with the
+    /// Answers a query from this node's state, which the caller knows to be current (P5). Returns the answer with the
     /// log index of the state, and the inodes, that it shows.
     ///
     /// # Errors
     /// [`Refusal`] if nothing can be answered now.
     pub async fn query(&self, query: &Query) -> Result<Answered, Refusal> {
-        self.barrier().await?;
         self.answer(query).await.map_err(|fault| {
             error!(%fault, "cannot read the metadata for a query");
             self.consensus.unreadable(&fault);

@@ -52,6 +52,10 @@ enum Rule {
     LeasesLapse,
     /// A client does not answer from what its own change in progress concerns: others may see the change already.
     OwnChangesCount,
+    /// A quorum confirms the leader for each query of a client that holds no lease of it.
+    OthersAreConfirmed,
+    /// An answer that no quorum has confirmed does not extend the lease.
+    UnconfirmedDoesNotExtend,
 }
 
 /// What is checked, and how far.
@@ -69,6 +73,8 @@ struct State {
     log: Vec<usize>,
     nodes: [LeaseTable; 2],
     leader: usize,
+    /// The length of the log that the first node has, once it is deposed.
+    deposed_at: usize,
     clients: [Client; CLIENTS],
     queries_sent: usize,
     /// Changes that are applied and not answered.
@@ -99,13 +105,15 @@ struct Query {
     sent_at: Time,
     /// The version that the answer must at least show.
     least: u64,
+    /// Set if no quorum confirms the leader for this query: what was left of the client's lease when it was sent.
+    unconfirmed_for: Option<Time>,
     stage: Stage,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Stage {
     Sent,
-    /// A quorum has confirmed that the node leads; it has read its state. From now on it may be deposed.
+    /// The node has read its state, after a quorum's confirmation if that is needed. From now on it may be deposed.
     Read {
         arrived: Time,
         as_of: u64,
@@ -130,7 +138,7 @@ enum Message {
         version: u64,
         as_of: u64,
         term: u64,
-        is_renewed: bool,
+        length: Time,
         covers: bool,
     },
     Recall(Recall),
@@ -210,14 +218,13 @@ impl State {
                 version,
                 as_of,
                 term,
-                is_renewed,
+                length,
                 covers,
             } => {
                 // A client has one query at a time, and drops it with its stream.
                 let Some(query) = receiver.query.take() else {
                     return;
                 };
-                let length = if is_renewed { OPTIONS.length } else { Time::ZERO };
                 let lease = receiver.lease.granted(query.sent_at, length, term, now);
                 let is_current =
                     changes.is_current(number(inode), as_of) || without == Rule::OvertakenIsNotKept;
@@ -263,6 +270,7 @@ impl Model for Protocol {
             log: Vec::new(),
             nodes,
             leader: 0,
+            deposed_at: 0,
             clients: Default::default(),
             queries_sent: 0,
             changes: Vec::new(),
@@ -282,8 +290,14 @@ impl Model for Protocol {
                     steps.push(Step::Change { client, inode });
                 }
             }
+            let is_unconfirmed = at
+                .query
+                .as_ref()
+                .is_some_and(|query| query.unconfirmed_for.is_some());
             match at.query.as_ref().map(|query| &query.stage) {
-                Some(Stage::Sent) if at.node == state.leader => steps.push(Step::Read(client)),
+                Some(Stage::Sent) if at.node == state.leader || is_unconfirmed => {
+                    steps.push(Step::Read(client))
+                }
                 Some(Stage::Read { .. }) => steps.push(Step::Grant(client)),
                 Some(Stage::Granted(_)) => steps.push(Step::Answer(client)),
                 Some(Stage::Sent | Stage::Answered) | None => {}
@@ -311,15 +325,25 @@ impl Model for Protocol {
         match step {
             Step::Send { client, inode } => {
                 state.queries_sent += 1;
+                let Client { lease, node, .. } = &state.clients[client];
+                let may_skip =
+                    lease.term(now) == *node as u64 + 1 || self.without == Rule::OthersAreConfirmed;
+                let unconfirmed_for = may_skip.then(|| lease.lapses_in(now));
                 state.clients[client].query = Some(Query {
                     inode,
                     sent_at: now,
                     least: state.shown[inode],
+                    unconfirmed_for,
                     stage: Stage::Sent,
                 });
             }
             Step::Read(client) => {
-                let as_of = state.log.len() as u64;
+                let is_deposed = state.clients[client].node != state.leader;
+                let as_of = if is_deposed {
+                    state.deposed_at
+                } else {
+                    state.log.len()
+                } as u64;
                 state.clients[client].query.as_mut()?.stage = Stage::Read { arrived: now, as_of };
             }
             Step::Grant(client) => {
@@ -335,14 +359,18 @@ impl Model for Protocol {
                     _ => as_of,
                 };
                 let table = &mut state.nodes[node];
-                let is_renewed = table.renew(session(client), arrived, now);
-                let covers = is_renewed && table.grant(session(client), &[number(query.inode)], newest, now);
+                let unconfirmed_for = query
+                    .unconfirmed_for
+                    .filter(|_| self.without != Rule::UnconfirmedDoesNotExtend);
+                let length = table.lease_with_answer(session(client), arrived, unconfirmed_for, now);
+                let covers =
+                    !length.is_zero() && table.grant(session(client), &[number(query.inode)], newest, now);
                 let answer = Message::Answer {
                     inode: query.inode,
                     version: state.version(query.inode, as_of),
                     as_of,
                     term: node as u64 + 1,
-                    is_renewed,
+                    length,
                     covers,
                 };
                 state.clients[client].query.as_mut()?.stage = Stage::Granted(answer);
@@ -412,7 +440,7 @@ impl Model for Protocol {
                 state.nodes[state.leader].report(session(client), lapses_in, now);
             }
             Step::Elect => {
-                state.leader = 1;
+                (state.leader, state.deposed_at) = (1, state.log.len());
                 let living = match self.without {
                     Rule::NewLeaderWaits => 0,
                     _ => CLIENTS,
@@ -477,6 +505,8 @@ fn every_rule_is_needed() {
         Rule::OvertakenIsNotKept,
         Rule::LeasesLapse,
         Rule::OwnChangesCount,
+        Rule::OthersAreConfirmed,
+        Rule::UnconfirmedDoesNotExtend,
     ] {
         let protocol = Protocol {
             without,
