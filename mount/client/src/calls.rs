@@ -225,7 +225,8 @@ impl LeaderLink<Calls> {
             RecallScope::IdleWrites(inodes) => {
                 let idle = lease.give_up_idle_writes(number, inodes);
                 // An idle directory may lead to new inodes with deferred changes.
-                let committed = OptionFuture::from((!idle.is_empty()).then(commit));
+                let journal = lease.journal().filter(|_| !idle.is_empty());
+                let committed = OptionFuture::from(journal.map(|journal| journal.commit_for_idle(&idle)));
                 committed.map(|_| idle).boxed()
             }
             RecallScope::All => {

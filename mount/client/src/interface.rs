@@ -41,6 +41,8 @@ pub trait JournalHolder: Send + Sync + 'static {
     /// Commits all that is held back, because write leases were given up. The future resolves when it is decided, however long that
     /// takes; the commit goes on if the future is dropped.
     fn commit(&self) -> BoxFuture<'static, ()>;
+    /// Like [`JournalHolder::commit`], if only the leases on `idle` were given up, so that work elsewhere need not be disturbed.
+    fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()>;
 }
 
 /// Is told the files whose locks have changed: another session wants one, or one that this client waits for was granted or

@@ -60,6 +60,15 @@ struct Change {
     versions: Vec<(InodeNumber, u64)>,
 }
 
+/// A new file before its first close.
+#[derive(Clone, Copy, Debug)]
+struct Unclosed {
+    /// The number of its creation, and its quota.
+    creation: (u64, Quota),
+    /// Its directory; `None` once it has had a name in another one too.
+    directory: Option<InodeNumber>,
+}
+
 /// Something to commit.
 #[derive(Clone, Debug)]
 enum Entry<File> {
@@ -90,7 +99,7 @@ pub(crate) struct Journal<File> {
     /// With the number of the creation.
     created: HashMap<InodeNumber, (u64, Quota)>,
     /// The same for new files until their first close, also after the commit of their creation.
-    unclosed: HashMap<InodeNumber, (u64, Quota)>,
+    unclosed: HashMap<InodeNumber, Unclosed>,
     /// The content versions that files with a deferred removal or rename have if no other session has written to them.
     versions: HashMap<InodeNumber, u64>,
     /// Files with deferred appends that are not entries yet, with their bytes. One entry for each append would make a chunk of each
@@ -153,8 +162,28 @@ impl<File> Journal<File> {
 
     /// Returns the quota of `inode`, if no other session can know of it.
     fn quota_of_private(&self, inode: InodeNumber) -> Option<Quota> {
-        let (number, quota) = self.created.get(&inode).or_else(|| self.unclosed.get(&inode))?;
+        let (number, quota) = self
+            .created
+            .get(&inode)
+            .or_else(|| Some(&self.unclosed.get(&inode)?.creation))?;
         (*number > self.exposed).then_some(*quota)
+    }
+
+    /// Notes that others may get to know all that was created so far.
+    pub(crate) fn expose_all(&mut self) {
+        self.exposed = self.last();
+    }
+
+    /// Notes that others may get to know what can be reached through `idle` without passing another write lease.
+    ///
+    /// A new directory gets a lease of its own with its commit. So what is created below it stays private, unless that commit is
+    /// still to come.
+    fn expose_below(&mut self, view: &LeaseView, idle: &[InodeNumber]) {
+        if self.clears != view.clears() || idle.iter().any(|inode| self.changes(*inode)) {
+            self.expose_all();
+        }
+        self.unclosed
+            .retain(|_, file| file.directory.is_some_and(|directory| !idle.contains(&directory)));
     }
 
     /// Notes that a file was closed.
@@ -171,7 +200,7 @@ impl<File> Journal<File> {
         (allowance, entries_max): (Allowance, usize),
     ) -> bool {
         if self.clears != view.clears() {
-            self.exposed = self.last();
+            self.expose_all();
         }
         let queued = Allowance {
             bytes: self.content_bytes,
@@ -191,6 +220,13 @@ impl<File> Journal<File> {
                 let number = self.last() + 1;
                 self.created
                     .extend(change.created.map(|(inode, quota)| (inode, (number, quota))));
+                // Not only the subject: an exchange moves two files.
+                for inode in &change.inodes {
+                    if let Some(file) = self.unclosed.get_mut(inode) {
+                        file.directory
+                            .take_if(|known| change.names.iter().any(|(directory, _)| directory != known));
+                    }
+                }
                 for (inode, version) in &change.versions {
                     self.versions.entry(*inode).or_insert(*version);
                 }

@@ -27,7 +27,9 @@ use quorumfs_client::{LeaseHolder, take_answer};
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::limits::DIRECTORY_ANSWER_BYTES_MAX;
 use quorumfs_proto::query::{Answer, DirectoryPage, EntryDetail, TypedQuery};
-use quorumfs_proto::{Attributes, Command, FileKind, FsError, InodeNumber, Name, Outcome, Query};
+use quorumfs_proto::{
+    Attributes, Command, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, Query,
+};
 
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::counted::Counted;
@@ -199,6 +201,10 @@ impl<C: Cluster> Filesystem<C> {
         let leased = &mut *self.leased.lock();
         let lease = decided.lease.filter(|_| undecided == Some(leased.undecided));
         leased.journal.forget(through);
+        if through > 0 && self.has_unleased_directory(&outcome) {
+            // No recall of it will tell this mount when others look into it.
+            leased.journal.expose_all();
+        }
         leased.journal.content_changed(&effects.written, &outcome);
         // The outcome lacks the later entries. What the cache has with them stays true, unless more than entries has changed it.
         let later = outcome
@@ -223,6 +229,21 @@ impl<C: Cluster> Filesystem<C> {
             }
         }
         Ok(outcome)
+    }
+
+    /// Whether a command has created a directory on which this session has no write lease.
+    fn has_unleased_directory(&self, outcome: &Outcome) -> bool {
+        let mut directories = outcome
+            .touched
+            .iter()
+            .filter(|touched| touched.kind == FileKind::Directory);
+        directories.any(|directory| {
+            let creation = OperationResult::Entry {
+                inode: directory.inode,
+                created: true,
+            };
+            outcome.results.contains(&creation) && self.cluster.write_lease(directory.inode).is_none()
+        })
     }
 
     /// Queries the cluster, or the cache; ends early if the caller is interrupted.

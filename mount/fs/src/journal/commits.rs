@@ -23,6 +23,7 @@ use super::{Change, Entry};
 use crate::commit::spawn_commit;
 use crate::commit_lock::lock_after_append;
 use crate::interrupt::interruptible;
+use crate::leased::Leased;
 use crate::send::Part;
 use crate::write_buffer::Pack;
 use crate::{Cluster, Durability, Filesystem, OpenInode};
@@ -90,6 +91,19 @@ impl<C: Cluster> JournalHolder for Holder<C> {
         let committing = self.0.upgrade().map(|filesystem| filesystem.drain_journal());
         OptionFuture::from(committing).map(drop).boxed()
     }
+
+    fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()> {
+        let committing = self.0.upgrade().map(|filesystem| {
+            let last = {
+                let Leased { view, journal, .. } = &mut *filesystem.leased.lock();
+                filesystem.queue_other_appends(journal, None);
+                journal.expose_below(view, idle);
+                (!journal.is_empty()).then(|| journal.last())
+            };
+            filesystem.drain_through(last)
+        });
+        OptionFuture::from(committing).map(drop).boxed()
+    }
 }
 
 impl<C: Cluster> Filesystem<C> {
@@ -102,7 +116,13 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Commits all deferred changes in a task, however often that must be tried. The future resolves when they are decided.
     pub fn drain_journal(&self) -> impl Future<Output = ()> + Send + use<C> {
-        let (last, own) = (self.expose(&mut self.leased.lock().journal), self.own.clone());
+        let last = self.expose(&mut self.leased.lock().journal);
+        self.drain_through(last)
+    }
+
+    /// Like [`Filesystem::drain_journal`], for the entries up to `last`.
+    fn drain_through(&self, last: Option<u64>) -> impl Future<Output = ()> + Send + use<C> {
+        let own = self.own.clone();
         let draining = last.map(|last| {
             spawn_commit(async move {
                 while own

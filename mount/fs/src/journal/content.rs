@@ -196,7 +196,7 @@ impl<C: Cluster> Filesystem<C> {
     /// the last entry, if there are any.
     pub(super) fn expose(&self, journal: &mut Journal<OpenInode<C>>) -> Option<u64> {
         self.queue_other_appends(journal, None);
-        journal.exposed = journal.last();
+        journal.expose_all();
         (!journal.is_empty()).then(|| journal.last())
     }
 

@@ -13,7 +13,7 @@ use quorumfs_proto::limits::RESERVED_INODES_MAX;
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
 
 use super::prediction::{Known, predict};
-use super::{Entry, Journal, Quota};
+use super::{Entry, Journal, Quota, Unclosed};
 use crate::leased::Leased;
 use crate::{Cluster, Durability, Filesystem, OpenInode};
 
@@ -84,7 +84,11 @@ impl<C: Cluster> Filesystem<C> {
         if let Some((created, quota)) = change.created {
             numbers.used();
             if opens {
-                journal.unclosed.insert(created, (journal.last() + 1, quota));
+                let file = Unclosed {
+                    creation: (journal.last() + 1, quota),
+                    directory: change.names.first().map(|(directory, _)| *directory),
+                };
+                journal.unclosed.insert(created, file);
             }
         }
         if let Operation::SetAttributes { inode, changes } = operation

@@ -1,14 +1,17 @@
 //! `durability=fsync`: changes that are held back cost few commands, and nobody can tell that they are.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use proptest::prelude::*;
+use quorumfs_client::JournalHolder as _;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, RenameMode, SetTime};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SymlinkTarget, Timestamp};
 
 use super::held::{Mount, close, create, directory_of, mount_with, write};
 use super::support::{ROOT, pattern, read_write};
+use crate::journal::Holder;
 use crate::{Durability, OpenFlags, Order, Reader};
 
 fn new_inode(kind: NewKind) -> NewInode {
@@ -30,6 +33,45 @@ async fn committed_content_counts_although_the_clock_of_the_mount_was_ahead() {
     write(&fs, handle, b"content").await;
     fs.fsync(handle).await.unwrap();
     assert_eq!(fs.known_attributes(handle).unwrap().size, 7);
+}
+
+#[tokio::test]
+async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
+    let fs = mount_with(&MemoryCluster::new(), 1, Durability::Fsync);
+    let journal = Holder(Arc::downgrade(&fs), Durability::Fsync);
+    let is_private = |inode| fs.leased.lock().journal.is_private(inode);
+    let (idle, busy) = (directory_of(&fs, "idle").await, directory_of(&fs, "busy").await);
+    let (in_idle, _) = create(&fs, idle, "file").await;
+    let (moved, _) = create(&fs, busy, "moved").await;
+    assert_eq!(fs.lookup(idle, b"moved").await.err(), Some(FsError::NotFound));
+    fs.rename(busy, b"moved", idle, b"moved", RenameMode::Replace)
+        .await
+        .unwrap();
+    let (exchanged, _) = create(&fs, busy, "exchanged").await;
+    create(&fs, idle, "other").await;
+    fs.rename(idle, b"other", busy, b"exchanged", RenameMode::Exchange)
+        .await
+        .unwrap();
+    fs.fsync_directory(idle).await.unwrap();
+    assert!(is_private(exchanged));
+    let (in_busy, _) = create(&fs, busy, "file").await;
+    journal.commit_for_idle(&[idle]).await;
+    assert!(fs.leased.lock().journal.is_empty());
+    assert_eq!(
+        [in_idle, moved, exchanged, in_busy].map(is_private),
+        [false, false, false, true]
+    );
+
+    // The new directory has no lease of its own before its commit.
+    assert_eq!(fs.lookup(busy, b"new").await.err(), Some(FsError::NotFound));
+    let new = fs
+        .make_node(busy, b"new", new_inode(NewKind::Directory), 0)
+        .await
+        .unwrap();
+    let (in_new, _) = create(&fs, new.inode, "file").await;
+    assert!(is_private(in_new));
+    journal.commit_for_idle(&[busy]).await;
+    assert!(!is_private(in_new));
 }
 
 #[tokio::test]
