@@ -1,7 +1,8 @@
 //! Gets write leases for `rm -r`, which lists a directory and then removes what is in it.
 //!
-//! The leader grants leases on a directory and its subdirectories with a listing, if the session is removing names. A listing from
-//! memory does not reach the leader, and the first removal in each directory would then wait for the whole journal.
+//! The leader grants leases on a directory and its subdirectories with a listing, if the session is removing names, and on the
+//! directories that follow if it is removing a tree. A listing from memory does not reach the leader, and the first removal in each
+//! directory would then wait for the whole journal.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -4,20 +4,18 @@
 //! This module does not know streams, who may call, or metrics.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{ApplyResult, LeaseRecordChange, LogBody, View, level};
 use quorumfs_proto::call::Mutation;
-use quorumfs_proto::command::NameUse;
 use quorumfs_proto::lease::Allowance;
-use quorumfs_proto::limits::{COMMAND_OPERATIONS_MAX, REMOVING_MS};
+use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
+use quorumfs_proto::query::DirectoryPage;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    Answer, ClientResponse, Command, FileKind, InodeNumber, Name, Operation, Query, Refusal, SessionId,
+    Answer, Attributes, ClientResponse, Command, InodeNumber, Name, Operation, Query, Refusal, SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tracing::{debug, instrument};
@@ -26,13 +24,10 @@ use super::footprint;
 use super::leases::{Admission, LeaseCall, Leases, WriteOffer};
 use super::names::NamesInUse;
 use super::read::ReadPath;
+use super::removals::{self, Removers};
 use super::rewrite::Rewriter;
 use super::snapshots::SnapshotKeeper;
 use super::write::WritePath;
-
-const REMOVING_TIME: Duration = Duration::from_millis(REMOVING_MS);
-/// Maximum number of subdirectories that get a write lease with a listing.
-const LISTED_LEASES_MAX: usize = 256;
 
 /// See the module documentation.
 pub struct LeaderCalls {
@@ -40,8 +35,8 @@ pub struct LeaderCalls {
     pub leases: Arc<Leases>,
     /// The names that commands in progress concern.
     pub names: NamesInUse,
-    /// The sessions that have removed a name recently, with the time.
-    pub removing: Mutex<Vec<(SessionId, Instant)>>,
+    /// The sessions that have removed a name recently.
+    pub removing: Removers,
     /// Commits commands.
     pub rewriter: Arc<Rewriter>,
     /// Records the write leases of listings.
@@ -188,13 +183,9 @@ impl LeaderCalls {
         command: &mut Command,
         holding: Holding,
     ) -> Option<WantedWrites> {
-        let mut names = command.signatures().flat_map(|signature| signature.names());
-        if holding >= Holding::AllChanges && names.any(|(.., used)| used == NameUse::Removed) {
-            let mut removing = self.removing.lock();
-            removing.retain(|(other, at)| *other != session && at.elapsed() < REMOVING_TIME);
-            removing.push((session, Instant::now()));
+        if holding >= Holding::AllChanges {
+            self.removing.note(session, command);
         }
-        drop(names);
         let mut wanted = WantedWrites::by(command, holding);
         let inodes = self.leases.select_writes(session, &mut wanted);
         let directories = wanted.new_directories;
@@ -283,18 +274,9 @@ impl LeaderCalls {
         let (mut offer, mut _offered) = (None, None);
         if let (Query::ReadDirectory { inode, .. }, Ok(Answer::Entries(page))) = (query, &answer)
             && !inode.is_past()
-            && self.is_removing(session)
+            && let Some(removed) = self.removing.directories(session)
         {
-            let below = page
-                .entries
-                .iter()
-                .filter(|entry| entry.kind == FileKind::Directory);
-            let directories = Vec::from_iter(
-                below
-                    .take(LISTED_LEASES_MAX)
-                    .map(|entry| entry.inode)
-                    .chain([*inode]),
-            );
+            let directories = self.directories_to_empty(session, removed, *inode, page).await;
             // No other session may be recorded for them meanwhile: a new leader believes the later record.
             _offered = Some(
                 self.leases
@@ -306,14 +288,35 @@ impl LeaderCalls {
         Ok((ClientResponse::Answer(answer), grant))
     }
 
-    fn is_removing(&self, session: SessionId) -> bool {
-        let removing = self.removing.lock();
-        removing
-            .iter()
-            .any(|(other, at)| *other == session && at.elapsed() < REMOVING_TIME)
+    /// Returns the directories in which `session` will probably remove names after it has listed `directory`. It has just
+    /// `removed` so many directories.
+    async fn directories_to_empty(
+        &self,
+        session: SessionId,
+        removed: usize,
+        directory: InodeNumber,
+        page: &DirectoryPage,
+    ) -> Vec<InodeNumber> {
+        let mut directories = removals::listed(directory, page);
+        let is_held = |inode| self.leases.writer(inode) == Some(session);
+        if removed > 1
+            && !directories.iter().copied().all(is_held)
+            && let Ok(view) = self.view()
+            && let Ok(Attributes { parent, .. }) = view.attributes(directory)
+            && is_held(parent)
+        {
+            let walking = self
+                .read_path
+                .query_reads
+                .run(move || removals::following(&view, parent, directory, removed));
+            directories.extend(walking.await.unwrap_or_default());
+            directories.sort_unstable();
+            directories.dedup();
+        }
+        directories
     }
 
-    /// Records write leases on a listed directory and on its subdirectories, whose own listings then need no log entry.
+    /// Records write leases on a listed directory and on those that follow it, whose own listings then need no log entry.
     async fn offer_for_listing(
         &self,
         session: SessionId,

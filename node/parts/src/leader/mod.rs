@@ -9,6 +9,7 @@ mod footprint;
 pub mod leases;
 pub mod names;
 pub mod read;
+pub mod removals;
 mod retention;
 pub mod rewrite;
 pub mod sessions;

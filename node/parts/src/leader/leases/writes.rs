@@ -245,6 +245,11 @@ impl Leases {
         }
     }
 
+    /// Returns the session that has the write lease on `inode`.
+    pub fn writer(&self, inode: InodeNumber) -> Option<SessionId> {
+        self.state.lock().table.writer(inode)
+    }
+
     /// Returns the sessions that have write leases.
     pub fn writers(&self) -> Vec<SessionId> {
         let table = &self.state.lock().table;
