@@ -21,6 +21,7 @@ mod arguments;
 mod concerned;
 mod conditions;
 mod new_inode;
+mod piggyback;
 mod signature;
 mod space;
 mod text;

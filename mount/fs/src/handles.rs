@@ -177,6 +177,13 @@ impl<Put> InodeState<Put> {
         self.page_writers > 0 && attributes.is_some_and(|attributes| attributes.xattr_count == 0)
     }
 
+    /// Whether the file has never had committed content.
+    pub fn is_unwritten(&self) -> bool {
+        self.committed
+            .as_ref()
+            .is_some_and(|committed| committed.content_version == 1)
+    }
+
     /// Whether all written bytes are committed.
     pub fn is_clean(&self) -> bool {
         self.buffer.is_clean() && self.held_append.is_none()

@@ -21,6 +21,7 @@ mod content;
 mod drain_limit;
 mod holding;
 mod numbers;
+mod piggyback;
 mod prediction;
 mod recovery;
 mod rejection;

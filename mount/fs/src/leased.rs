@@ -194,12 +194,16 @@ impl<C: Cluster> Filesystem<C> {
         }
         let undecided = self.undecided();
         let effects = Effects::of(&command);
+        let has_only_entries = through > 0 && !command.has_piggyback();
         let mut pending = PendingChange::begin(&self.leased, &effects);
         let decided = self.cluster.mutate_covered(command, stored).await;
         pending.is_decided = !decided.value.as_ref().is_err_and(|error| error.is_undecided());
         let outcome = decided.value?;
+        // Before the write leases are asked for, which are valid only under the lease with which they were granted.
+        let present_lease = decided.lease.or_else(|| self.lease_number());
         let leased = &mut *self.leased.lock();
-        let lease = decided.lease.filter(|_| undecided == Some(leased.undecided));
+        let is_certain = undecided == Some(leased.undecided);
+        let lease = decided.lease.filter(|_| is_certain);
         leased.journal.forget(through);
         if through > 0 && self.has_unleased_directory(&outcome) {
             // No recall of it will tell this mount when others look into it.
@@ -218,10 +222,13 @@ impl<C: Cluster> Filesystem<C> {
             };
             (
                 touched.inode,
-                ahead.filter(|ahead| through > 0 && has_content(ahead)),
+                ahead.filter(|ahead| has_only_entries && has_content(ahead)),
             )
         }));
         effects.record(&mut leased.view, lease, &outcome);
+        if let Some(present) = present_lease.filter(|_| is_certain && lease.is_none() && !has_only_entries) {
+            self.keep_new_file(leased, present, &outcome);
+        }
         for (inode, ahead) in later {
             match ahead {
                 Some(ahead) => leased.view.set_attributes(&ahead),
@@ -244,6 +251,21 @@ impl<C: Cluster> Filesystem<C> {
             };
             outcome.results.contains(&creation) && self.cluster.write_lease(directory.inode).is_none()
         })
+    }
+
+    /// Keeps the attributes of a file that a command has created in a directory without a lease, if it got a write lease on the file.
+    fn keep_new_file(&self, leased: &mut Leased<C>, lease: LeaseNumber, outcome: &Outcome) {
+        if let Some(OperationResult::Entry { inode, created: true }) = outcome.results.first()
+            && let Some(file) = outcome
+                .attributes_of(*inode)
+                .filter(|new| new.kind == FileKind::File)
+            && !leased.changing.inodes.contains(inode)
+            && self.cluster.write_lease(*inode).is_some()
+        {
+            leased
+                .view
+                .changed(Some(lease), outcome.index, std::slice::from_ref(file));
+        }
     }
 
     /// Queries the cluster, or the cache; ends early if the caller is interrupted.

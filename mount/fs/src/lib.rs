@@ -362,6 +362,11 @@ impl<C: Cluster> Filesystem<C> {
         {
             return Ok(outcome);
         }
+        if then.is_empty()
+            && let Some(outcome) = Box::pin(self.piggyback(&operation)).await?
+        {
+            return Ok(outcome);
+        }
         let mut command = Command::single(operation);
         command.operations.extend_from_slice(then);
         self.mutate_all(command, &[]).await

@@ -1,7 +1,7 @@
 //! On which inodes the sender of a command wants write leases.
 
 use quorumfs_proto::command::{ContentUse, NewKind};
-use quorumfs_proto::{Command, InodeNumber, Operation};
+use quorumfs_proto::{Command, FileKind, InodeNumber, Operation};
 
 /// What a client defers under write leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +26,8 @@ pub struct WantedWrites {
     pub files: Vec<InodeNumber>,
     /// Whether it creates directories.
     pub new_directories: bool,
+    /// Whether it creates a file that the client has not deferred, as in a shared directory. Its `close` can still be deferred.
+    pub new_files: bool,
 }
 
 impl WantedWrites {
@@ -41,6 +43,7 @@ impl WantedWrites {
             if held.is_some() || (created.is_none() && holding < Holding::AllChanges) {
                 continue;
             }
+            wanted.new_files |= created == Some(&NewKind::File) && holding >= Holding::AllChanges;
             let signature = operation.signature();
             let parents = signature.names().filter_map(|(parent, ..)| parent.number());
             wanted.directories.extend(parents);
@@ -52,6 +55,16 @@ impl WantedWrites {
         wanted.directories.dedup();
         wanted.files.dedup();
         wanted
+    }
+
+    /// Returns the kinds of the new inodes that are wanted.
+    pub fn new_kinds(&self) -> Vec<FileKind> {
+        let directory = self.new_directories.then_some(FileKind::Directory);
+        Vec::from_iter(
+            directory
+                .into_iter()
+                .chain(self.new_files.then_some(FileKind::File)),
+        )
     }
 
     /// Returns the inodes that exist before the command.

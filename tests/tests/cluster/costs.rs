@@ -69,6 +69,64 @@ fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
 }
 
 #[test]
+fn a_new_file_in_a_shared_directory_takes_one_entry() {
+    const FILES: u64 = 300;
+    let sandbox = Sandbox::alone("costs-shared");
+    let cluster = Cluster::start(&sandbox);
+    let mounts = [cluster.mount_by_default(), cluster.mount_by_default()];
+    fs::create_dir(mounts[0].path("shared")).expect("mkdir");
+    let entries = || {
+        cluster
+            .status(cluster.leader())
+            .expect("status")
+            .wal
+            .entries_flushed
+    };
+    let (before, start) = (entries(), Instant::now());
+    for number in 0..FILES {
+        let path = mounts[number as usize % 2].path(format!("shared/{number}"));
+        fs::write(path, number.to_string()).expect("write");
+    }
+    let logged = entries() - before;
+    let most = FILES * 5 / 4 + 4 * OTHERS_PER_S * start.elapsed().as_secs();
+    assert!(logged < most, "{logged} entries for {FILES} files");
+    for number in (0..FILES).rev() {
+        let path = mounts[(number as usize + 1) % 2].path(format!("shared/{number}"));
+        assert_eq!(fs::read_to_string(path).expect("read"), number.to_string());
+    }
+}
+
+#[test]
+fn the_removal_of_a_tree_takes_fewer_entries_than_it_has_branches() {
+    const BRANCHES: u64 = 100;
+    let sandbox = Sandbox::alone("costs-tree");
+    let cluster = Cluster::start(&sandbox);
+    let mount = cluster.mount_by_default();
+    for branch in 0..BRANCHES {
+        let leaf = mount.path(format!("tree/{branch}/leaf"));
+        fs::create_dir_all(&leaf).expect("mkdir");
+        fs::write(leaf.join("file"), b"").expect("write");
+    }
+    mount.unmount();
+    // A new mount has no leases yet.
+    let mount = cluster.mount_by_default();
+    let entries = || {
+        cluster
+            .status(cluster.leader())
+            .expect("status")
+            .wal
+            .entries_flushed
+    };
+    let (before, start) = (entries(), Instant::now());
+    fs::remove_dir_all(mount.path("tree")).expect("remove");
+    let logged = entries() - before;
+    eprintln!("measured: the removal of {BRANCHES} branches: {logged} entries");
+    // Leases are recorded again, and the queue is committed, a few times each second.
+    let most = BRANCHES / 2 + 4 * OTHERS_PER_S * start.elapsed().as_secs();
+    assert!(logged < most, "{logged} entries");
+}
+
+#[test]
 fn content_on_a_local_disk_is_not_sent_again_to_the_next_mount() {
     // Small files: of larger ones a mount reads the nodes' own files, if they are on its machine.
     const FILES: usize = 20;

@@ -65,6 +65,12 @@ impl Commits {
         self.is_stalled.load(Relaxed)
     }
 
+    /// Takes the turn to commit, if it is free and the oldest entry needs no special care.
+    pub(super) fn take_free_turn(&self) -> Option<impl Drop + Send> {
+        let turn = self.turn.try_lock().ok()?;
+        (!turn.incident.is_open() && !self.is_stalled()).then_some(turn)
+    }
+
     pub(super) fn rejections(&self) -> u64 {
         self.rejections.load(Relaxed)
     }
@@ -361,7 +367,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Notes that the entries up to `through` may have taken effect, if `error` leaves that open.
-    fn note_sent(&self, through: u64, error: FsError) -> FsError {
+    pub(super) fn note_sent(&self, through: u64, error: FsError) -> FsError {
         if error.is_undecided() {
             let journal = &mut self.leased.lock().journal;
             journal.sent = journal.sent.max(through);

@@ -83,7 +83,11 @@ impl<C: Cluster> Filesystem<C> {
             .committed
             .as_ref()
             .is_none_or(|committed| committed.size == 0);
-        if is_empty && waiting == Waiting::Nobody && !leased.journal.is_private(node.inode) {
+        if is_empty
+            && !state.is_unwritten()
+            && waiting == Waiting::Nobody
+            && !leased.journal.is_private(node.inode)
+        {
             return false;
         }
         let are_appends = state

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -93,8 +94,10 @@ impl LeaderCalls {
         call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
-        let (command, leases, session) = (&mutation.command, &self.leases, mutation.request.session);
-        debug!(target: "requests", "arrived: {command}");
+        let (leases, session) = (&self.leases, mutation.request.session);
+        debug!(target: "requests", "arrived: {}", mutation.command);
+        let _piggyback = self.admit_piggyback(session, &mut mutation.command)?;
+        let command = &mutation.command;
         if let [Operation::Snapshot(SnapshotAction::Create(..))] = command.operations[..] {
             leases.have_all_commit().await;
         }
@@ -113,13 +116,9 @@ impl LeaderCalls {
         } else {
             Admission::InTurn
         };
-        // After corruption the node stops, and changes nothing more.
-        let concerned = || {
-            self.view().map_or(ShownInodes::Any, |view| {
-                footprint::concerned_inodes(&view, command)
-            })
-        };
-        let _needed = leases.admit(session, admission, concerned).await;
+        let _needed = leases
+            .admit(session, admission, || self.concerned_by(command))
+            .await;
         let reserved_bytes = footprint::reserved_bytes(command);
         let outdates_allowances = footprint::changes_quotas(&self.view()?, command)
             || (reserved_bytes > 0 && !self.read_path.space.has_room_for_journals(reserved_bytes));
@@ -166,6 +165,44 @@ impl LeaderCalls {
         Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))
     }
 
+    /// Takes what the piggybacked operation of `command` needs, if it has one. Removes the operation if that would mean waiting, or if
+    /// a quota counts it, because the session that it would wait for may be waiting for the deferred content.
+    fn admit_piggyback(
+        &self,
+        session: SessionId,
+        command: &mut Command,
+    ) -> Result<Option<impl Sized + Send + use<'_>>, Refusal> {
+        if !command.has_piggyback() {
+            return Ok(None);
+        }
+        let admitted = if footprint::quotas_of(&self.view()?, command).is_empty() {
+            let taking = async {
+                let used = self.names.take(names_of(command), command.finds_by_name()).await;
+                (
+                    used,
+                    self.leases
+                        .admit(session, Admission::InTurn, || self.concerned_by(command))
+                        .await,
+                )
+            };
+            taking.now_or_never()
+        } else {
+            None
+        };
+        if admitted.is_none() {
+            command.operations.remove(0);
+        }
+        Ok(admitted)
+    }
+
+    /// Returns the inodes that `command` reads or writes in the present state.
+    fn concerned_by(&self, command: &Command) -> ShownInodes {
+        // After corruption the node stops, and changes nothing more.
+        self.view().map_or(ShownInodes::Any, |view| {
+            footprint::concerned_inodes(&view, command)
+        })
+    }
+
     /// Returns the quotas that `command` may change, and how much it may add to them beyond the allowance of its sender.
     fn growth_below_quotas(&self, command: &Command) -> Result<(Vec<InodeNumber>, Allowance), Refusal> {
         let view = self.view()?;
@@ -188,8 +225,7 @@ impl LeaderCalls {
         }
         let mut wanted = WantedWrites::by(command, holding);
         let inodes = self.leases.select_writes(session, &mut wanted);
-        let directories = wanted.new_directories;
-        let new_kinds = Vec::from_iter(directories.then_some(quorumfs_proto::FileKind::Directory));
+        let new_kinds = wanted.new_kinds();
         if (!new_kinds.is_empty() || !inodes.is_empty()) && command.operations.len() < COMMAND_OPERATIONS_MAX
         {
             command

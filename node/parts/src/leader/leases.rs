@@ -284,7 +284,7 @@ impl Leases {
             covers,
             ..LeaseGrant::default()
         };
-        if let Some(offer) = offer.filter(|_| covers) {
+        if let Some(offer) = offer.filter(|_| has_lease) {
             offer.grant(&mut state.table, call.session, &mut grant, now);
         }
         grant

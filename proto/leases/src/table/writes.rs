@@ -149,6 +149,12 @@ impl LeaseTable {
             && !self.sharing.is_used_by_others(inode, session, now)
     }
 
+    /// Whether `session` has a read lease on `inode`.
+    pub fn is_leased_by(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
+        let mut grants = self.grants.get(&inode).into_iter().flatten();
+        grants.any(|grant| grant.session == session && is_valid(&self.sessions, grant, now))
+    }
+
     fn is_leased_by_others(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
         let is_other = |grant: &Grant| grant.session != session && is_valid(&self.sessions, grant, now);
         self.grants

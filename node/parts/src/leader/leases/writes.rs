@@ -43,13 +43,17 @@ pub struct WriteOffer {
 impl WriteOffer {
     pub(super) fn grant(self, table: &mut LeaseTable, session: SessionId, grant: &mut LeaseGrant, now: Time) {
         for (inode, recorded_at, rooms) in self.inodes {
-            if table.grant_write(
-                session,
-                inode,
-                (grant.as_of, recorded_at),
-                (&rooms, self.as_of),
-                now,
-            ) {
+            // A new file is leased even if its directory is not.
+            let is_covered = grant.covers || table.is_leased_by(session, inode, now);
+            if is_covered
+                && table.grant_write(
+                    session,
+                    inode,
+                    (grant.as_of, recorded_at),
+                    (&rooms, self.as_of),
+                    now,
+                )
+            {
                 grant.writes.push(inode.0);
                 grant
                     .write_quotas

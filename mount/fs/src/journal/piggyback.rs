@@ -1,0 +1,106 @@
+//! Sends a creation or a rename in one command with the deferred content of the new file before it.
+//!
+//! In a shared directory each change of a name waits for the cluster, and for the journal before that. A program that writes one file
+//! after another would so wait for two commands for each file.
+//!
+//! Invariant: the command waits for no other journal, like every commit of this one. The leader drops the piggybacked operation if it
+//! would have to wait, and the caller then sends it alone.
+
+use quorumfs_proto::{FsError, Operation, OperationResult, Outcome};
+
+use super::{Entries, Entry, Journal};
+use crate::interrupt::interruptible;
+use crate::send::Part;
+use crate::{Cluster, Filesystem, OpenInode};
+
+impl<C: Cluster> Filesystem<C> {
+    /// Commits the journal and `operation` together, if that is possible. Returns `None` if the operation has had no effect.
+    ///
+    /// # Errors
+    /// Why it is not known whether the operation has taken effect.
+    pub(crate) async fn piggyback(&self, operation: &Operation) -> Result<Option<Outcome>, FsError> {
+        let may_carry = || self.carrier(&self.leased.lock().journal).is_some();
+        let Some(filesystem) = self
+            .own
+            .upgrade()
+            .filter(|_| operation.may_be_piggybacked() && may_carry())
+        else {
+            return Ok(None);
+        };
+        let operation = operation.clone();
+        // In a task, because a commit of the journal goes on when its caller gives up.
+        let committing = quorumfs_tasks::spawn(quorumfs_client::without_time_limit(async move {
+            filesystem.commit_with_piggyback(operation).await
+        }));
+        let committed = async { committing.await.unwrap_or(Err(FsError::Io)) };
+        self.within_call_time(interruptible(committed)).await
+    }
+
+    /// Returns the file and the last pack of the only entry, if that is the first content of a file with a write lease.
+    fn carrier(&self, journal: &Journal<OpenInode<C>>) -> Option<(OpenInode<C>, u64)> {
+        let (_, Entry::Content { file, last, .. }) = journal.entries.front()? else {
+            return None;
+        };
+        let may_carry = journal.entries.len() == 1
+            && journal.appending.is_empty()
+            && journal.sent <= journal.decided
+            && file.state.lock().is_unwritten()
+            && self.cluster.write_lease(file.inode).is_some();
+        may_carry.then(|| (file.clone(), *last))
+    }
+
+    async fn commit_with_piggyback(&self, operation: Operation) -> Result<Option<Outcome>, FsError> {
+        let Some(_turn) = self.commits.take_free_turn() else {
+            return Ok(None);
+        };
+        let ((file, last), through) = {
+            let journal = &mut self.leased.lock().journal;
+            let Some(carrier) = self.carrier(journal) else {
+                return Ok(None);
+            };
+            if matches!(operation, Operation::Rename { .. }) {
+                // The new name may lie where others look.
+                journal.expose_all();
+            }
+            (carrier, journal.last())
+        };
+        let Ok(lock) = file.commit_lock.try_lock() else {
+            return Ok(None);
+        };
+        let packs = {
+            let state = file.state.lock();
+            let packs = state.buffer.next_batch(last);
+            let is_whole = packs.last().is_some_and(|youngest| youngest.sequence == last);
+            if !is_whole || state.held_append.is_some() || !packs.iter().all(|pack| pack.is_inline()) {
+                return Ok(None);
+            }
+            packs
+        };
+        let first = Entries {
+            operations: vec![operation],
+            through,
+        };
+        let part = Part {
+            node: &file,
+            packs: &packs,
+        };
+        let sent = self.send_together(&[part], &first, &|_| {}).await;
+        drop(lock);
+        self.open.remove_if_idle(&file);
+        match sent {
+            Ok(mut outcome) => {
+                // The other results are those of the content.
+                outcome.results.truncate(1);
+                let result = outcome.results.first();
+                let is_made = matches!(
+                    result,
+                    Some(OperationResult::Entry { .. } | OperationResult::Renamed { .. })
+                );
+                Ok(is_made.then_some(outcome))
+            }
+            Err(error) if error.is_undecided() => Err(self.note_sent(through, error)),
+            // Both are sent separately, to find out which was refused.
+            Err(_) => Ok(None),
+        }
+    }
+}
