@@ -24,8 +24,8 @@ impl Command {
             .any(|(held, operation)| held.is_none() && operation.finds_by_name())
     }
 
-    /// Returns the inodes that the command refers to by number, or finds by a name that `lookup` resolves. The inodes below a removed
-    /// tree are not among them.
+    /// Returns the inodes that the command refers to by number, or finds by a name that `lookup` resolves, in ascending order. The inodes
+    /// below a removed tree are not among them.
     pub fn concerned_inodes(
         &self,
         mut lookup: impl FnMut(InodeNumber, &Name) -> Option<InodeNumber>,

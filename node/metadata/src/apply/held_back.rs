@@ -125,8 +125,11 @@ impl Transaction<'_> {
     }
 
     /// Whether the sender has lost the write leases of `tenure`.
-    pub(super) fn is_late(&self, tenure: Tenure) -> Result<bool, Failure> {
-        Ok(tenure != self.writer.layers.tenure(self.session()?)?)
+    pub(super) fn is_late(&mut self, tenure: Tenure) -> Result<bool, Failure> {
+        if self.tenure.is_none() {
+            self.tenure = Some(self.writer.layers.tenure(self.session()?)?);
+        }
+        Ok(self.tenure != Some(tenure))
     }
 
     /// Returns the inodes whose write leases a leader recalls for `command` in the present state.
@@ -154,7 +157,7 @@ impl Transaction<'_> {
         for (inode, loaded) in &self.inodes {
             assert!(
                 loaded.counted_before.is_none()
-                    || recalled.contains(inode)
+                    || recalled.binary_search(inode).is_ok()
                     || command.operations.iter().any(is_exempt),
                 "{command} uses inode {inode}, whose write lease is not recalled"
             );

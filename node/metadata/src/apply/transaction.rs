@@ -11,7 +11,7 @@ use std::fmt::Display;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{ChunkBody, NewChunk};
 use quorumfs_proto::command::{Operation, Target};
-use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
+use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames, Tenure};
 use quorumfs_proto::{
     Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, SessionId, Timestamp,
 };
@@ -114,6 +114,8 @@ pub(super) struct Transaction<'w> {
     pub(super) was_shown: bool,
     /// Whether the command's growth was granted with write leases, so that quotas do not reject it.
     pub(super) is_within_allowance: bool,
+    /// The present tenure of the session, once it has been read. Each deferred removal is compared with it.
+    pub(super) tenure: Option<Tenure>,
     /// How many more extents this command may free beyond those it overwrites.
     pub(super) extents_left: u32,
     /// How many more extents this command may overwrite.
@@ -191,6 +193,7 @@ impl<'w> Transaction<'w> {
             held_back: None,
             was_shown: false,
             is_within_allowance: false,
+            tenure: None,
             extents_left,
             replaced_left: usize::MAX,
             ancestors_left: u64::MAX,
