@@ -11,19 +11,34 @@ use crate::time::sleep_ms;
 /// Not every run has a program that works in bursts.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The time at which the latest burst ended on each machine.
-static ENDED: Mutex<BTreeMap<Machine, Duration>> = Mutex::new(BTreeMap::new());
+/// The machines on which a fault waits for a burst, each with the time until which it waits.
+static AWAITED: Mutex<BTreeMap<Machine, Duration>> = Mutex::new(BTreeMap::new());
+
+fn this_machine() -> Machine {
+    Machine::current().expect("programs are simulated")
+}
+
+fn is_awaited_on(machine: Machine) -> bool {
+    let now = elapsed();
+    AWAITED.lock().get(&machine).is_some_and(|until| now < *until)
+}
+
+/// Whether a fault waits for a burst on this machine, so that a large one is worth its cost.
+pub fn is_awaited() -> bool {
+    is_awaited_on(this_machine())
+}
 
 /// Records that a program on this machine has just finished a burst.
 pub fn note_end() {
-    let (machine, now) = (Machine::current().expect("programs are simulated"), elapsed());
-    ENDED.lock().insert(machine, now);
+    let machine = this_machine();
+    AWAITED.lock().remove(&machine);
 }
 
 /// Waits until the next burst on `machine` has ended, or for a few seconds.
 pub async fn wait_for_next(machine: Machine) {
-    let start = elapsed();
-    while ENDED.lock().get(&machine).is_none_or(|ended| *ended < start) && elapsed() < start + WAIT_MAX {
-        sleep_ms(10).await;
+    let until = elapsed() + WAIT_MAX;
+    AWAITED.lock().insert(machine, until);
+    while is_awaited_on(machine) {
+        sleep_ms(5).await;
     }
 }

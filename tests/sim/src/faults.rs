@@ -82,22 +82,32 @@ fn flip_bits(machine: Machine, part: &str, count: usize) {
 impl Faults<'_> {
     /// Returns when the fault has ended.
     pub async fn strike(&self, fault: Fault) {
+        let needs_leader = matches!(
+            fault,
+            Fault::MountDiesWithLeader | Fault::MountAwayAtFailover | Fault::QuorumAway
+        );
         let node = match self.nodes.leader().await {
-            Some((leader, _)) if fault == Fault::MountDiesWithLeader || random_bool(0.5) => leader,
+            Some((leader, _)) if needs_leader || random_bool(0.5) => leader,
             _ => one_of(&self.nodes.members()),
         };
-        let mount = one_of(&self.mounts.machines);
+        let mount = self.mounts.choose();
         let victim = match fault {
             Fault::MountCrash
             | Fault::MountAway
             | Fault::MountEvicted
             | Fault::MountLongAway
             | Fault::MountAwayForADay
-            | Fault::MountDiesWithLeader => {
+            | Fault::MountDiesWithLeader
+            | Fault::MountAwayAtFailover
+            | Fault::QuorumAway => {
                 if random_bool(0.75) {
                     bursts::wait_for_next(mount).await;
                 }
                 mount
+            }
+            Fault::FullDisks if random_bool(0.5) => {
+                bursts::wait_for_next(mount).await;
+                node.machine
             }
             Fault::ClockJump | Fault::OneWay | Fault::BadLinks | Fault::Busy if random_bool(0.4) => mount,
             _ => node.machine,
@@ -223,6 +233,18 @@ impl Faults<'_> {
                 victim.cut_power();
                 self.down(node, Machine::cut_power).await;
                 self.mounts.revive_all();
+            }
+            Fault::MountAwayAtFailover => {
+                let away = paused(victim, sleep_ms(random_range(3_000..LASTS_MS_MAX)));
+                tokio::join!(away, self.down(node, Machine::kill));
+            }
+            Fault::QuorumAway => {
+                let followers = members.iter().filter(|member| **member != node.machine);
+                futures::future::join_all(followers.map(|follower| paused(*follower, sleep_ms(17_000))))
+                    .await;
+                if random_bool(0.7) {
+                    paused(victim, sleep_ms(random_range(3_000..LASTS_MS_MAX))).await;
+                }
             }
             Fault::MountAway | Fault::MountEvicted | Fault::MountLongAway => {
                 let away = sleep_ms(match fault {

@@ -67,6 +67,16 @@ impl Mounts {
         }
     }
 
+    /// Chooses the victim of a fault, preferably a mount that defers changes.
+    pub fn choose(&self) -> Machine {
+        let (first, second) = (one_of(&self.machines), one_of(&self.machines));
+        if self.risk_of(first).defers() {
+            first
+        } else {
+            second
+        }
+    }
+
     /// Returns the risk of the latest mount process on `machine`.
     pub fn risk_of(&self, machine: Machine) -> &'static Risk {
         self.risks.lock()[&machine]
@@ -128,7 +138,7 @@ impl Mounts {
                 self.require_excuse(mount, program.as_ref(), program.step(mount).await);
                 sleep_up_to(pause_ms_max).await;
                 // Steps cost real time, and show little while a storm waits for its last fault to end.
-                if elapsed() > 2 * self.plan.length {
+                if elapsed() > 2 * self.plan.length && !crate::bursts::is_awaited() {
                     sleep_ms(2_000).await;
                 }
             }

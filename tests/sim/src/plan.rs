@@ -55,6 +55,10 @@ pub enum Fault {
     MountAwayForADay,
     /// A mount and the leader lose power at the same moment.
     MountDiesWithLeader,
+    /// A mount is stopped for up to 6 s, and the leader is killed at the same moment.
+    MountAwayAtFailover,
+    /// All followers are stopped for longer than the eviction time, and then perhaps a mount for up to 6 s.
+    QuorumAway,
     /// A node gets an empty disk.
     Wipe,
     /// Bits flip in the log, the metadata or the content of a node.
@@ -90,12 +94,14 @@ const ROUGH: [Fault; 12] = [
 ];
 /// A storm has at most one of these: together they would destroy a majority, or blind a judge.
 /// The numbers are weights.
-const GRAVE: [(Fault, u32); 9] = [
+const GRAVE: [(Fault, u32); 11] = [
     (Fault::BlackoutAtElection, 4),
     (Fault::MountEvicted, 12),
     (Fault::MountLongAway, 4),
     (Fault::MountAwayForADay, 1),
     (Fault::MountDiesWithLeader, 3),
+    (Fault::MountAwayAtFailover, 3),
+    (Fault::QuorumAway, 3),
     (Fault::Wipe, 4),
     (Fault::FlippedBits, 4),
     (Fault::RottenMajority, 4),
@@ -171,6 +177,20 @@ impl Plan {
             clock_rate: random_range(0.98..1.02),
             ..Hardware::default()
         }
+    }
+
+    /// Whether it has a fault that is aimed at the write-back queue of a mount, and lasts long enough to conflict with it.
+    pub fn endangers_queues(&self) -> bool {
+        matches!(
+            self.grave,
+            Some(
+                Fault::MountEvicted
+                    | Fault::MountLongAway
+                    | Fault::MountAwayForADay
+                    | Fault::MountAwayAtFailover
+                    | Fault::QuorumAway
+            )
+        )
     }
 
     pub fn has(&self, fault: Fault) -> bool {

@@ -65,10 +65,8 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
         // The end of a session matters most to locks.
         all.sort_by_key(|program| program.path() != counter::PATH);
     }
-    let evicts =
-        [Fault::MountEvicted, Fault::MountLongAway, Fault::MountAwayForADay].map(|fault| plan.has(fault));
-    if rand::random_bool(if evicts.contains(&true) { 0.6 } else { 0.15 }) {
-        // An eviction matters most to moves.
+    if rand::random_bool(if plan.endangers_queues() { 0.6 } else { 0.15 }) {
+        // The fate of a queue matters most to moves.
         all.sort_by_key(|program| program.path() != moves::PATH);
     }
     all.truncate(count);

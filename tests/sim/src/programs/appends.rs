@@ -113,7 +113,10 @@ impl Appends {
         };
         let lengths = Vec::from_iter((0..random_range(1..=4)).map(|_| random_range(20..300)));
         self.append(mount, &path, lengths).await?;
-        bursts::note_end();
+        // Appends are frequent, and would leave few faults for the bursts of other programs.
+        if random_bool(0.5) {
+            bursts::note_end();
+        }
         Ok(())
     }
 

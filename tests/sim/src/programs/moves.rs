@@ -4,11 +4,12 @@
 //! without `fsync`, and never returns to the directory. Later one other mount, the *rival*, may do conflicting work there, preferably
 //! while the owner is away. Since the rival starts after the burst has returned, the burst never removes the rival's data deliberately.
 
+use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_proto::{FsError, InodeNumber};
 use rand::{random_bool, random_range};
 
-use super::survivors::Survivors;
+use super::survivors::{Survivors, values_in_trees};
 use super::{Program, Work};
 use crate::bursts;
 use crate::content::{some_length, unique};
@@ -17,6 +18,8 @@ use crate::plan::one_of;
 use crate::risk::Receipt;
 
 pub const PATH: &str = "/moves";
+/// Maximum number of jobs that an owner runs, or that a rival conflicts with, in one step.
+const JOBS_TOGETHER_MAX: usize = 4;
 
 /// The burst of a job. `file` is its first source file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +83,8 @@ pub struct Moves {
     /// Jobs whose burst has returned and that have had no rival, oldest first.
     finished: Mutex<Vec<(Job, Receipt)>>,
     survivors: Survivors,
+    /// The directory and the sources of each job that copies. A source must stay unless its copy has taken its place.
+    copied: Mutex<Vec<(String, Vec<u32>)>>,
 }
 
 async fn mkdir_p(mount: &Mount, path: &str) -> Outcome {
@@ -148,7 +153,14 @@ impl Moves {
                 for (index, value) in job.sources.iter().enumerate() {
                     self.survivors.moving(&job.source(index), &[*value]);
                 }
+                self.copied
+                    .lock()
+                    .push((job.directory.clone(), job.sources.clone()));
                 mkdir_p(mount, &job.path("out")).await?;
+                // Unlike a copy, this file has no source that could stand in for it. It is small, so that it starts no commit.
+                mount.create(&job.path("out/log"), new, 100).await?;
+                self.survivors
+                    .closed(&job.path("out/log"), new, mount.risk.receipt());
                 for (index, value) in job.sources.clone().into_iter().enumerate() {
                     let (source, copy) = (job.source(index), job.path(&format!("out/{index}")));
                     mount.create(&copy, value, job.length).await?;
@@ -210,31 +222,45 @@ impl Moves {
         Ok(())
     }
 
-    async fn own_a_job(&self, mount: &Mount) -> Outcome {
-        let written = self.write_sources(mount).await;
-        // Nothing conflicts with new files in a new directory, so not even an eviction may fail them.
-        assert!(
-            !matches!(written, Err(FsError::Io | FsError::Stale)) || mount.risk.was_away_for_a_day(),
-            "P6: an unrelated new file in {PATH} got {:?}",
-            written.err()
-        );
-        let mut job = written?;
-        self.run_burst(mount, &mut job).await?;
-        self.finished.lock().push((job, mount.risk.receipt()));
+    /// Prepares `count` jobs, and then runs all their bursts, so that they share one queue.
+    async fn own_jobs(&self, mount: &Mount, count: usize) -> Outcome {
+        let mut jobs = Vec::new();
+        for _ in 0..count {
+            let written = self.write_sources(mount).await;
+            // Nothing conflicts with new files in a new directory, so not even an eviction may fail them.
+            assert!(
+                !matches!(written, Err(FsError::Io | FsError::Stale)) || mount.risk.was_away_for_a_day(),
+                "P6: an unrelated new file in {PATH} got {:?}",
+                written.err()
+            );
+            jobs.push(written?);
+        }
+        // A link is not deferred, and would commit the bursts before it.
+        jobs.sort_by_key(|job| job.burst != Burst::LinkThenUnlink);
+        let mut finished = Vec::new();
+        for mut job in jobs {
+            self.run_burst(mount, &mut job).await?;
+            finished.push((job, mount.risk.receipt()));
+        }
+        self.finished.lock().extend(finished);
         bursts::note_end();
         Ok(())
     }
 
-    /// Takes the latest job of a mount that is away, and now and then that of any other mount.
-    fn take_job_of_another(&self, mount: &Mount) -> Option<(Job, Receipt)> {
-        let (mut finished, takes_any) = (self.finished.lock(), random_bool(0.25));
-        let latest = |must_be_away: bool| {
-            finished.iter().rposition(|(_, burst)| {
+    /// Takes the latest jobs of mounts that are away, or now and then one of any other mount.
+    fn take_jobs_of_others(&self, mount: &Mount) -> Vec<(Job, Receipt)> {
+        let mut finished = self.finished.lock();
+        let mut take_latest = |must_be_away: bool| {
+            let index = finished.iter().rposition(|(_, burst)| {
                 !std::ptr::eq(burst.risk, mount.risk) && (burst.risk.is_away() || !must_be_away)
-            })
+            });
+            Some(finished.remove(index?))
         };
-        let index = latest(true).or_else(|| latest(false).filter(|_| takes_any))?;
-        Some(finished.remove(index))
+        let mut jobs = Vec::from_iter((0..JOBS_TOGETHER_MAX).map_while(|_| take_latest(true)));
+        if jobs.is_empty() && random_bool(0.25) {
+            jobs.extend(take_latest(false));
+        }
+        jobs
     }
 
     /// Creates a file that must survive, with or without `fsync`.
@@ -357,15 +383,31 @@ impl Program for Moves {
     }
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
-        match self.take_job_of_another(mount) {
-            Some((job, burst)) => Box::pin(self.be_rival(mount, job, burst)),
-            None => Box::pin(self.own_a_job(mount)),
+        if bursts::is_awaited() {
+            return Box::pin(self.own_jobs(mount, random_range(1..=JOBS_TOGETHER_MAX)));
         }
+        let jobs = self.take_jobs_of_others(mount);
+        if jobs.is_empty() {
+            return Box::pin(self.own_jobs(mount, 1));
+        }
+        // All at once, because each may wait until the eviction, and the owner returns soon after that.
+        let rivals = jobs
+            .into_iter()
+            .map(|(job, burst)| self.be_rival(mount, job, burst));
+        Box::pin(async { join_all(rivals).await.into_iter().collect() })
     }
 
     fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             self.survivors.check(mount, PATH).await?;
+            let copied = std::mem::take(&mut *self.copied.lock());
+            for (directory, sources) in copied {
+                let found = values_in_trees(mount, vec![directory.clone()]).await?;
+                assert!(
+                    sources.iter().all(|value| found.contains(value)),
+                    "P1: a source in {directory} was removed although its copy was rejected"
+                );
+            }
             let without_rival = std::mem::take(&mut *self.finished.lock());
             for (job, burst) in without_rival {
                 for expected in &job.expected {

@@ -36,6 +36,8 @@ struct Write {
     began: Duration,
     /// Set if the write has returned without an `fsync`.
     unsynced: Option<Receipt>,
+    /// Whether its `close` has failed. Its bytes may still wait on its mount, where other mounts need not see them.
+    is_unclosed: bool,
 }
 
 /// A call that has written or read `value`.
@@ -59,6 +61,7 @@ impl Calls {
             mount,
             began: elapsed(),
             unsynced: None,
+            is_unclosed: false,
         };
         self.history.begin_write(value, write.began);
         self.writes.insert(value, write);
@@ -79,7 +82,8 @@ impl Calls {
         }
         for call in &self.returned {
             let is_void = self.writes.get(&call.value).is_some_and(|write| {
-                write.mount == call.mount && write.unsynced.is_some_and(|receipt| !receipt.is_binding())
+                write.mount == call.mount
+                    && (write.is_unclosed || write.unsynced.is_some_and(|receipt| !receipt.is_binding()))
             });
             if !is_void {
                 self.history.returned(call.value, call.began, call.returned)?;
@@ -130,12 +134,16 @@ impl Register {
         match self.held {
             Held::AsOwner => mount.chown(path, value).await?,
             Held::InPlace => {
-                mount
+                let closed = mount
                     .with_file(path, libc::O_WRONLY, async |file| {
                         file.write(value, self.length).await?;
                         if syncs { file.fsync().await } else { Ok(()) }
                     })
-                    .await?
+                    .await;
+                if let Some(write) = self.calls.lock().writes.get_mut(&value) {
+                    write.is_unclosed = closed.is_err() && !mount.is_strict();
+                }
+                closed?
             }
             Held::ByName => {
                 let new = format!("{path}.{value}");

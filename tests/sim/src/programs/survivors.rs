@@ -13,7 +13,12 @@ const RECOVERED: &str = "/quorumfs-recovered";
 
 /// Returns the values in all files below `directory` and below the recovery directory.
 pub async fn values_below(mount: &Mount, directory: &str) -> Outcome<BTreeSet<u32>> {
-    let (mut values, mut pending) = (BTreeSet::new(), vec![directory.to_owned(), RECOVERED.to_owned()]);
+    values_in_trees(mount, vec![directory.to_owned(), RECOVERED.to_owned()]).await
+}
+
+/// Returns the values in all files below the directories `pending`.
+pub async fn values_in_trees(mount: &Mount, mut pending: Vec<String>) -> Outcome<BTreeSet<u32>> {
+    let mut values = BTreeSet::new();
     while let Some(path) = pending.pop() {
         match mount.stat(&path, |found| found.kind).await {
             Ok(FileKind::Directory) => {
