@@ -20,7 +20,7 @@ pub struct SlowLink {
 
 #[derive(Debug)]
 struct Uplink {
-    bits_per_second: u64,
+    bits_per_second: AtomicU64,
     /// When the packets accepted so far have been transmitted.
     idle_at: Mutex<Instant>,
     sent_bytes: AtomicU64,
@@ -32,7 +32,7 @@ impl SlowLink {
         let (address, target) = (sandbox.address(), target.to_string());
         let listener = TcpListener::bind(&address).expect("listen on a port of the sandbox");
         let uplink = Arc::new(Uplink {
-            bits_per_second,
+            bits_per_second: AtomicU64::new(bits_per_second),
             idle_at: Mutex::new(Instant::now()),
             sent_bytes: AtomicU64::new(0),
         });
@@ -51,6 +51,13 @@ impl SlowLink {
         &self.address
     }
 
+    /// Changes the bandwidth.
+    pub fn set_bits_per_second(&self, bits_per_second: u64) {
+        self.uplink
+            .bits_per_second
+            .store(bits_per_second, Ordering::Relaxed);
+    }
+
     /// The number of bytes that have passed the uplink.
     pub fn sent_bytes(&self) -> u64 {
         self.uplink.sent_bytes.load(Ordering::Relaxed)
@@ -60,7 +67,8 @@ impl SlowLink {
 impl Uplink {
     /// Waits until `bytes` more have been transmitted.
     fn transmit(&self, bytes: usize) {
-        let time = Duration::from_secs_f64(8.0 * bytes as f64 / self.bits_per_second as f64);
+        let time =
+            Duration::from_secs_f64(8.0 * bytes as f64 / self.bits_per_second.load(Ordering::Relaxed) as f64);
         let done = {
             let mut idle_at = self.idle_at.lock().expect("no panic under the lock");
             *idle_at = Instant::now().max(*idle_at) + time;

@@ -12,9 +12,9 @@ use quorumfs_tests::{Cluster, Sandbox, Stopwatch};
 
 #[test]
 fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
-    /// Whether the followers are restarted instead of paused, and for how many seconds. The first outage is longer than a read
-    /// lease, and the second is longer than the eviction time.
-    const OUTAGES: [(bool, u64); 2] = [(true, 3), (false, 16)];
+    /// Whether the followers are restarted instead of paused, for how many seconds, and whether the holder is paused meanwhile too.
+    /// The first outage is longer than a read lease, and the others are longer than the eviction time.
+    const OUTAGES: [(bool, u64, bool); 3] = [(true, 3, false), (false, 16, false), (false, 16, true)];
     /// The holder resumes this long after the quorum, so that it cannot win by being faster than the other mount. It is more than
     /// the 2 s after which a holder is evicted whose process has ended.
     const HEAD_START: Duration = Duration::from_secs(6);
@@ -23,7 +23,7 @@ fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
     let cluster = Cluster::start_for_faults(&sandbox);
     let (holder, other) = (cluster.mount_by_default(), cluster.mount_by_default());
     let content = vec![b'x'; 20_000];
-    for (round, (restarts, seconds)) in OUTAGES.into_iter().enumerate() {
+    for (round, (restarts, seconds, pauses_holder)) in OUTAGES.into_iter().enumerate() {
         cluster.wait_ready();
         let followers = cluster.followers();
         let (here, there) = (holder.path(round.to_string()), other.path(round.to_string()));
@@ -34,6 +34,9 @@ fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
             write_closed(&here.join(number.to_string()), &content).expect("write");
         }
         posix::close(File::create_new(here.join("lock")).expect("create")).expect("close");
+        if pauses_holder {
+            holder.signal(Signal::SIGSTOP);
+        }
         for slot in &followers {
             if restarts {
                 cluster.kill(*slot);

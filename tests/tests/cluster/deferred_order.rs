@@ -32,6 +32,10 @@ fn close_files_behind_uplink(megabits_per_second: u64) {
     for (number, content) in files.iter().enumerate() {
         write_closed(&slow.path(format!("out/{number}")), content).expect("write");
     }
+    assert!(
+        link.sent_bytes() >= (files.len() * FILE_BYTES / 2) as u64,
+        "the queue holds more than the link carries in three seconds"
+    );
     let listed = fs::read_dir(other.path("out")).expect("list").count();
     assert_eq!(listed, files.len() + 1, "closed files are missing");
     for (number, content) in files.iter().enumerate().rev() {
@@ -53,6 +57,38 @@ fn p5_files_closed_behind_an_uplink_of_2_mbit_are_found_by_other_mounts() {
 #[test]
 fn p5_files_closed_behind_an_uplink_of_10_mbit_are_found_by_other_mounts() {
     close_files_behind_uplink(10);
+}
+
+#[test]
+fn p5_a_mount_whose_link_gets_slow_is_waited_for_beyond_the_eviction_time() {
+    // The slow link needs 20 s for these files.
+    const FILES: usize = 100;
+    const FILE_BYTES: usize = 50_000;
+    let sandbox = Sandbox::light("deferred-slower");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    assert!(
+        cluster
+            .quorumfs(&[1], &["durability", "--eviction-time", "10"])
+            .status
+            .success()
+    );
+    let link = SlowLink::start(&sandbox, cluster.grpc_address(1), u64::MAX);
+    let slow = Mount::start(&sandbox, link.address(), MountOptions::by_default());
+    let other = cluster.mount_by_default();
+    let mut random = Random::announced();
+    // The mount measures the fast link, and lets its queue grow.
+    for _ in 0..8 {
+        write_synced(&slow.path("large"), &random.bytes(2 << 20)).expect("write");
+    }
+    fs::create_dir(slow.path("out")).expect("mkdir");
+    link.set_bits_per_second(2_000_000);
+    let content = random.bytes(FILE_BYTES);
+    for number in 0..FILES {
+        write_closed(&slow.path(format!("out/{number}")), &content).expect("write");
+    }
+    assert_eq!(fs::read_dir(other.path("out")).expect("list").count(), FILES);
+    assert!(fs::read(other.path(format!("out/{}", FILES - 1))).expect("read") == content);
+    assert!(!cluster.any_log_says("evicted a mount"));
 }
 
 #[test]

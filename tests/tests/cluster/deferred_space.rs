@@ -101,6 +101,32 @@ fn p1_no_source_is_removed_without_its_copy_when_one_node_is_full_and_another_di
 }
 
 #[test]
+fn nothing_is_deferred_without_room_for_the_queues() {
+    const DIRECTORIES: u64 = 100;
+    /// Enough for ordinary changes, and less than the nodes keep free for the queues.
+    const LEFT_BYTES: u64 = 88 << 20;
+    let sandbox = Sandbox::heavy("deferred-space-reserve");
+    let disk = sandbox.small_disk("disk", 600);
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .data_folder(1, disk.join("data"))
+        .start();
+    let mount = cluster.mount_by_default();
+    fill(&disk.join("foreign"), LEFT_BYTES);
+    wait_for("the node has noticed the full disk", HANG, || {
+        let space = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
+        space.blocks_available() * space.fragment_size() <= LEFT_BYTES
+    });
+    let entries = || cluster.status(1).expect("status").wal.entries_flushed;
+    let before = entries();
+    for number in 0..DIRECTORIES {
+        fs::create_dir(mount.path(number.to_string())).expect("mkdir");
+    }
+    let logged = entries() - before;
+    assert!(logged >= DIRECTORIES, "{DIRECTORIES} calls took {logged} entries");
+}
+
+#[test]
 fn a_program_that_only_writes_gets_enospc_from_write() {
     const DISK_MEBIBYTES: u64 = 300;
     let sandbox = Sandbox::heavy("deferred-space-write");

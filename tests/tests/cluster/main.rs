@@ -11,6 +11,7 @@ mod clocks;
 mod conformance;
 mod costs;
 mod deferred_failover;
+mod deferred_leases;
 mod deferred_order;
 mod deferred_pauses;
 mod deferred_space;
