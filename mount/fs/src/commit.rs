@@ -324,9 +324,10 @@ impl<C: Cluster> Filesystem<C> {
 }
 
 /// Runs `committing` in a task, without a time limit: whoever waits may give up, but what programs have seen is committed.
-pub fn spawn_commit<F>(committing: F) -> impl Future<Output = Result<(), FsError>> + Unpin + use<F>
+pub fn spawn_commit<T, F>(committing: F) -> impl Future<Output = Result<T, FsError>> + Unpin + use<T, F>
 where
-    F: Future<Output = Result<(), FsError>> + Send + 'static,
+    T: Send + 'static,
+    F: Future<Output = Result<T, FsError>> + Send + 'static,
 {
     quorumfs_tasks::spawn(without_time_limit(committing)).map(|ended| ended.unwrap_or(Err(FsError::Io)))
 }

@@ -357,15 +357,13 @@ impl<C: Cluster> Filesystem<C> {
         then: &[Operation],
         hold_back: fn(&Self, &Operation) -> Option<Outcome>,
     ) -> Result<Outcome, FsError> {
-        if then.is_empty()
-            && let Some(outcome) = hold_back(self, &operation)
-        {
-            return Ok(outcome);
-        }
-        if then.is_empty()
-            && let Some(outcome) = Box::pin(self.piggyback(&operation)).await?
-        {
-            return Ok(outcome);
+        if then.is_empty() {
+            if let Some(outcome) = hold_back(self, &operation) {
+                return Ok(outcome);
+            }
+            if let Some(outcome) = Box::pin(self.piggyback(&operation)).await? {
+                return Ok(outcome);
+            }
         }
         let mut command = Command::single(operation);
         command.operations.extend_from_slice(then);

@@ -9,6 +9,7 @@
 use quorumfs_proto::{FsError, Operation, OperationResult, Outcome};
 
 use super::{Entries, Entry, Journal};
+use crate::commit::spawn_commit;
 use crate::interrupt::interruptible;
 use crate::send::Part;
 use crate::{Cluster, Filesystem, OpenInode};
@@ -28,11 +29,7 @@ impl<C: Cluster> Filesystem<C> {
             return Ok(None);
         };
         let operation = operation.clone();
-        // In a task, because a commit of the journal goes on when its caller gives up.
-        let committing = quorumfs_tasks::spawn(quorumfs_client::without_time_limit(async move {
-            filesystem.commit_with_piggyback(operation).await
-        }));
-        let committed = async { committing.await.unwrap_or(Err(FsError::Io)) };
+        let committed = spawn_commit(async move { filesystem.commit_with_piggyback(operation).await });
         self.within_call_time(interruptible(committed)).await
     }
 
