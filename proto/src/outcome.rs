@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::attributes::Attributes;
+use crate::attributes::{Attributes, FileKind};
 use crate::ids::InodeNumber;
 use crate::lock::LockResult;
 use crate::snapshot::{Snapshot, SnapshotId};
@@ -32,6 +32,19 @@ impl Outcome {
     /// Returns the attributes of `inode` after the command, if the command changed it.
     pub fn attributes_of(&self, inode: InodeNumber) -> Option<&Attributes> {
         self.touched.iter().find(|attributes| attributes.inode == inode)
+    }
+
+    /// Returns the directories that the command has created and that still exist after it.
+    pub fn created_directories(&self) -> impl Iterator<Item = InodeNumber> {
+        let is_created = |&inode: &InodeNumber| {
+            self.results
+                .contains(&OperationResult::Entry { inode, created: true })
+        };
+        let directories = self
+            .touched
+            .iter()
+            .filter(|touched| touched.kind == FileKind::Directory);
+        directories.map(|directory| directory.inode).filter(is_created)
     }
 }
 

@@ -240,17 +240,8 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Whether a command has created a directory on which this session has no write lease.
     fn has_unleased_directory(&self, outcome: &Outcome) -> bool {
-        let mut directories = outcome
-            .touched
-            .iter()
-            .filter(|touched| touched.kind == FileKind::Directory);
-        directories.any(|directory| {
-            let creation = OperationResult::Entry {
-                inode: directory.inode,
-                created: true,
-            };
-            outcome.results.contains(&creation) && self.cluster.write_lease(directory.inode).is_none()
-        })
+        let mut created = outcome.created_directories();
+        created.any(|directory| self.cluster.write_lease(directory).is_none())
     }
 
     /// Keeps the attributes of a file that a command has created in a directory without a lease, if it got a write lease on the file.

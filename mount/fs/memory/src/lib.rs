@@ -26,8 +26,8 @@ use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::query::{Answer, Space};
 use quorumfs_proto::{
-    ChunkBody, ChunkId, Command, FileKind, FsError, InodeNumber, Lane, NewChunk, Operation, OperationResult,
-    Outcome, Query, RequestId, SessionId, Sha256, Timestamp,
+    ChunkBody, ChunkId, Command, FsError, InodeNumber, Lane, NewChunk, Operation, Outcome, Query, RequestId,
+    SessionId, Sha256, Timestamp,
 };
 
 /// The number of every session's lease, which never lapses.
@@ -449,14 +449,7 @@ impl Cluster for Connection {
         let (as_of, shown) = (outcome.index, ShownInodes::by_outcome(outcome));
         let covers = leases.cover(self.session(), &shown, as_of).await;
         if covers {
-            let created = outcome.touched.iter().filter(|touched| {
-                let (inode, created) = (touched.inode, true);
-                touched.kind == FileKind::Directory
-                    && outcome
-                        .results
-                        .contains(&OperationResult::Entry { inode, created })
-            });
-            for inode in wanted.existing().chain(created.map(|created| created.inode)) {
+            for inode in wanted.existing().chain(outcome.created_directories()) {
                 self.grant_write(inode, as_of);
             }
         }
