@@ -19,7 +19,7 @@ use quorumfs_proto::limits::WRITE_LEASES_MAX;
 use quorumfs_proto::{InodeNumber, SessionId};
 use smallvec::SmallVec;
 
-use super::{Grant, LeaseTable, OpenRecall, QuotaRoom, is_valid};
+use super::{LeaseTable, OpenRecall, QuotaRoom, is_valid};
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 
@@ -151,15 +151,18 @@ impl LeaseTable {
 
     /// Whether `session` has a read lease on `inode`.
     pub fn is_leased_by(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
-        let mut grants = self.grants.get(&inode).into_iter().flatten();
-        grants.any(|grant| grant.session == session && is_valid(&self.sessions, grant, now))
+        self.readers(inode, now).any(|reader| reader == session)
     }
 
     fn is_leased_by_others(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
-        let is_other = |grant: &Grant| grant.session != session && is_valid(&self.sessions, grant, now);
-        self.grants
-            .get(&inode)
-            .is_some_and(|grants| grants.iter().any(is_other))
+        self.readers(inode, now).any(|reader| reader != session)
+    }
+
+    /// Returns the sessions that have a valid read lease on `inode`.
+    fn readers(&self, inode: InodeNumber, now: Time) -> impl Iterator<Item = SessionId> {
+        let grants = self.grants.get(&inode).into_iter().flatten();
+        let valid = grants.filter(move |grant| is_valid(&self.sessions, grant, now));
+        valid.map(|grant| grant.session)
     }
 
     /// Grants `session` a write lease on `inode`, whose state at the index `as_of` it gets together with a read lease.
