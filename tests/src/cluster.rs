@@ -272,6 +272,12 @@ impl<'a> Cluster<'a> {
             .map_err(|e| format!("/status of node {slot}: {e} in: {}", reply.text()))
     }
 
+    /// The number of log entries that one node has flushed since it started.
+    #[track_caller]
+    pub fn entries_flushed(&self, slot: usize) -> u64 {
+        self.status(slot).expect("status").wal.entries_flushed
+    }
+
     /// `GET /recovery/status` of one node.
     pub fn recovery_status(&self, slot: usize) -> Result<RecoveryStatus, String> {
         let reply = self.http(slot).try_get("/recovery/status")?;

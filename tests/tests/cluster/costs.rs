@@ -40,7 +40,7 @@ fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
     let cluster = Cluster::start(&sandbox);
     let mount = cluster.mount();
     let leader = cluster.leader();
-    let entries = || cluster.status(leader).expect("status").wal.entries_flushed;
+    let entries = || cluster.entries_flushed(leader);
     let mut least_waits = f64::INFINITY;
     for round in 0..ROUNDS {
         let folder = mount.path(format!("round-{round}"));
@@ -75,13 +75,7 @@ fn a_new_file_in_a_shared_directory_takes_one_entry() {
     let cluster = Cluster::start(&sandbox);
     let mounts = [cluster.mount_by_default(), cluster.mount_by_default()];
     fs::create_dir(mounts[0].path("shared")).expect("mkdir");
-    let entries = || {
-        cluster
-            .status(cluster.leader())
-            .expect("status")
-            .wal
-            .entries_flushed
-    };
+    let entries = || cluster.entries_flushed(cluster.leader());
     let (before, start) = (entries(), Instant::now());
     for number in 0..FILES {
         let path = mounts[number as usize % 2].path(format!("shared/{number}"));
@@ -110,13 +104,7 @@ fn the_removal_of_a_tree_takes_fewer_entries_than_it_has_branches() {
     mount.unmount();
     // A new mount has no leases yet.
     let mount = cluster.mount_by_default();
-    let entries = || {
-        cluster
-            .status(cluster.leader())
-            .expect("status")
-            .wal
-            .entries_flushed
-    };
+    let entries = || cluster.entries_flushed(cluster.leader());
     let (before, start) = (entries(), Instant::now());
     fs::remove_dir_all(mount.path("tree")).expect("remove");
     let logged = entries() - before;

@@ -117,12 +117,11 @@ fn nothing_is_deferred_without_room_for_the_queues() {
         let space = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
         space.blocks_available() * space.fragment_size() <= LEFT_BYTES
     });
-    let entries = || cluster.status(1).expect("status").wal.entries_flushed;
-    let before = entries();
+    let before = cluster.entries_flushed(1);
     for number in 0..DIRECTORIES {
         fs::create_dir(mount.path(number.to_string())).expect("mkdir");
     }
-    let logged = entries() - before;
+    let logged = cluster.entries_flushed(1) - before;
     assert!(logged >= DIRECTORIES, "{DIRECTORIES} calls took {logged} entries");
 }
 
@@ -155,7 +154,7 @@ fn a_quota_holds_for_a_directory_that_was_just_moved_below_it() {
     write_synced(&mount.path("work/large"), &vec![1; 2 << 20]).expect("write");
     fs::create_dir(mount.path("work/moved")).expect("mkdir");
     sync_directory(&mount.path("work")).expect("fsync");
-    // Listing gets the mount write leases on both directories while no quota is above them.
+    // The mount has just created both directories, so it got their write leases while no quota was above them.
     for (name, entries) in [("work", 2), ("work/moved", 0)] {
         assert_eq!(fs::read_dir(mount.path(name)).expect("list").count(), entries);
     }
