@@ -176,6 +176,14 @@ impl Mount {
         .await
     }
 
+    /// Creates the directory `path` unless the name exists. Its parent must exist.
+    pub async fn mkdir_if_missing(&self, path: &str) -> Outcome {
+        match self.mkdir(path).await {
+            Err(FsError::Exists) => Ok(()),
+            made => made,
+        }
+    }
+
     /// Removes a file or an empty directory.
     pub async fn remove(&self, path: &str) -> Outcome {
         self.at("remove", path, async |parent, name| {

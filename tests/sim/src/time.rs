@@ -18,6 +18,14 @@ pub async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
+/// Waits until the next multiple of `round_ms`, so that all mounts act at the same moment. Returns the number of that round.
+pub async fn next_round(round_ms: u64) -> u64 {
+    let now_ms = elapsed().as_millis() as u64;
+    let round = now_ms / round_ms + 1;
+    sleep_ms(round * round_ms - now_ms).await;
+    round
+}
+
 /// Returns a time of up to `ms_max`; short ones are more likely.
 pub fn some_time(ms_max: u64) -> Duration {
     Duration::from_millis(ms_max).mul_f64(rand::random::<f64>().powi(2))

@@ -83,11 +83,10 @@ impl Diaries {
     }
 
     async fn begin(&self, mount: &Mount) -> Outcome {
-        match mount.mkdir(&format!("{PATH}/{}", mount.number)).await {
-            // An earlier attempt failed in its `fsync`.
-            Err(FsError::Exists) => {}
-            made => made?,
-        }
+        // The directory exists if an earlier attempt failed in its `fsync`.
+        mount
+            .mkdir_if_missing(&format!("{PATH}/{}", mount.number))
+            .await?;
         self.sync(mount).await?;
         self.by_mount.lock().insert(
             mount.number,

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
-use quorumfs_machines::elapsed;
 use quorumfs_proto::FsError;
 
 use super::survivors::Survivors;
@@ -11,7 +10,7 @@ use super::{Program, Work};
 use crate::bursts;
 use crate::content::unique;
 use crate::files::{Mount, Outcome};
-use crate::time::{sleep_ms, sleep_up_to};
+use crate::time::{next_round, sleep_up_to};
 
 const PATH: &str = "/links";
 const ROUND_MS: u64 = 500;
@@ -28,10 +27,7 @@ pub struct Links {
 impl Links {
     async fn link(&self, mount: &Mount, source: &str) -> Outcome {
         let (value, directory) = (unique(), format!("{PATH}/{}", mount.number));
-        match mount.mkdir(&directory).await {
-            Err(FsError::Exists) => {}
-            made => made?,
-        }
+        mount.mkdir_if_missing(&directory).await?;
         let link = format!("{directory}/{value}");
         mount.create(source, value, LENGTH_BYTES).await?;
         let inode = mount.stat(source, |file| file.inode).await?;
@@ -68,9 +64,7 @@ impl Program for Links {
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            let now_ms = elapsed().as_millis() as u64;
-            let round = now_ms / ROUND_MS + 1;
-            sleep_ms(round * ROUND_MS - now_ms).await;
+            let round = next_round(ROUND_MS).await;
             let source = format!("{PATH}/source-{round}");
             let is_linker = self.rounds.lock().insert(round);
             if !is_linker {

@@ -87,13 +87,6 @@ pub struct Moves {
     copied: Mutex<Vec<(String, Vec<u32>)>>,
 }
 
-async fn mkdir_p(mount: &Mount, path: &str) -> Outcome {
-    match mount.mkdir(path).await {
-        Err(FsError::Exists) => Ok(()),
-        made => made,
-    }
-}
-
 async fn create_and_sync(mount: &Mount, path: &str, value: u32, length: usize) -> Outcome {
     mount
         .with_file(path, libc::O_WRONLY | libc::O_EXCL, async |file| {
@@ -156,7 +149,7 @@ impl Moves {
                 self.copied
                     .lock()
                     .push((job.directory.clone(), job.sources.clone()));
-                mkdir_p(mount, &job.path("out")).await?;
+                mount.mkdir_if_missing(&job.path("out")).await?;
                 // Unlike a copy, this file has no source that could stand in for it. It is small, so that it starts no commit.
                 mount.create(&job.path("out/log"), new, 100).await?;
                 self.survivors
@@ -311,7 +304,7 @@ impl Moves {
         let (file, old) = (job.source(0), job.sources[0]);
         match job.burst {
             Burst::CopyThenUnlink | Burst::Rmdir => {
-                mkdir_p(mount, &job.path("out")).await?;
+                mount.mkdir_if_missing(&job.path("out")).await?;
                 self.add_file(mount, &job.path("out/rival"), job.length).await?;
                 if job.burst == Burst::CopyThenUnlink && random_bool(0.5) {
                     self.take_name(mount, &job.path("out/0"), job, burst).await?;

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use quorumfs_machines::elapsed;
 use quorumfs_proto::FsError;
 
 use super::{Program, Work};
 use crate::files::Mount;
 use crate::risk::Receipt;
-use crate::time::sleep_ms;
+use crate::time::next_round;
 
 const PATH: &str = "/races";
 const ROUND_MS: u64 = 300;
@@ -49,9 +48,7 @@ impl Program for Races {
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            let now_ms = elapsed().as_millis() as u64;
-            let number = now_ms / ROUND_MS + 1;
-            sleep_ms(number * ROUND_MS - now_ms).await;
+            let number = next_round(ROUND_MS).await;
             self.rounds
                 .lock()
                 .entry(number)
