@@ -59,7 +59,7 @@ async fn p5_each_mount_sees_what_the_other_has_closed() {
 
 #[tokio::test]
 async fn p5_the_close_of_a_new_file_waits_once_others_may_know_it() {
-    for way in ["none", "lookup", "link", "rename", "lapse"] {
+    for way in ["none", "lookup", "link", "rename", "eviction"] {
         let (cluster, one, other) = two_mounts();
         let directory = directory_of(&one, "d").await;
         other.lookup(ROOT, b"shared").await.unwrap_err();
@@ -72,7 +72,7 @@ async fn p5_the_close_of_a_new_file_waits_once_others_may_know_it() {
                 let moved = one.rename(directory, b"new", ROOT, b"shared", RenameMode::Replace);
                 moved.await.unwrap();
             }
-            "lapse" => cluster.evict(1).await,
+            "eviction" => cluster.evict(1).await,
             _ => {}
         }
         one.attributes(file, None).await.unwrap();
