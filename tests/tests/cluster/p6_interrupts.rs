@@ -261,6 +261,10 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     stop_quorum(&cluster);
     fs::write(sandbox.path("gate.go"), "").expect("open the gate");
     writing.wait_blocked();
+    // While a mount's lease is fresh, the leader answers its queries without a quorum, and `cat` would succeed.
+    wait_for("the leases have expired", HANG, || {
+        forced.log().contains("calls wait")
+    });
     // Not begun in the folder: who starts a program waits until it is there.
     let read = format!("exec cat '{}'", forced.path("file").display());
     let reading = Program::start("cat", &sandbox.path(""), &read);
