@@ -29,6 +29,15 @@ impl Outcome {
         changed.into_iter().flatten().map(SnapshotId::leased_as)
     }
 
+    /// Whether the leader has kept the piggybacked operation of the command, which must have had one
+    /// ([`crate::Command::has_piggyback`]). Otherwise the first result is that of the content.
+    pub fn has_piggyback(&self) -> bool {
+        matches!(
+            self.results.first(),
+            Some(OperationResult::Entry { .. } | OperationResult::Renamed { .. })
+        )
+    }
+
     /// Returns the attributes of `inode` after the command, if the command changed it.
     pub fn attributes_of(&self, inode: InodeNumber) -> Option<&Attributes> {
         self.touched.iter().find(|attributes| attributes.inode == inode)

@@ -177,3 +177,27 @@ fn a_quota_holds_for_a_directory_that_was_just_moved_below_it() {
     );
     assert!(other.path("work/large").is_file());
 }
+
+#[test]
+fn a_rename_that_exceeds_a_quota_leaves_its_source_visible() {
+    let sandbox = Sandbox::light("deferred-rename-quota");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount_by_default();
+    for name in ["limited", "work"] {
+        fs::create_dir(mount.path(name)).expect("mkdir");
+    }
+    posix::set_xattr(&mount.path("limited"), "user.quorumfs.quota", b"bytes=1MiB", 0).expect("set a quota");
+    let names = || fs::read_dir(mount.path("work")).expect("list").count();
+    write_synced(&mount.path("work/large"), &vec![1; 2 << 20]).expect("write");
+    // Several rounds, because nothing is deferred while the new quota is being counted.
+    for round in 1..=10 {
+        std::thread::sleep(Duration::from_millis(300));
+        // In a shared directory the rename is sent in one command with the content of the last file, and the leader drops it there.
+        cluster.http(1).get("/files?dir=work").expect(&[200]);
+        assert_eq!(names(), round);
+        write_closed(&mount.path(format!("work/note-{round}")), b"small").expect("write");
+        let renamed = fs::rename(mount.path("work/large"), mount.path("limited/large"));
+        assert_eq!(posix::errno(renamed), libc::EDQUOT);
+        assert_eq!(names(), round + 1);
+    }
+}

@@ -161,9 +161,16 @@ impl<C: Cluster> Filesystem<C> {
             }
             journal.last()
         };
-        let committed = self
-            .within_call_time(interruptible(self.start_commits(last)))
-            .await;
+        self.wait_for_commit(last, self.start_commits(last)).await
+    }
+
+    /// Waits for `commit` of the entries up to `last` as long as a call may take. It continues after that, and later changes wait for it.
+    pub(super) async fn wait_for_commit<T>(
+        &self,
+        last: u64,
+        commit: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
+        let committed = self.within_call_time(interruptible(commit)).await;
         if committed.is_err() {
             let journal = &mut self.leased.lock().journal;
             journal.overdue = journal.overdue.max(last);

@@ -6,11 +6,10 @@
 //! Invariant: the command waits for no other journal, like every commit of this one. The leader drops the piggybacked operation if it
 //! would have to wait, and the caller then sends it alone.
 
-use quorumfs_proto::{FsError, Operation, OperationResult, Outcome};
+use quorumfs_proto::{FsError, Operation, Outcome};
 
 use super::{Entries, Entry, Journal};
 use crate::commit::spawn_commit;
-use crate::interrupt::interruptible;
 use crate::send::Part;
 use crate::{Cluster, Filesystem, OpenInode};
 
@@ -20,17 +19,19 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// Why it is not known whether the operation has taken effect.
     pub(crate) async fn piggyback(&self, operation: &Operation) -> Result<Option<Outcome>, FsError> {
-        let may_carry = || self.carrier(&self.leased.lock().journal).is_some();
-        let Some(filesystem) = self
-            .own
-            .upgrade()
-            .filter(|_| operation.may_be_piggybacked() && may_carry())
-        else {
+        if !operation.may_be_piggybacked() {
+            return Ok(None);
+        }
+        let last = {
+            let journal = &self.leased.lock().journal;
+            self.carrier(journal).map(|_| journal.last())
+        };
+        let (Some(last), Some(filesystem)) = (last, self.own.upgrade()) else {
             return Ok(None);
         };
         let operation = operation.clone();
         let committed = spawn_commit(async move { filesystem.commit_with_piggyback(operation).await });
-        self.within_call_time(interruptible(committed)).await
+        self.wait_for_commit(last, committed).await
     }
 
     /// Returns the file and the last pack of the only entry, if that is the first content of a file with a write lease.
@@ -88,12 +89,7 @@ impl<C: Cluster> Filesystem<C> {
             Ok(mut outcome) => {
                 // The other results are those of the content.
                 outcome.results.truncate(1);
-                let result = outcome.results.first();
-                let is_made = matches!(
-                    result,
-                    Some(OperationResult::Entry { .. } | OperationResult::Renamed { .. })
-                );
-                Ok(is_made.then_some(outcome))
+                Ok(outcome.has_piggyback().then_some(outcome))
             }
             Err(error) if error.is_undecided() => Err(self.note_sent(through, error)),
             // Both are sent separately, to find out which was refused.

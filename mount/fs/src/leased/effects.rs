@@ -20,6 +20,8 @@ pub struct Effects {
     pub held: Vec<usize>,
     /// Whether names are created in directories that the command itself creates or, if they exist, opens.
     pub in_created: bool,
+    /// Whether the first operation is one that the leader may drop.
+    has_piggyback: bool,
 }
 
 impl Effects {
@@ -32,6 +34,7 @@ impl Effects {
             directories: Vec::new(),
             held: Vec::new(),
             in_created: false,
+            has_piggyback: command.has_piggyback(),
         };
         for (at, (held, operation)) in command.with_held_back().enumerate() {
             match held.is_some() && operation.signature().content.is_none() {
@@ -74,7 +77,9 @@ impl Effects {
         outcome
             .changed_snapshots()
             .for_each(|leased| view.forget_past(index, leased));
-        for (parent, name, at, change) in &self.names {
+        // Only a piggybacked operation has names in its command, and they stay as they were if it was dropped.
+        let is_dropped = self.has_piggyback && !outcome.has_piggyback();
+        for (parent, name, at, change) in self.names.iter().filter(|_| !is_dropped) {
             let result = outcome.results.get(*at);
             if matches!(result, Some(OperationResult::Renamed { inode, other }) if *other == Some(*inode)) {
                 // Both are names of one file, and stay.
