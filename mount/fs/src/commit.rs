@@ -177,7 +177,7 @@ impl<C: Cluster> Filesystem<C> {
                 .await
         };
         self.open.remove_if_idle(node);
-        outcome
+        outcome.map_err(|error| node.state.lock().explain(error))
     }
 
     async fn commit_with_locked(

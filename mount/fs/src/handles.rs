@@ -177,6 +177,16 @@ impl<Put> InodeState<Put> {
         self.page_writers > 0 && attributes.is_some_and(|attributes| attributes.xattr_count == 0)
     }
 
+    /// Returns the error to report for a change that the cluster has refused with `error`. If the file does not exist because its
+    /// deferred creation was rejected, that is the cause of the rejection.
+    pub fn explain(&self, error: FsError) -> FsError {
+        if self.is_lost && error == FsError::Stale {
+            self.failures.last
+        } else {
+            error
+        }
+    }
+
     /// Whether the file has never had committed content.
     pub fn is_unwritten(&self) -> bool {
         self.committed

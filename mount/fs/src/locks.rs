@@ -526,7 +526,11 @@ impl<C: Cluster> Filesystem<C> {
     async fn send_locks(&self, inode: InodeNumber, action: LockAction) -> Result<LockResult, FsError> {
         // The mount must know the outcome, so the command is not given up with its caller.
         let sending = uninterruptible(self.mutate(Operation::Locks { inode, action }));
-        match sending.await?.results.into_iter().next() {
+        let outcome = sending.await.map_err(|error| match self.open.find(inode) {
+            Some(file) => file.state.lock().explain(error),
+            None => error,
+        })?;
+        match outcome.results.into_iter().next() {
             Some(OperationResult::Locks(result)) => Ok(result),
             result => {
                 tracing::error!(%inode, ?result, "unexpected result of a lock");

@@ -1,10 +1,12 @@
 //! Locks of two mounts.
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 
+use super::held;
 use super::support::*;
 use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, WantedLock};
 use quorumfs_memory::{Connection, MemoryCluster};
@@ -197,4 +199,20 @@ async fn a_mount_whose_session_has_ended_grants_no_lock_by_itself() {
         let twice = one.lock(first, mine, false).await;
         assert!(twice.is_err(), "{mine:?} is held on the other mount");
     }
+}
+
+#[tokio::test]
+async fn a_lock_on_a_new_file_that_found_no_space_fails_with_enospc() {
+    let cluster = MemoryCluster::new();
+    let mount = held::mount_with(&cluster, 1, Durability::Close);
+    let directory = held::directory_of(&mount, "d").await;
+    let (_, handle) = held::create(&mount, directory, "new").await;
+    cluster.is_full.store(true, SeqCst);
+    mount.drain_journal().await;
+    cluster.is_full.store(false, SeqCst);
+    let locked = mount
+        .lock(handle, exclusive(LockOwner::Flock(handle)), true)
+        .await;
+    assert_eq!(locked, Err(FsError::NoSpace));
+    assert_eq!(held::close(&mount, handle).await, Err(FsError::NoSpace));
 }
