@@ -17,7 +17,7 @@
 
 use std::collections::HashSet;
 use std::collections::hash_map::RandomState;
-use std::hash::{BuildHasher as _, Hash};
+use std::hash::{BuildHasher as _, Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -112,7 +112,7 @@ impl KernelCaches {
                     if !caches.was_told(&number.0) {
                         continue;
                     }
-                    knows_names = true;
+                    knows_names |= caches.may_keep_names(number);
                     let told = recalled
                         .names
                         .iter()
@@ -187,7 +187,16 @@ impl KernelCaches {
     pub fn may_move(&self, parent: INodeNo, name: &Bytes) {
         if let Ok(name) = Name::new(name.clone()) {
             self.told(parent, &name);
+            let hash = self.hasher.hash_one(MovedInto(parent.0));
+            self.names.lock().insert(hash, Instant::now());
         }
+    }
+
+    /// Whether the kernel may still use a name that it was told in `directory`. Until it does not, the directory's lease is needed.
+    fn may_keep_names(&self, directory: INodeNo) -> bool {
+        !self.least.is_zero()
+            || self.was_told(&MovedInto(directory.0))
+            || self.name_times.lock().keeps_any(directory, Instant::now())
     }
 
     fn told(&self, parent: INodeNo, name: &Name) {
@@ -248,6 +257,16 @@ impl Answering<'_> {
             caches.told(parent, &name);
         }
         kept
+    }
+}
+
+/// The key of a directory into which a name was moved. That name brings its expiry along, which [`NameTimes`] does not know.
+struct MovedInto(u64);
+
+impl Hash for MovedInto {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        // No name contains a slash, so this differs from the keys of names and from that of the directory.
+        (self.0, "/").hash(state);
     }
 }
 

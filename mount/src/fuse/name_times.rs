@@ -20,6 +20,8 @@ const CONTENDED: Duration = Duration::from_millis(5);
 const CONTENDED_FOR: Duration = Duration::from_secs(2);
 /// The kernel counts from when the program that asked goes on, in ticks of up to 10 ms.
 const LATE: Duration = Duration::from_millis(15);
+/// For this time after their expiry names are still invalidated, because a program on a busy machine may continue later than [`LATE`].
+const GRACE: Duration = Duration::from_millis(500);
 /// Number of directories beyond which those are dropped of which no name is kept any more.
 const DIRECTORIES_MIN: usize = 1 << 10;
 
@@ -40,6 +42,10 @@ struct Times {
 }
 
 impl Times {
+    fn keeps_any(&self, now: Instant) -> bool {
+        self.lapsed.is_some_and(|lapsed| lapsed + GRACE > now)
+    }
+
     fn is_contended(&self, now: Instant) -> bool {
         self.recalled
             .is_some_and(|recalled| now.saturating_duration_since(recalled) < CONTENDED_FOR)
@@ -71,6 +77,13 @@ impl NameTimes {
         lapsed
     }
 
+    /// Whether a name that the kernel was told in `directory` may not have expired yet.
+    pub fn keeps_any(&self, directory: INodeNo, now: Instant) -> bool {
+        self.directories
+            .get(&directory)
+            .is_some_and(|times| times.keeps_any(now))
+    }
+
     /// Returns when all names have lapsed that the kernel keeps.
     pub fn all_lapsed(&self) -> Instant {
         self.last.unwrap_or_else(Instant::now)
@@ -78,9 +91,8 @@ impl NameTimes {
 
     fn times(&mut self, directory: INodeNo, now: Instant) -> &mut Times {
         if self.directories.len() > self.looks_at.max(DIRECTORIES_MIN) {
-            self.directories.retain(|_, times| {
-                times.is_contended(now) || times.lapsed.is_some_and(|lapsed| lapsed > now)
-            });
+            self.directories
+                .retain(|_, times| times.is_contended(now) || times.keeps_any(now));
             self.looks_at = 2 * self.directories.len();
         }
         self.directories.entry(directory).or_default()
@@ -94,6 +106,15 @@ mod tests {
     const LEASE: Duration = Duration::from_secs(2);
     const BUSY: INodeNo = INodeNo(7);
     const OTHER: INodeNo = INodeNo(8);
+
+    #[test]
+    fn a_directory_has_names_in_the_kernel_until_the_last_one_expires() {
+        let (mut times, start) = (NameTimes::default(), Instant::now());
+        let expired = start + times.keep(BUSY, LEASE, start) + LATE;
+        assert!(times.keeps_any(BUSY, expired));
+        assert!(!times.keeps_any(BUSY, expired + GRACE));
+        assert!(!times.keeps_any(OTHER, start));
+    }
 
     #[test]
     fn names_lapse_soon_where_others_change_them() {
