@@ -109,3 +109,52 @@ fn p6_a_machine_that_dies_with_the_leader_and_a_busy_mount_blocks_only_that_moun
     });
     assert_eq!(fs::read(other.path("busy/work/synced")).expect("read"), b"synced");
 }
+
+#[test]
+fn a_new_leader_keeps_the_part_of_a_quota_that_a_paused_mount_has_used() {
+    const INODES_MAX: usize = 100;
+    /// Long enough for the other mount to fill the quota if it could, and shorter than the eviction time.
+    const PAUSE: Duration = Duration::from_secs(8);
+    let sandbox = Sandbox::light("deferred-quota-failover");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    cluster
+        .http(1)
+        .ask("PUT", "/durability", r#"{"eviction_s": 60}"#)
+        .expect(&[204]);
+    let (holder, other) = (cluster.mount_by_default(), cluster.mount());
+    for name in ["limited", "limited/holder", "limited/other"] {
+        fs::create_dir(other.path(name)).expect("mkdir");
+    }
+    let quota = format!("inodes={INODES_MAX}");
+    posix::set_xattr(&other.path("limited"), "user.quorumfs.quota", quota.as_bytes(), 0)
+        .expect("set a quota");
+    let (leader, work) = (cluster.leader(), holder.path("limited/holder/work"));
+    fs::create_dir(&work).expect("mkdir");
+    // The first files wait for the count of the new quota, and for the lease.
+    for number in 0..10 {
+        write_synced(&work.join(number.to_string()), b"").expect("write");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    // Without a leader the next ones stay in the queue.
+    cluster.signal(leader, Signal::SIGSTOP);
+    for number in 10..20 {
+        write_closed(&work.join(number.to_string()), b"").expect("write");
+    }
+    holder.signal(Signal::SIGSTOP);
+    let mkdir = |number: usize| fs::create_dir(other.path(format!("limited/other/{number}")));
+    let made = std::thread::scope(|scope| {
+        let made = scope.spawn(|| {
+            (0..INODES_MAX)
+                .take_while(|number| mkdir(*number).is_ok())
+                .count()
+        });
+        std::thread::sleep(PAUSE);
+        holder.signal(Signal::SIGCONT);
+        made.join().expect("no panic")
+    });
+    sync_directory(&work).expect("fsync");
+    let files = fs::read_dir(other.path("limited/holder/work"))
+        .expect("list")
+        .count();
+    assert_eq!((files, 3 + files + made), (20, INODES_MAX));
+}

@@ -4,9 +4,11 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::healing::{ask, assert_same_metadata, assert_served, damage, number, upload};
 use quorumfs_tests::mount::MountOptions;
+use quorumfs_tests::posix::{write_closed, write_synced};
 use quorumfs_tests::{Cluster, Random, Sandbox, scaled, shell};
 
 /// Long enough for a minute to begin, and for sessions to be asked about unlinked files.
@@ -26,6 +28,32 @@ fn a_snapshot_has_what_another_mount_held_back() {
     drop(unclosed);
     let kept = fs::read_to_string(mount.path("a/.snapshots/then/unclosed"));
     assert_eq!(kept.expect("read"), "held back");
+}
+
+#[test]
+fn a_snapshot_waits_for_the_closed_files_of_a_paused_mount() {
+    /// Longer than the timeout of a REST request and the wait for open files, and shorter than the eviction time that is set below.
+    const PAUSE: Duration = Duration::from_secs(12);
+    let sandbox = Sandbox::light("snapshots-paused");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let rest = cluster.http(1);
+    rest.ask("PUT", "/durability", r#"{"eviction_s": 60}"#)
+        .expect(&[204]);
+    let holder = cluster.mount_by_default();
+    fs::create_dir(holder.path("work")).expect("mkdir");
+    write_synced(&holder.path("work/first"), b"").expect("write");
+    write_closed(&holder.path("work/closed"), b"closed").expect("write");
+    holder.signal(Signal::SIGSTOP);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            rest.ask("POST", "/snapshots", r#"{"name": "then"}"#)
+                .expect(&[201])
+        });
+        std::thread::sleep(PAUSE);
+        holder.signal(Signal::SIGCONT);
+    });
+    let kept = fs::read_to_string(holder.path(".snapshots/then/work/closed"));
+    assert_eq!(kept.expect("read"), "closed");
 }
 
 /// Returns a shell command that does the same in each of two equal trees, or fails in both.

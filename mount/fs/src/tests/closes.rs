@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorumfs_client::LeaseHolder as _;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, RenameMode};
 use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
@@ -258,4 +259,26 @@ async fn bytes_whose_commit_timed_out_are_not_overtaken_and_not_forgotten() {
         let found = one.lookup(directory, b"new").await.unwrap();
         assert_eq!((found.inode, found.size), (file, JOURNAL_BYTES_MAX + 1));
     }
+}
+
+#[tokio::test]
+async fn a_request_to_commit_is_not_answered_when_the_timeout_of_calls_ends() {
+    const CALL_TIMEOUT: Duration = Duration::from_millis(100);
+    let cluster = MemoryCluster::new();
+    let options = FsOptions {
+        durability: Durability::Fsync,
+        call_timeout: Some(CALL_TIMEOUT),
+        ..FsOptions::default()
+    };
+    let one = Filesystem::with_leases(cluster.connect(1), options, &Arc::default());
+    let directory = directory_of(&one, "d").await;
+    let slow = cluster.put_gate.write().await;
+    let (_, handle) = create(&one, directory, "new").await;
+    write(&one, handle, &pattern(100_000, 1)).await;
+    close(&one, handle).await.unwrap();
+    let mut answer = crate::leased::Holder(Arc::downgrade(&one)).commit_all();
+    assert!(tokio::time::timeout(5 * CALL_TIMEOUT, &mut answer).await.is_err());
+    drop(slow);
+    answer.await;
+    assert_eq!(one.dirty_bytes(), 0);
 }

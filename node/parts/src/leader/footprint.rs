@@ -64,15 +64,19 @@ pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
     if !view.has_quotas() {
         return Vec::new();
     }
-    let distinct = |mut inodes: Vec<InodeNumber>| {
-        inodes.sort_unstable();
-        inodes.dedup();
-        inodes
-    };
     let inodes = command.signatures().flat_map(Signature::inodes);
-    let inodes = distinct(inodes.filter_map(Target::number).collect());
-    let rooms = inodes.into_iter().flat_map(|inode| rooms_of(view, inode));
-    distinct(rooms.map(|room| room.directory).collect())
+    let mut inodes = Vec::from_iter(inodes.filter_map(Target::number));
+    inodes.sort_unstable();
+    inodes.dedup();
+    Vec::from_iter(rooms_of_all(view, &inodes).iter().map(|room| room.directory))
+}
+
+/// Returns the quotas that count any of `inodes`, each once.
+pub fn rooms_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaRoom> {
+    let mut rooms = Vec::from_iter(inodes.iter().flat_map(|inode| rooms_of(view, *inode)));
+    rooms.sort_unstable_by_key(|room| room.directory);
+    rooms.dedup();
+    rooms
 }
 
 /// Returns what the quotas of these directories have left.

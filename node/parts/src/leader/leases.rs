@@ -15,7 +15,7 @@
 
 mod writes;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use quorumfs_leases::Time;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::table::{LeaseOptions, LeaseTable};
-use quorumfs_metadata::RecordedLeases;
+use quorumfs_metadata::{RecordedLeases, View};
 use quorumfs_proto::lease::{ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::{InodeNumber, SessionId};
@@ -32,6 +32,7 @@ use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
 pub use self::writes::{Admission, WriteOffer};
+use super::footprint;
 use crate::call_stream::{CallStream, Notice};
 use quorumfs_consensus::Observer;
 
@@ -49,7 +50,7 @@ const OPTIONS: LeaseOptions = LeaseOptions {
     idle_check: Duration::from_millis(500),
 };
 
-/// Longest time that a snapshot waits for the mounts: as long as any call may wait for a recall.
+/// Maximum time that a snapshot waits for a mount without write leases: as long as any call may wait for the recall of a read lease.
 const COMMIT_TIME_MAX: Duration = Duration::from_millis(2 * LEASE_MS as u64);
 
 /// A query of a session with less of its lease left is confirmed by a quorum, which renews the lease.
@@ -127,15 +128,20 @@ impl Leases {
     }
 
     /// Begins to lead in `term`, unless it has begun, or a later one. `living` are the sessions that may hold read leases of an earlier
-    /// leader, and `recorded` the write leases, in the state at the index `applied`.
-    pub fn enter(&self, term: u64, living: Vec<SessionId>, recorded: &[RecordedLeases], applied: u64) {
-        let mut state = self.state.lock();
+    /// leader, and `recorded` the write leases, in the state of `view`.
+    pub fn enter(&self, term: u64, living: Vec<SessionId>, recorded: &[RecordedLeases], view: &View) {
+        let rooms_of = |(session, inodes): &RecordedLeases| (*session, footprint::rooms_of_all(view, inodes));
+        let rooms = Vec::from_iter(recorded.iter().map(rooms_of));
+        let (now, mut state) = (self.now(), self.state.lock());
         if state.table.term() < term {
             state
                 .table
-                .begin_term(term, living.into_iter(), applied, self.now());
+                .begin_term(term, living.into_iter(), view.index(), now);
             for (session, inodes) in recorded {
                 state.table.inherit_writes(*session, inodes);
+            }
+            for (session, rooms) in &rooms {
+                state.table.inherit_allowance(*session, rooms, now);
             }
             state.streams.clear();
         }
@@ -188,29 +194,41 @@ impl Leases {
         self.returned.notify_waiters();
     }
 
-    /// Has every mount that is connected commit what its programs have written, and waits for that at most 4 s.
-    /// No other call waits because of it.
+    /// Has every mount commit what its programs have written. No other call waits because of it.
+    ///
+    /// A holder of write leases may have closed files in its queue, which every other call would see, so it is awaited until it has
+    /// answered or is evicted. Other mounts have only open files, and are awaited for at most 4 s.
     pub async fn have_all_commit(&self) {
+        // The requests of an earlier term are void.
+        let mut asked_in = None;
+        loop {
+            let term = Some(self.state.lock().table.term());
+            if std::mem::replace(&mut asked_in, term) == term {
+                return;
+            }
+            self.request_commits().await;
+        }
+    }
+
+    async fn request_commits(&self) {
         // A new leader has heard of all mounts after this.
         self.settle(SessionId(0), &ShownInodes::These(Vec::new()), 0)
             .await;
-        let mut asked = Vec::new();
-        {
-            let state = &mut *self.state.lock();
-            for stream in state.streams.values().filter_map(mpsc::WeakSender::upgrade) {
-                let request = state.table.request_to_commit();
-                let number = request.number;
-                asked.extend(stream.try_send(Notice::Recall(request)).ok().map(|()| number));
-            }
-            state.committing.extend(&asked);
-        }
+        let asked = self.state.lock().request_commits(self.now());
         let until = self.now() + COMMIT_TIME_MAX;
-        let is_open = |state: &State| asked.iter().any(|number| state.committing.contains(number));
-        self.wait(|state| (is_open(state) && self.now() < until).then_some(until))
-            .await;
+        self.wait(|state| {
+            let now = self.now();
+            let is_awaited = |(session, number): &(SessionId, u64)| {
+                (now < until && state.committing.contains(number))
+                    || state.table.owes_commit(*session, *number)
+            };
+            let next = if now < until { until } else { now + OPTIONS.length };
+            asked.iter().any(is_awaited).then_some(next)
+        })
+        .await;
         let mounts = asked
             .iter()
-            .filter(|number| self.state.lock().committing.remove(number))
+            .filter(|(_, number)| self.state.lock().committing.remove(number))
             .count();
         if mounts > 0 {
             warn!(
@@ -322,6 +340,22 @@ impl fmt::Debug for Leases {
 }
 
 impl State {
+    /// Asks the connected sessions and the holders of write leases to commit. Returns them, each with the number of its request.
+    fn request_commits(&mut self, now: Time) -> Vec<(SessionId, u64)> {
+        let holders = self.table.write_holders().map(|(session, _)| session);
+        let sessions = BTreeSet::from_iter(self.streams.keys().copied().chain(holders));
+        let mut asked = Vec::new();
+        for session in sessions {
+            let request = self.table.request_to_commit(session, now);
+            let number = request.number;
+            if self.tell(session, Notice::Recall(request)) || self.table.owes_commit(session, number) {
+                self.committing.insert(number);
+                asked.push((session, number));
+            }
+        }
+        asked
+    }
+
     fn send_all(&mut self, recalls: impl IntoIterator<Item = (SessionId, Recall)>) {
         for (session, recall) in recalls {
             self.send(session, recall);
@@ -334,11 +368,13 @@ impl State {
         self.tell(session, Notice::Recall(recall));
     }
 
-    fn tell(&self, session: SessionId, notice: Notice) {
+    /// Returns whether the notice was sent.
+    fn tell(&self, session: SessionId, notice: Notice) -> bool {
         let stream = self.streams.get(&session).and_then(mpsc::WeakSender::upgrade);
-        let told = stream.map(|stream| stream.try_send(notice));
-        if !matches!(told, Some(Ok(()))) {
+        let is_sent = stream.is_some_and(|stream| stream.try_send(notice).is_ok());
+        if !is_sent {
             debug!(%session, "a notice cannot be sent now");
         }
+        is_sent
     }
 }

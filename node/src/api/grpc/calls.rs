@@ -320,9 +320,7 @@ async fn enter_term(node: &Node, parts: &Parts) -> Result<(), Refusal> {
         .living_sessions()
         .filter(|session| !view.only_makes_content(*session) && origin_of(node, *session) == Origin::Mount);
     let recorded = view.write_leases().map_err(Refusal::unavailable)?;
-    parts
-        .leases
-        .enter(term, mounts.collect(), &recorded, view.index());
+    parts.leases.enter(term, mounts.collect(), &recorded, &view);
     Ok(())
 }
 

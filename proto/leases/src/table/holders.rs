@@ -60,8 +60,11 @@ impl LeaseTable {
                     recalls.push((*session, open.recall.clone()));
                 }
             }
+            // The commit of open files may wait for another holder. Meanwhile the answers to these questions show that this one lives.
+            let mut scopes = holder.open.values().map(|open| &open.recall.scope);
+            let may_ask = scopes.all(|scope| matches!(scope, RecallScope::Writes(none) if none.is_empty()));
             let mut due = Vec::new();
-            for (inode, write) in holder.leases.iter_mut().filter(|_| holder.open.is_empty()) {
+            for (inode, write) in holder.leases.iter_mut().filter(|_| may_ask) {
                 if write.check_at <= now {
                     write.check_at = now + self.options.idle_check;
                     due.push(*inode);

@@ -5,7 +5,7 @@
 //!
 //! Invariant: what a quota has left covers all allowances below it and all other commands in flight. A command that would break this
 //! waits until the holders have returned their leases. A commit of deferred changes that breaks it recalls them before its response,
-//! so that no queue is refilled.
+//! so that no queue is refilled. The log does not record allowances, so a new leader assumes the maximum for each inherited holder.
 
 use quorumfs_proto::lease::{Allowance, Recall};
 use quorumfs_proto::quota::Quota;
@@ -118,6 +118,22 @@ impl LeaseTable {
             .values()
             .filter_map(|reserve| reserve.of(session));
         allowances.fold(Allowance::MAX, |least, one| least.with(one, u64::min))
+    }
+
+    /// Reserves the maximum allowance for `session` in `rooms`, the quotas above the write leases that it got from earlier leaders.
+    /// Recalls the leases if a quota does not cover that. Must follow all calls of [`LeaseTable::inherit_writes`].
+    pub fn inherit_allowance(&mut self, session: SessionId, rooms: &[QuotaRoom], now: Time) {
+        if !self.has_write_leases(session) {
+            return;
+        }
+        for room in rooms {
+            let reserve = self.reserves.quotas.entry(room.directory).or_default();
+            if reserve.of(session).is_none() {
+                reserve.allowances.push((session, Allowance::MAX));
+            }
+        }
+        // No holder is connected yet. Each gets its open recalls with its first call.
+        self.recall_uncovered(rooms, now, &mut Vec::new());
     }
 
     /// Notes that a command in flight may add `growth` to the quotas of these directories, until [`LeaseTable::end_claim`].

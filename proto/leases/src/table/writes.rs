@@ -273,9 +273,21 @@ impl LeaseTable {
         self.next_recall
     }
 
-    /// Returns a recall that takes no lease back, and has a session commit all that it defers. No call waits for it here.
-    pub fn request_to_commit(&mut self) -> Recall {
-        self.new_recall(RecallScope::Writes(Vec::new()))
+    /// Returns a recall that takes no lease back, and has `session` commit all that it defers. For a holder of write leases it stays
+    /// open until it is answered.
+    pub fn request_to_commit(&mut self, session: SessionId, now: Time) -> Recall {
+        let scope = RecallScope::Writes(Vec::new());
+        if self.has_write_leases(session) {
+            self.open_write_recall(session, scope, now)
+        } else {
+            self.new_recall(scope)
+        }
+    }
+
+    /// Whether `session` may still have deferred changes that the request to commit with this number has asked for.
+    pub fn owes_commit(&self, session: SessionId, number: u64) -> bool {
+        let holder = self.writes.holders.get(&session);
+        holder.is_some_and(|holder| !holder.leases.is_empty() && holder.open.contains_key(&number))
     }
 
     fn new_recall(&mut self, scope: RecallScope) -> Recall {

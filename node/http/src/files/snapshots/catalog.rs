@@ -1,7 +1,13 @@
 //! Finding, making and deleting snapshots by name, with refusals for people.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::http::{StatusCode, Uri};
 use jiff::tz::TimeZone;
+use quorumfs_client::{Client, without_time_limit};
+use quorumfs_fs::Filesystem;
+use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::snapshot::{
     SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
 };
@@ -71,10 +77,16 @@ impl Access {
     }
 
     pub(super) async fn create_snapshot(&self, name: Name, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
-        match verdict(
-            self.change_snapshots(SnapshotAction::Create(name.clone(), kind))
-                .await,
-        )? {
+        // The leader may have to evict a silent mount first. `access_to_snapshots` has just found a quorum within the usual timeout.
+        let patient = Access {
+            timeout: self.timeout + Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into()),
+            ..self.clone()
+        };
+        let action = SnapshotAction::Create(name.clone(), kind);
+        let create = |filesystem: Arc<Filesystem<Client>>| {
+            without_time_limit(async move { filesystem.change_snapshots(action).await })
+        };
+        match verdict(patient.change(create).await)? {
             Err(FsError::Exists) => Err(ApiError::conflict(
                 "exists",
                 format!("there is a snapshot '{name}' already"),

@@ -235,3 +235,46 @@ fn allowances_and_commands_in_flight_never_exceed_what_a_quota_has_left() {
         "the allowance of A has ended"
     );
 }
+
+#[test]
+fn a_new_leader_reserves_the_maximum_allowance_for_inherited_leases() {
+    for (left, is_recalled) in [(room(MIB), true), (room(100 * MIB), false)] {
+        let mut table = leading();
+        table.begin_term(2, std::iter::empty(), 9, ms(0));
+        assert!(table.renew(A, ms(0), ms(0)));
+        table.inherit_writes(C, &[DIRECTORY]);
+        table.inherit_writes(A, &[DIRECTORY]);
+        for session in [C, A] {
+            table.inherit_allowance(session, &left, ms(0));
+        }
+        assert_eq!(table.recall_uncovered(&left, ms(1), &mut Vec::new()), is_recalled);
+        let granted = table.grant_write(A, DIRECTORY, (9, None), (&left, 9), ms(1));
+        assert_eq!(granted, !is_recalled);
+        for recall in table.open_recalls(A) {
+            table.returned(A, recall.number, &[]);
+        }
+        assert!(!table.recall_uncovered(&left, ms(2), &mut Vec::new()));
+    }
+}
+
+#[test]
+fn a_holder_owes_a_requested_commit_until_it_answers_or_is_evicted() {
+    let mut table = leading();
+    assert!(grant_write(&mut table, A, DIRECTORY, 0, ms(1)));
+    let of_reader = table.request_to_commit(B, ms(2)).number;
+    assert!(!table.owes_commit(B, of_reader));
+    let [first, second] = [0, 1].map(|_| table.request_to_commit(A, ms(2)).number);
+    table.returned(A, first, &[]);
+    assert_eq!(
+        [first, second].map(|number| table.owes_commit(A, number)),
+        [false, true]
+    );
+    assert_eq!(table.writer(DIRECTORY), Some(A));
+    let asked = table.pass_time(ms(600), ms(602));
+    assert!(
+        matches!(&asked[..], [(A, recall)] if matches!(recall.scope, RecallScope::IdleWrites(_))),
+        "it can still show that it is not silent: {asked:?}"
+    );
+    table.evict(A, 5, ms(603));
+    assert!(!table.owes_commit(A, second));
+}
