@@ -49,7 +49,8 @@ impl Consensus {
         self.hand_on([to]).await.map(drop)
     }
 
-    /// Asks the first of `candidates`, all voters, that can lead to take over, and returns its id.
+    /// Asks the first of `candidates`, all voters, that can lead to take over, and returns its id. The order of
+    /// [`Consensus::rank_successors`] takes precedence over the order of `candidates`.
     ///
     /// # Errors
     /// [`ConsensusError::HandOn`] with the refusals if none can lead.
@@ -58,7 +59,7 @@ impl Consensus {
         candidates: impl IntoIterator<Item = NodeId>,
     ) -> Result<NodeId, ConsensusError> {
         let mut refusals = Vec::new();
-        for candidate in candidates {
+        for candidate in self.0.succession.sorted(candidates) {
             let id = VoterId(candidate);
             let membership = self.metrics().membership_config;
             let asked = match membership.get_node(&id) {
@@ -140,12 +141,7 @@ impl Consensus {
     pub async fn step_aside(&self, may_lead: impl Fn(NodeId) -> bool) -> SteppedAside {
         self.stand_down();
         let began = Instant::now();
-        let has_handed_on = self
-            .0
-            .handed_on
-            .lock()
-            .is_some_and(|(term, _)| term == self.term());
-        let mut stepped = match has_handed_on {
+        let mut stepped = match self.has_begun_transfer() {
             true => SteppedAside::InVain,
             false => SteppedAside::NobodyCanLead,
         };

@@ -46,6 +46,7 @@ mod snapshot;
 mod standing;
 mod state_machine;
 mod status;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -82,6 +83,7 @@ use self::network::NetworkFactory;
 use self::rescue::RoomRefusals;
 use self::snapshot::SnapshotTraffic;
 use self::state_machine::{Outlets, StateMachine};
+use self::succession::Succession;
 use self::types::{TypeConfig, VoterId, member};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, StorageFault, View};
@@ -123,6 +125,7 @@ struct Inner {
     network: NetworkFactory,
     /// The term in which, and the time at which, leadership was last handed on.
     handed_on: Mutex<Option<(u64, Instant)>>,
+    succession: Succession,
     intake: Intake,
     metadata: Arc<MetadataStore>,
     flusher: Arc<Flusher>,
@@ -289,6 +292,7 @@ impl Consensus {
             log,
             network: network.clone(),
             handed_on: Mutex::default(),
+            succession: Succession::default(),
             metadata,
             flusher,
             cutoff,

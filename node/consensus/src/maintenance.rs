@@ -153,7 +153,11 @@ impl Consensus {
     /// entries.
     async fn hand_on_if_slow(&self, hand_on: &mut Last) {
         let slowest_ms = self.0.log.take_slowest_flush_ms();
-        if slowest_ms < self.0.options.slow_flush_ms || !self.is_leader() {
+        if slowest_ms < self.0.options.slow_flush_ms {
+            return;
+        }
+        self.0.succession.note_slow_flush();
+        if !self.is_leader() {
             return;
         }
         let candidates = self.voters_up_to_date();

@@ -1,0 +1,77 @@
+//! Facts for choosing the next leader, and the preferred order of successors.
+//!
+//! This crate does not know why one node is preferred to another.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_proto::NodeId;
+
+use super::Consensus;
+use super::types::VoterId;
+
+/// Maximum time to wait for a voter to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A voter is current if it is at most this far behind. A successor has only the minimum election timeout to flush the
+/// leader's last entries; after that, any node may win the election.
+const LAG_MAX: Duration = Duration::from_millis(100);
+
+/// The state behind the functions of this module.
+#[derive(Debug, Default)]
+pub struct Succession {
+    ranks: Mutex<BTreeMap<NodeId, usize>>,
+    last_slow_flush: Mutex<Option<Instant>>,
+}
+
+impl Succession {
+    /// Sorts `candidates` by rank. Candidates of equal rank keep their order.
+    pub fn sorted(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        let mut candidates = Vec::from_iter(candidates);
+        let ranks = self.ranks.lock();
+        candidates.sort_by_key(|id| ranks.get(id).copied().unwrap_or(usize::MAX));
+        candidates
+    }
+
+    /// Notes that a flush of the log was so slow that a leader would transfer leadership.
+    pub fn note_slow_flush(&self) {
+        *self.last_slow_flush.lock() = Some(Instant::now());
+    }
+}
+
+impl Consensus {
+    /// Sets the order in which [`Consensus::hand_on`] tries its candidates: the lowest rank first, unranked nodes last.
+    pub fn rank_successors(&self, ranks: BTreeMap<NodeId, usize>) {
+        *self.0.succession.ranks.lock() = ranks;
+    }
+
+    /// Returns the time since this node last saw a slow flush of its log, as leader or as follower.
+    pub fn time_since_slow_flush(&self) -> Option<Duration> {
+        self.0.succession.last_slow_flush.lock().map(|at| at.elapsed())
+    }
+
+    /// Whether this node has begun to transfer leadership in the current term.
+    pub fn has_begun_transfer(&self) -> bool {
+        let handed_on = *self.0.handed_on.lock();
+        handed_on.is_some_and(|(term, _)| term == self.term())
+    }
+
+    /// Waits briefly until `voter` is current enough to take over from this leader, and returns whether it is.
+    pub async fn wait_until_current(&self, voter: NodeId) -> bool {
+        let began = Instant::now();
+        let mut required = self.metrics().cluster_committed;
+        while self.is_leader() && began.elapsed() < CATCH_UP_TIMEOUT {
+            let metrics = self.metrics();
+            let matched = metrics
+                .replication
+                .as_ref()
+                .and_then(|all| all.get(&VoterId(voter)));
+            if matched.is_some_and(|matched| *matched >= required) {
+                return true;
+            }
+            required = metrics.cluster_committed;
+            tokio::time::sleep(LAG_MAX).await;
+        }
+        false
+    }
+}
