@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use self::edges::{serve_grpc, serve_http};
+use self::edges::{serve_grpc, serve_http, service_ended};
 use self::leaving::leave;
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
@@ -40,6 +40,7 @@ use quorumfs_node_parts::integrity::repair::{Repair, RepairOptions, RepairParts}
 use quorumfs_node_parts::integrity::sweep::Sweeper;
 use quorumfs_node_parts::leader::calls::LeaderCalls;
 use quorumfs_node_parts::leader::eviction::Evictor;
+use quorumfs_node_parts::leader::leadership::Leadership;
 use quorumfs_node_parts::leader::leases::Leases;
 use quorumfs_node_parts::leader::names::NamesInUse;
 use quorumfs_node_parts::leader::read::ReadPath;
@@ -206,14 +207,6 @@ async fn serve_with(
         let _ = tokio::time::timeout(LAST_ANSWERS_TIMEOUT, http_server).await;
     }
     result
-}
-
-/// Describes why a service ended although the node was not told to stop.
-fn service_ended(name: &str, result: Result<anyhow::Result<()>, tokio::task::JoinError>) -> anyhow::Error {
-    match result.map_err(anyhow::Error::from).flatten() {
-        Ok(()) => anyhow::anyhow!("the {name} service ended without an error"),
-        Err(error) => error.context(format!("the {name} service ended")),
-    }
 }
 
 /// Decides how the node may start again after `error`: before it gives up its state, it makes sure that other nodes
@@ -391,6 +384,9 @@ async fn run_parts(
         health.clone(),
     );
     let survey = Survey::new(consensus.clone(), transport.clone(), health.clone());
+    let priority = config.leader_priority;
+    let leadership = Leadership::new(priority, &consensus, &health, &survey, &membership_changes);
+    tasks.supervise("leadership", leadership.clone(), Leadership::run);
     let sessions = SessionTracker::new(consensus.clone(), metadata.clone(), stamps.clone());
     let contradicted = node.clone();
     let auditor = Auditor::new(
@@ -507,6 +503,7 @@ async fn run_parts(
         leases,
         calls,
         membership_changes,
+        leadership,
         relocations,
         sessions,
         health,

@@ -341,6 +341,11 @@ pub enum MembersAction {
         #[arg(value_parser = clap::value_parser!(u8).range(1..=9))]
         count: u8,
     },
+    /// Make another node the leader. Automatic transfers for priority or latency then pause for an hour.
+    TransferLeader {
+        /// The slot of the new leader; by default, the best other voter.
+        slot: Option<u16>,
+    },
 }
 
 /// What to do with a quota.

@@ -25,6 +25,12 @@ struct Member {
     voter: bool,
 }
 
+#[derive(Deserialize)]
+struct Transfer {
+    leader: u16,
+    previous_leader: u16,
+}
+
 /// Shows or changes the members.
 pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::Result<()> {
     let change = |path: &str, body: Value| node.send_json(&Method::POST, path, Some(&body));
@@ -35,10 +41,25 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
         Some(MembersAction::Replicas { count }) => {
             change("/membership/replicas", json!({"replicas": count}))?
         }
+        Some(MembersAction::TransferLeader { slot }) => {
+            change("/membership/transfer-leader", json!({"slot": slot}))?
+        }
     };
     let answer: Value = answer.json().context("the members")?;
     if json {
         say!("{answer}");
+        return Ok(());
+    }
+    if let Some(MembersAction::TransferLeader { .. }) = action {
+        let Transfer {
+            leader,
+            previous_leader,
+        } = serde_json::from_value(answer).context("the new leader")?;
+        if leader == previous_leader {
+            say!("Node {leader} is already the leader.");
+        } else {
+            say!("Leadership moved from node {previous_leader} to node {leader}.");
+        }
         return Ok(());
     }
     let shown: Membership = serde_json::from_value(answer).context("the members")?;

@@ -7,17 +7,21 @@
 //!
 //! This module does not know the effects of the settings.
 
+mod number;
+
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use clap::Parser;
 use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
+use self::number::Number;
 use quorumfs_tls::{IdentityFiles, TlsFiles};
 use quorumfs_transport::ClusterSecret;
 
+/// Leader priority of a node that sets none, or runs a release without the setting.
+pub const LEADER_PRIORITY_DEFAULT: u8 = 50;
 /// Highest slot number, and so the largest number of configured members.
 const SLOT_MAX: u16 = 255;
 /// Default NTP server.
@@ -30,40 +34,6 @@ const NTP_SERVERS_MAX: usize = 8;
 const LOG_DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat=error";
 const DAY_S: u64 = 86_400;
 const YEAR_S: u64 = 365 * DAY_S;
-
-/// A setting that is a number from `MIN` to `MAX`, which is checked where it is read.
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(try_from = "u64")]
-struct Number<const DEFAULT: u64, const MIN: u64, const MAX: u64>(u64);
-
-impl<const DEFAULT: u64, const MIN: u64, const MAX: u64> Number<DEFAULT, MIN, MAX> {
-    /// The number, or the default where none was given.
-    fn of(given: Option<Self>) -> u64 {
-        given.map_or(DEFAULT, |Number(value)| value)
-    }
-}
-
-impl<const DEFAULT: u64, const MIN: u64, const MAX: u64> TryFrom<u64> for Number<DEFAULT, MIN, MAX> {
-    type Error = String;
-
-    fn try_from(value: u64) -> Result<Self, String> {
-        match (MIN..=MAX).contains(&value) {
-            true => Ok(Number(value)),
-            false => Err(format!("{value} is not from {MIN} to {MAX}")),
-        }
-    }
-}
-
-impl<const DEFAULT: u64, const MIN: u64, const MAX: u64> FromStr for Number<DEFAULT, MIN, MAX> {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let value = text.parse::<u64>();
-        value
-            .map_err(|_| format!("not a number from {MIN} to {MAX}"))?
-            .try_into()
-    }
-}
 
 /// One node of a QuorumFS cluster: keeps a copy of every file, takes part in every decision.
 ///
@@ -166,6 +136,9 @@ pub struct Settings {
     /// Interval of the health probes of each other node, in milliseconds (default: 5000)
     #[arg(long, env = "QUORUMFS_PROBE_INTERVAL_MS", value_name = "MS")]
     probe_interval_ms: Option<Number<5_000, 100, 600_000>>,
+    /// Preference for this node as leader, from 0 to 100: the healthy voter with the highest priority leads (default: 50)
+    #[arg(long, env = "QUORUMFS_LEADER_PRIORITY", value_name = "N")]
+    leader_priority: Option<Number<{ LEADER_PRIORITY_DEFAULT as u64 }, 0, 100>>,
     /// Least time without a heartbeat after which a follower stands for election, in milliseconds; the longest is twice
     /// that (for tests of a cluster that keeps its leader on a busy machine)
     #[arg(long, env = "QUORUMFS_ELECTION_MS", value_name = "MS", hide = true)]
@@ -259,6 +232,8 @@ pub struct Config {
     pub ntp_interval_ms: u64,
     /// Interval of the health probes, in milliseconds.
     pub probe_interval_ms: u64,
+    /// Preference for this node as leader; the highest wins.
+    pub leader_priority: u8,
     /// Least time without a heartbeat after which a follower stands for election, in milliseconds, if it is set.
     pub election_ms: Option<u64>,
     /// Whether a cluster without a schedule of snapshots gets the usual one.
@@ -313,7 +288,7 @@ each_setting!(
     slot members join grpc replace data http listen_grpc listen_http tls_ca tls_cert tls_key
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
-    metrics_summary_s usual_schedule
+    metrics_summary_s usual_schedule leader_priority
 );
 
 impl Settings {
@@ -438,6 +413,7 @@ impl Settings {
             ntp,
             ntp_interval_ms: Number::of(self.ntp_interval_ms),
             probe_interval_ms: Number::of(self.probe_interval_ms),
+            leader_priority: Number::of(self.leader_priority) as u8,
             election_ms: self.election_ms.map(|Number(ms)| ms),
             usual_schedule: self.usual_schedule.unwrap_or(true),
             secret,

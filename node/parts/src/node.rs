@@ -13,6 +13,7 @@ use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
 use crate::integrity::sweep::Sweeper;
 use crate::leader::calls::LeaderCalls;
+use crate::leader::leadership::Leadership;
 use crate::leader::leases::Leases;
 use crate::leader::read::ReadPath;
 use crate::leader::sessions::SessionTracker;
@@ -95,6 +96,8 @@ pub struct Parts {
     pub calls: LeaderCalls,
     /// Adds and removes members.
     pub membership_changes: Arc<MembershipChanges>,
+    /// Decides which node should lead.
+    pub leadership: Arc<Leadership>,
     /// Finds members with new addresses.
     pub relocations: Arc<Relocations>,
     /// Knows which clients are alive.

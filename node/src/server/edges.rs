@@ -119,3 +119,14 @@ fn https(certificates: Arc<Certificates>) -> Tls {
         introduced
     })
 }
+
+/// Describes why a service ended although the node was not told to stop.
+pub(super) fn service_ended(
+    name: &str,
+    result: Result<anyhow::Result<()>, tokio::task::JoinError>,
+) -> anyhow::Error {
+    match result.map_err(anyhow::Error::from).flatten() {
+        Ok(()) => anyhow::anyhow!("the {name} service ended without an error"),
+        Err(error) => error.context(format!("the {name} service ended")),
+    }
+}

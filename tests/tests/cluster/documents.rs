@@ -190,6 +190,18 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     ));
     let said = a.run_checked(&block(ADMINISTRATION, "TOKEN=$("));
     assert_eq!(said, "plan\n");
+    let transfer = |command: &str| desk.run(&format!("{admin}\n{command}"));
+    desk.run_checked(&format!(
+        "{admin}\n{}",
+        block(ADMINISTRATION, "members transfer-leader")
+    ));
+    let again = transfer("quorumfs members transfer-leader 2");
+    assert_eq!(again.stdout, b"Node 2 is already the leader.\n");
+    assert_eq!(again.status.code(), Some(0));
+    assert_eq!(
+        transfer("quorumfs members transfer-leader 9").status.code(),
+        Some(2)
+    );
 
     desk.run_checked("mkdir /mnt/shared /mnt/projects");
     let refused = desk.run("quorumfs-mount a:3030 /mnt/shared -o mount-timeout=2");

@@ -82,6 +82,14 @@ fn errors_name_the_field_and_what_would_be_right() {
 }
 
 #[test]
+fn the_leader_priority_has_a_default_and_a_range() {
+    let with = |value| resolve(&[&GOOD[..], &["--leader-priority", value]].concat());
+    assert_eq!(resolve(&GOOD).unwrap().leader_priority, 50);
+    assert_eq!(with("0").unwrap().leader_priority, 0);
+    assert!(with("101").unwrap_err().contains("101 is not from 0 to 100"));
+}
+
+#[test]
 fn ntp_servers_have_a_port_or_get_one() {
     let with = |servers: &str| {
         let args: Vec<&str> = GOOD.into_iter().chain(["--ntp", servers]).collect();

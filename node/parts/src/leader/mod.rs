@@ -1,11 +1,12 @@
 //! The tasks of the leader: accepting content and commands, answering queries behind a barrier, maintaining sessions
-//! and their leases, combining small extents, and keeping snapshots.
+//! and their leases, combining small extents, keeping snapshots, and transferring leadership to a better node.
 //!
 //! Followers use this module to read chunks and to report the leader's address.
 
 pub mod calls;
 pub mod eviction;
 mod footprint;
+pub mod leadership;
 pub mod leases;
 pub mod names;
 pub mod read;

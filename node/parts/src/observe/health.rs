@@ -14,6 +14,7 @@ pub mod merged;
 mod report;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -26,7 +27,7 @@ use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use self::encoding::{VIEWS_MAX, node_from_wire, node_to_wire, view_from_wire, view_to_wire};
-use self::judgement::{Change, PeerHealth};
+use self::judgement::{Change, HealthState, PeerHealth};
 use self::merged::{AgedView, Belief, Merged, View};
 use crate::observe::clock::{ClockMonitor, StampClock};
 use quorumfs_consensus::Consensus;
@@ -282,6 +283,29 @@ impl HealthMonitor {
         })
     }
 
+    /// Returns the shortest recent round trip to each healthy peer. It is zero for a peer at a loopback address, where probes
+    /// measure only the load of this machine.
+    pub fn shortest_round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        let known = self.known.lock();
+        let peers = known.peers.values();
+        let healthy = peers.filter(|peer| peer.health.state() == HealthState::Healthy);
+        let round_trip = |peer: &Peer| {
+            let time = peer.health.times().recent_minimum()?;
+            let is_local = is_loopback(&peer.member.addresses.grpc);
+            Some((peer.member.id, if is_local { Duration::ZERO } else { time }))
+        };
+        healthy.filter_map(round_trip).collect()
+    }
+
+    /// Returns the members that `observer` has recently reported as unreachable.
+    pub fn unreachable_from(&self, observer: NodeId) -> Vec<NodeId> {
+        let merged = self.merged(Instant::now());
+        let view = merged.views().get(&observer);
+        let beliefs = view.into_iter().flat_map(|aged| &aged.view.beliefs);
+        let unhealthy = beliefs.filter(|belief| belief.state == HealthState::Unhealthy);
+        unhealthy.map(|belief| belief.subject).collect()
+    }
+
     /// Stores received views that are newer than the known ones, of members only.
     fn learn(&self, views: &[wire::HealthView]) {
         let now = Instant::now();
@@ -410,6 +434,12 @@ impl Peer {
             probed_us: None,
         }
     }
+}
+
+/// Whether `address`, a `HOST:PORT`, is on the loopback interface. Names are not resolved.
+fn is_loopback(address: &str) -> bool {
+    let parsed = address.parse::<SocketAddr>();
+    address.starts_with("localhost:") || parsed.is_ok_and(|address| address.ip().is_loopback())
 }
 
 /// Returns the innermost cause: tonic's own message is "transport error".

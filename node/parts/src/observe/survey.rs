@@ -95,6 +95,12 @@ pub struct NodeSummary {
     pub aside: Option<String>,
     /// A sentence for each certificate that is to be renewed: its own, and those of its mounts.
     pub ending_certificates: Vec<String>,
+    /// Its leader priority; null if it runs an older release, which counts as the default.
+    pub leader_priority: Option<u32>,
+    /// Its round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0 on loopback.
+    pub majority_round_trip_us: Option<u64>,
+    /// Whether a flush of its log was slow in the last five minutes; if so, it is not made leader automatically.
+    pub slow_disk: bool,
     /// Since when it has lacked chunks in each report.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
@@ -326,6 +332,9 @@ impl Survey {
             version: status.version,
             outdated_settings: Some(status.outdated_settings).filter(|text| !text.is_empty()),
             aside,
+            leader_priority: status.candidacy.map(|own| own.priority),
+            majority_round_trip_us: status.candidacy.and_then(|own| own.majority_round_trip_us),
+            slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)
                 .then(|| lacked.unwrap_or_else(Instant::now)),
         })

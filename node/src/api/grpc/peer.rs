@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
 use quorumfs_node_parts::integrity::completeness::{Asked, LACKING_CHUNKS_MAX, completeness};
+use quorumfs_node_parts::leader::leadership::Transfer;
 use quorumfs_node_parts::membership::changes::{ChangeError, Gone, IfSilent, Removal};
 use quorumfs_node_parts::membership::identity::Membership;
 use quorumfs_node_parts::node::{Node, NodeHandle, Parts};
@@ -300,6 +301,25 @@ impl Peer for PeerService {
         }))
     }
 
+    async fn move_leadership(
+        &self,
+        request: Request<wire::MoveLeadershipRequest>,
+    ) -> Result<Response<wire::MoveLeadershipResponse>, Status> {
+        let parts = self.admit(&request)?;
+        let slot = request.get_ref().slot.map(u16::try_from).transpose();
+        let slot = slot.map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
+        let mut response = wire::MoveLeadershipResponse {
+            previous_slot: parts.consensus.id().slot.into(),
+            ..wire::MoveLeadershipResponse::default()
+        };
+        match parts.leadership.transfer(slot).await {
+            Ok(Transfer::Done(slot)) => response.slot = slot.into(),
+            Ok(Transfer::Failed(reason)) => response.failure = reason,
+            Err(error) => response.not_leader = leader_or_status(error).map(|_| true)?,
+        }
+        Ok(Response::new(response))
+    }
+
     async fn set_token(
         &self,
         request: Request<wire::SetTokenRequest>,
@@ -505,6 +525,7 @@ impl Peer for PeerService {
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
             ending_certificates: self.node.ending_certificates(),
+            candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new(),
             aside: Some(
                 self.node

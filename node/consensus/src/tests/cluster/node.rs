@@ -156,6 +156,12 @@ impl Peer for Service {
     ) -> Result<Response<wire::ReadIndexResponse>, Status> {
         elsewhere()
     }
+    async fn move_leadership(
+        &self,
+        _: Request<wire::MoveLeadershipRequest>,
+    ) -> Result<Response<wire::MoveLeadershipResponse>, Status> {
+        elsewhere()
+    }
     async fn set_replicas(
         &self,
         _: Request<wire::SetReplicasRequest>,

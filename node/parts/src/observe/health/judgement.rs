@@ -12,6 +12,10 @@ use serde::Serialize;
 pub const FAILURES_MAX: u32 = 3;
 /// Number of response times kept: at one probe in 5 s, those of the last 21 minutes.
 const WINDOW_PROBES: usize = 256;
+/// Number of latest response times of which the minimum is taken: at one probe in 5 s, those of the last minute.
+const MINIMUM_WINDOW_PROBES: usize = 12;
+/// Number of response times needed for a minimum. The first one includes the setup of the connection.
+const MINIMUM_PROBES_MIN: usize = 3;
 /// Most bytes kept of the reason of a failed probe.
 const REASON_BYTES_MAX: usize = 200;
 
@@ -172,6 +176,13 @@ impl ResponseTimes {
         self.latest_us.back().copied()
     }
 
+    /// Returns the shortest of the recent times, which has the least queueing delay in it.
+    pub fn recent_minimum(&self) -> Option<Duration> {
+        let recent = self.latest_us.iter().rev().take(MINIMUM_WINDOW_PROBES);
+        let minimum = recent.min().filter(|_| self.count() >= MINIMUM_PROBES_MIN)?;
+        Some(Duration::from_micros(*minimum))
+    }
+
     /// Returns the mean, in microseconds.
     pub fn mean_us(&self) -> Option<u64> {
         let sum = self.latest_us.iter().map(|us| u128::from(*us)).sum::<u128>();
@@ -278,6 +289,17 @@ mod tests {
         assert_eq!(times.mean_us(), Some(128));
         // ceil(256 * 0.99) = 254
         assert_eq!(times.p99_us(), Some(254));
+    }
+
+    #[test]
+    fn the_minimum_needs_several_probes_and_forgets_old_ones() {
+        let mut times = ResponseTimes::default();
+        times.add(SECOND);
+        assert_eq!(times.recent_minimum(), None);
+        (1..MINIMUM_WINDOW_PROBES).for_each(|_| times.add(2 * SECOND));
+        assert_eq!(times.recent_minimum(), Some(SECOND));
+        times.add(3 * SECOND);
+        assert_eq!(times.recent_minimum(), Some(2 * SECOND));
     }
 
     #[test]

@@ -211,6 +211,12 @@ impl Peer for TestPeer {
     ) -> Result<Response<wire::ReadIndexResponse>, Status> {
         unimplemented()
     }
+    async fn move_leadership(
+        &self,
+        _: Request<wire::MoveLeadershipRequest>,
+    ) -> Result<Response<wire::MoveLeadershipResponse>, Status> {
+        unimplemented()
+    }
     async fn set_replicas(
         &self,
         _: Request<wire::SetReplicasRequest>,

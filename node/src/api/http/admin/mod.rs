@@ -6,6 +6,7 @@
 mod health;
 mod history;
 mod internal;
+mod leadership;
 mod membership;
 mod metrics;
 mod nodes;
@@ -38,6 +39,7 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
     Router::new()
         .merge(health::routes())
         .merge(history::routes())
+        .merge(leadership::routes())
         .merge(membership::routes())
         .merge(metrics::routes())
         .merge(nodes::routes())

@@ -32,6 +32,7 @@ use quorumfs_node_parts::node::Node;
         super::history::history,
         super::internal::delete_content,
         super::internal::replicate,
+        super::leadership::transfer,
         super::membership::add,
         super::membership::remove,
         super::membership::set_replicas,
