@@ -6,6 +6,7 @@ mod damage;
 mod failover;
 mod health;
 mod incarnations;
+mod leadership;
 mod logs;
 mod membership;
 mod metrics;
