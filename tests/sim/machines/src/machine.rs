@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::disk::Disk;
 use crate::network::address_of;
 use crate::scheduler::{self, Call, Caller};
-use crate::world::{Activity, Host, Link, World};
+use crate::world::{Activity, Host, Link, Wire, World};
 
 /// The wall clocks when a world begins, since 1970.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);
@@ -119,8 +119,8 @@ impl World {
             clock_rate: hardware.clock_rate,
             epoch: EPOCH,
             skipped: Duration::ZERO,
-            uplink_bits_per_s: None,
-            uplink_free_at: Duration::ZERO,
+            uplink: Wire::default(),
+            downlink: Wire::default(),
             lag: Duration::ZERO,
             disk: self.disks.len(),
             port_last: 0,
@@ -271,7 +271,18 @@ impl Machine {
 
     /// Limits the bandwidth that all connections from this machine to others share.
     pub fn set_uplink(self, bits_per_s: Option<u64>) {
-        call().hosts[self.0].uplink_bits_per_s = bits_per_s;
+        call().hosts[self.0].uplink.bits_per_s = bits_per_s;
+    }
+
+    /// Limits the bandwidth in both directions.
+    pub fn set_bandwidth(self, bits_per_s: Option<u64>) {
+        self.set_uplink(bits_per_s);
+        call().hosts[self.0].downlink.bits_per_s = bits_per_s;
+    }
+
+    /// Returns the bytes that it has sent to other machines, with the headers of their packets.
+    pub fn sent_bytes(self) -> u64 {
+        call().hosts[self.0].uplink.carried_bytes
     }
 
     /// Changes [`Hardware::flush_time`].

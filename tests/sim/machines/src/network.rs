@@ -3,7 +3,7 @@
 //! A lost packet is sent again after a growing pause. Acknowledgements are not simulated, so over a link that is cut in one direction
 //! requests arrive and their answers do not.
 //!
-//! A machine's uplink may have a limited bandwidth. Its queue then holds one segment of each connection, so connections share the
+//! A machine's uplink and downlink may have a limited bandwidth. The queue of each then holds one segment of each connection, so connections share the
 //! bandwidth fairly, and a small message waits behind the earlier bytes of its own connection.
 
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use libc::{EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT, EPOLLRDHUP};
 use rand::RngExt as _;
 
-use crate::world::{Activity, Answer, Flight, Link, Object, Packet, Socket, World};
+use crate::world::{Activity, Answer, Flight, Link, Object, Packet, Socket, Wire, World};
 
 /// The first pause before a lost packet is sent again, as in Linux; it doubles so many times.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
@@ -64,6 +64,18 @@ impl Socket {
     }
 }
 
+impl Wire {
+    /// Queues a packet at `now`, and returns when it has been carried.
+    fn carry(&mut self, bytes: u64, now: Duration) -> Duration {
+        self.carried_bytes += bytes;
+        let nanoseconds = self
+            .bits_per_s
+            .map_or(0, |bits_per_s| 8 * bytes * 1_000_000_000 / bits_per_s);
+        self.free_at = self.free_at.max(now) + Duration::from_nanos(nanoseconds);
+        self.free_at
+    }
+}
+
 impl World {
     pub fn new_socket(&mut self, host: usize) -> c_int {
         let port = &mut self.hosts[host].port_last;
@@ -99,9 +111,10 @@ impl World {
         bytes.truncate(WINDOW_BYTES - socket.unread_bytes);
         let length = bytes.len();
         socket.unread_bytes += length;
-        if self.hosts[self.descriptors[&descriptor].host]
-            .uplink_bits_per_s
-            .is_some()
+        let peer = socket.peer.and_then(|peer| self.descriptors.get(&peer));
+        let uplink = self.hosts[self.descriptors[&descriptor].host].uplink;
+        if uplink.bits_per_s.is_some()
+            || peer.is_some_and(|peer| self.hosts[peer.host].downlink.bits_per_s.is_some())
         {
             for segment in bytes.chunks(SEGMENT_BYTES) {
                 self.send_packet(descriptor, Packet::Data(segment.to_vec()))?;
@@ -188,22 +201,19 @@ impl World {
         }
     }
 
-    /// Queues the first packet of a socket on its machine's uplink, and schedules its arrival for `earliest` or later.
+    /// Queues the first packet of a socket on the links of both machines, and schedules its arrival for `earliest` or later.
     fn transmit(&mut self, from: c_int, earliest: Duration) {
         let flight = &self.flights[&from];
         let (arrival, _, packet) = &flight.packets[0];
-        let (host, mut time) = (&mut self.hosts[flight.hosts.0], earliest.max(*arrival));
-        if let Some(bits_per_s) = host.uplink_bits_per_s
-            && flight.hosts.0 != flight.hosts.1
-        {
-            let payload_bytes = match packet {
-                Packet::Data(bytes) => bytes.len(),
-                _ => 0,
-            };
-            let bits = 8 * (HEADER_BYTES + payload_bytes) as u64;
-            host.uplink_free_at =
-                host.uplink_free_at.max(self.now) + Duration::from_nanos(bits * 1_000_000_000 / bits_per_s);
-            time = time.max(host.uplink_free_at);
+        let ((sender, receiver), mut time) = (flight.hosts, earliest.max(*arrival));
+        if sender != receiver {
+            let bytes = HEADER_BYTES
+                + match packet {
+                    Packet::Data(bytes) => bytes.len(),
+                    _ => 0,
+                };
+            time = time.max(self.hosts[sender].uplink.carry(bytes as u64, self.now));
+            time = time.max(self.hosts[receiver].downlink.carry(bytes as u64, self.now));
         }
         self.at(time, move |world| world.land(from));
     }

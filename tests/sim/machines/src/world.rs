@@ -45,6 +45,17 @@ impl Default for Link {
     }
 }
 
+/// One direction of a machine's connection to the network.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Wire {
+    /// Its bandwidth, if that is limited.
+    pub bits_per_s: Option<u64>,
+    /// The time at which it has carried all packets in its queue.
+    pub free_at: Duration,
+    /// The bytes of all packets so far, with their headers.
+    pub carried_bytes: u64,
+}
+
 /// What the one process of a machine does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
@@ -66,10 +77,9 @@ pub struct Host {
     pub epoch: Duration,
     /// The time by which both of its clocks were advanced.
     pub skipped: Duration,
-    /// The bandwidth that all of its outgoing connections share, if that is limited.
-    pub uplink_bits_per_s: Option<u64>,
-    /// The time at which the uplink has sent all packets in its queue.
-    pub uplink_free_at: Duration,
+    /// What all of its outgoing connections share, and all of its incoming ones.
+    pub uplink: Wire,
+    pub downlink: Wire,
     /// Longest time that one of its threads waits for a processor.
     pub lag: Duration,
     /// Its place in [`World::disks`].
