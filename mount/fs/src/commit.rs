@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::FutureExt as _;
-use futures::future::{OptionFuture, join_all};
+use futures::future::{OptionFuture, Shared, join_all};
 use quorumfs_client::without_time_limit;
 use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
 use tokio::time::timeout;
@@ -27,7 +27,10 @@ use crate::write_buffer::Pack;
 
 /// Most puts of one file that are under way. That keeps network and disks busy; more would only wait there, before the puts and
 /// commands of other programs.
-const FILE_PUTS_MAX: usize = 16;
+const FILE_PUTS_MAX: usize = 32;
+/// Most puts for which one command waits. A command that waited for all dirty bytes would free their room only when no put is left, and
+/// the network would be idle until the program has written more.
+const AWAITED_PUTS_MAX: usize = 8;
 
 impl<C: Cluster> Filesystem<C> {
     /// Commits the bytes written before the call.
@@ -149,7 +152,7 @@ impl<C: Cluster> Filesystem<C> {
     pub(super) async fn commit_up_to(&self, node: &OpenInode<C>, last: u64) -> Result<(), FsError> {
         let mut result = self.commit_held_append(node).await;
         loop {
-            let packs = node.state.lock().buffer.next_batch(last);
+            let packs = next_ready_batch(&node.state.lock(), last);
             if packs.is_empty() {
                 return result;
             }
@@ -321,6 +324,25 @@ impl<C: Cluster> Filesystem<C> {
         state.puts = later;
         self.dirty.update(node, state);
     }
+}
+
+/// Returns the packs up to `last` for the next command: no more than [`AWAITED_PUTS_MAX`] of them may still be on their way.
+fn next_ready_batch<F: Future>(state: &InodeState<Shared<F>>, last: u64) -> Vec<Arc<Pack>>
+where
+    F::Output: Clone,
+{
+    let mut awaited = 0;
+    let is_ready = |pack: &Arc<Pack>| {
+        let put = state.puts.get(&pack.sequence);
+        awaited += usize::from(put.is_some_and(|put| put.peek().is_none()));
+        awaited <= AWAITED_PUTS_MAX
+    };
+    state
+        .buffer
+        .next_batch(last)
+        .into_iter()
+        .take_while(is_ready)
+        .collect()
 }
 
 /// Runs `committing` in a task, without a time limit: whoever waits may give up, but what programs have seen is committed.

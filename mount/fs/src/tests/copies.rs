@@ -34,7 +34,7 @@ async fn a_large_copy_leaves_room_and_the_way_to_the_cluster_to_other_files() {
         Ok(Ok(()))
     );
     assert!(!writer.is_finished());
-    assert!(cluster.puts_begun.load(Ordering::Relaxed) <= 16);
+    assert!(cluster.puts_begun.load(Ordering::Relaxed) <= 32);
     drop(closed_gate);
     writer.await.unwrap();
     close(&fs, copy).await;
