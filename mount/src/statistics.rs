@@ -136,6 +136,8 @@ impl Statistics {
             verbs: Verb::ALL.iter().filter_map(row).collect(),
             cache,
             dirty_bytes,
+            uploads: None,
+            downloads: None,
             failed_tasks: self.failed_tasks(),
         }
     }

@@ -164,7 +164,8 @@ async fn serve_with(
     let (client, closing) = watch::channel(ClientHandle::Connecting {
         reason: "the node is starting".to_string(),
     });
-    let grpc_server = quorumfs_tasks::spawn(serve_grpc(tls.clone(), node.clone(), grpc, stopped.clone()));
+    let grpc_server = serve_grpc(config.clone(), tls.clone(), node.clone(), grpc, stopped.clone());
+    let grpc_server = quorumfs_tasks::spawn(grpc_server);
     let mut http_server = quorumfs_tasks::spawn(serve_http(
         config.clone(),
         tls,

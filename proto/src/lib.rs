@@ -19,6 +19,7 @@ pub mod command;
 pub mod durability;
 pub mod error;
 pub mod ids;
+pub mod layout;
 pub mod lease;
 pub mod level;
 pub mod limits;

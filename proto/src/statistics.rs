@@ -18,6 +18,23 @@ pub struct ClientStatistics {
     /// The background tasks that failed at least once.
     #[serde(default)]
     pub failed_tasks: Vec<FailedTask>,
+    /// The transfers of chunks to the cluster; only in the reports that the leader receives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uploads: Option<LinkStatistics>,
+    /// The transfers of chunks from the cluster, likewise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downloads: Option<LinkStatistics>,
+}
+
+/// The transfers of chunks over one link.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LinkStatistics {
+    /// The bytes of all completed transfers.
+    pub transferred_bytes: u64,
+    /// The throughput while the link was busy; null if it has carried no large chunk for 30 s.
+    pub bytes_per_s: Option<u64>,
+    /// The mean time for which recent large chunks waited behind others, in microseconds.
+    pub queueing_delay_us: u64,
 }
 
 /// A background task of a client that failed; it is started again after each failure.

@@ -12,6 +12,7 @@ use futures::future::OptionFuture;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope};
 use quorumfs_proto::{ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, limits};
+use quorumfs_wire::calls::with_notices;
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,6 +24,7 @@ use crate::connector::Purpose;
 use crate::interface::{Covered, JournalHolder};
 use crate::leader_link::{LeaderLink, Protocol, Verdict};
 use crate::lease::BootTime;
+use crate::node_addresses::NodeAddresses;
 
 /// Most concurrent queries of one client; further ones wait. This number of small answers fills a connection.
 pub(crate) const QUERIES_MAX: usize = 256;
@@ -46,7 +48,7 @@ impl Protocol for Calls {
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<CallRequest>,
     ) -> Result<Response<Streaming<CallResponse>>, Status> {
-        client.calls(requests).await
+        client.calls(with_notices(requests)).await
     }
 
     /// Sets what the leader must know of this client's leases and, once on each stream, which session uses the stream.
@@ -65,6 +67,10 @@ impl Protocol for Calls {
     }
 
     fn take_notice(response: &CallResponse, link: &LeaderLink<Calls>) -> bool {
+        if let Some(view) = &response.cluster {
+            link.cluster().nodes(|nodes| nodes.learn_view(view));
+            return true;
+        }
         if response.keep_alive_now {
             link.cluster().request_keep_alive();
             return true;
@@ -98,6 +104,7 @@ impl Protocol for Calls {
     /// have expired. So everything that was learned under them is forgotten immediately. The write leases stay in force at the
     /// leader until this client has committed its deferred changes and returned them.
     fn ended(cluster: &Arc<Cluster>) {
+        cluster.nodes(NodeAddresses::forbid_stand_ins);
         let lease = cluster.lease();
         let Some(holder) = lease.holder() else {
             return;

@@ -170,6 +170,17 @@ impl FreshChunk {
             ..(&self.fresh.chunk).into()
         }
     }
+
+    /// Returns the message that tells the leader which nodes a stand-in has stored the chunk on.
+    pub(crate) fn report(&self, holders: Vec<wire::NodeRef>) -> wire::PutChunkRequest {
+        let length = self.fresh.chunk.length();
+        wire::PutChunkRequest {
+            payload: Bytes::new(),
+            block_crcs: Vec::new(),
+            report: Some(wire::StandInReport { length, holders }),
+            ..self.request()
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Reads ranges of chunks from the node that is expected to answer fastest.
+//! Reads ranges of chunks from the holder that is expected to answer fastest.
 //!
 //! If a node runs on this machine, its files are read ([`ChunkFiles`]); then what is kept on a local disk ([`DiskCache`]); all
 //! else takes the network.
@@ -6,15 +6,17 @@
 //! Returns exactly the requested bytes, each block verified against its CRC-32C (P3). If a node fails, does not
 //! answer, lacks the chunk or has a damaged copy, the next node is asked; all copies of a chunk are equal.
 //!
-//! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a budget.
+//! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a window.
 //! An attempt ends if its stream breaks, or if nothing arrives from the node for [`ATTEMPT_SILENCE_MS_MAX`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorumfs_flow::{LinkMeter, Window};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, ChunkRange, FsError};
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
@@ -23,7 +25,6 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::chunk_file::ChunkFiles;
-use crate::chunk_writer::{BYTES_IN_FLIGHT_MAX, Budget, TRANSFER_COST_BYTES_MIN};
 use crate::cluster::Cluster;
 use crate::connector::{Backoff, Connector, Purpose};
 use crate::disk_cache::DiskCache;
@@ -32,7 +33,7 @@ use crate::sources::{self, Health};
 /// Longest time without data from a node before the next is asked. With one of three nodes stopped, one read is
 /// delayed by this time.
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
-/// Longest time for one answer while others arrive.
+/// Longest time for an answer after the node has answered a later request.
 const ATTEMPT_MS_MAX: u64 = 10_000;
 /// Longest time for a failed node to answer a probe.
 const PROBE_TIMEOUT_MS: u64 = 1_000;
@@ -44,9 +45,13 @@ const FILES_RETRY_MS: u64 = 10_000;
 /// A read of this size from the start of a chunk is most often a small file, which is read once: the bytes come with
 /// the answer.
 const SMALL_BYTES_MAX: u32 = 64 << 10;
+/// Interval at which a read that takes long looks for a faster node.
+const PACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The smallest window: a chunk for each of three replicas, and one that waits.
+const WINDOW_BYTES_MIN: usize = 4 << 20;
 /// A read whose stream ended is sent to the next node at once; [`sources`] decides when the failed node is used again.
 const LIMITS: NodeLimits = NodeLimits {
-    queue_max: BYTES_IN_FLIGHT_MAX / TRANSFER_COST_BYTES_MIN,
+    queue_max: Window::TRANSFERS_MAX,
     streams_max: 1,
     silence_max: Duration::from_millis(ATTEMPT_SILENCE_MS_MAX),
     pause: Duration::ZERO,
@@ -55,7 +60,7 @@ const LIMITS: NodeLimits = NodeLimits {
 /// Reads chunks from the nodes.
 pub(crate) struct ChunkReader {
     cluster: Arc<Cluster>,
-    budget: Budget,
+    window: Window,
     readers: Mutex<HashMap<String, Arc<NodeReader>>>,
     files: ChunkFiles,
     disk: Option<Arc<DiskCache>>,
@@ -105,7 +110,8 @@ impl ChunkReader {
     ) -> ChunkReader {
         ChunkReader {
             cluster,
-            budget: Budget::new(bytes_in_flight_max),
+            window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
+
             readers: Mutex::new(HashMap::new()),
             files: ChunkFiles::new(),
             disk,
@@ -129,8 +135,14 @@ impl ChunkReader {
         if length == 0 {
             return Ok(Bytes::new());
         }
+        let room = self.window.admit(length as usize).await;
+        let bytes = self.read(id, offset, length).await?;
+        room.complete();
+        Ok(bytes)
+    }
+
+    async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
         let session = self.cluster.lease().session();
-        let _permit = self.budget.acquire(length as usize).await;
         if let Some(bytes) = self.files.read(id, offset, length).await {
             return Ok(bytes);
         }
@@ -139,14 +151,26 @@ impl ChunkReader {
         {
             return Ok(bytes);
         }
-        let began = Instant::now();
+        let (began, transfer) = (Instant::now(), self.cluster.downloads.begin(length as usize));
         let mut backoff = Backoff::new();
+        let mut has_left_slow_node = false;
         loop {
             let mut round = Round::default();
-            for reader in self.readers_in_order() {
+            let readers = self.readers_in_order(id);
+            for (place, reader) in readers.iter().enumerate() {
                 round.nodes += 1;
-                match reader.fetch(session, id, offset, length, &self.files).await {
+                let fetched = tokio::select! {
+                    biased;
+                    fetched = reader.fetch(session, id, offset, length, &self.files) => fetched,
+                    // Only once, because the slow node may have the only replica.
+                    () = reader.outpaced_by(&readers[place + 1..]), if !has_left_slow_node => {
+                        has_left_slow_node = true;
+                        Err(ReadError::Failed(String::from("another node is much faster")))
+                    }
+                };
+                match fetched {
                     Ok((bytes, blocks)) => {
+                        transfer.complete();
                         if let (Some(disk), Some(blocks)) = (&self.disk, blocks) {
                             disk.keep(id, blocks);
                         }
@@ -174,15 +198,17 @@ impl ChunkReader {
         }
     }
 
-    fn readers_in_order(&self) -> Vec<Arc<NodeReader>> {
-        let addresses = self.cluster.addresses();
+    fn readers_in_order(&self, id: ChunkId) -> Vec<Arc<NodeReader>> {
+        let (addresses, holders) = self
+            .cluster
+            .nodes(|nodes| (nodes.addresses(), nodes.holders_of(id)));
         let now = Instant::now();
         let mut known = self.readers.lock();
         known.retain(|address, _| addresses.contains(address));
         let readers: Vec<Arc<NodeReader>> = addresses
             .into_iter()
             .map(|address| {
-                let make = || NodeReader::new(&address, self.cluster.connector());
+                let make = || NodeReader::new(&address, &self.cluster);
                 known.entry(address.clone()).or_insert_with(make).clone()
             })
             .collect();
@@ -199,7 +225,16 @@ impl ChunkReader {
             .iter()
             .map(|reader| reader.health.lock().clone())
             .collect();
-        let order = sources::order(&healths, now);
+        let mut order = sources::order(&healths, now);
+        // Any other node would have to fetch the chunk from a holder first.
+        order.sort_by_cached_key(|index| {
+            let reader = &readers[*index];
+            (
+                healths[*index].has_failed(),
+                reader.is_outpaced(&readers),
+                !holders.contains(&reader.address),
+            )
+        });
         order.into_iter().map(|index| readers[index].clone()).collect()
     }
 }
@@ -210,6 +245,10 @@ struct NodeReader {
     connector: Connector,
     calls: NodeCalls<GetChunkRequest, GetChunkResponse>,
     health: Mutex<Health>,
+    meter: LinkMeter,
+    /// The number of requests so far, and the number of the latest one that was answered.
+    asked: AtomicU64,
+    answered: AtomicU64,
     /// When the files of this node could not be read here.
     without_files: Mutex<Option<Instant>>,
 }
@@ -231,10 +270,12 @@ impl Drop for InFlight<'_> {
 }
 
 impl NodeReader {
-    fn new(address: &str, connector: &Connector) -> Arc<NodeReader> {
+    fn new(address: &str, cluster: &Cluster) -> Arc<NodeReader> {
+        let connector = cluster.connector();
         let (at, connect) = (address.to_string(), connector.clone());
-        let calls = NodeCalls::new(LIMITS, move |requests| {
-            let client = connect.client(&at, Purpose::Bulk);
+        let arrivals = cluster.read_progress.part();
+        let calls = NodeCalls::new(LIMITS, arrivals.clone(), move |requests| {
+            let client = connect.watched_client(&at, Purpose::Bulk, arrivals.clone());
             async move {
                 let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
                 client.get_chunks(requests).await
@@ -245,6 +286,9 @@ impl NodeReader {
             connector: connector.clone(),
             calls,
             health: Mutex::default(),
+            meter: LinkMeter::default(),
+            asked: AtomicU64::new(0),
+            answered: AtomicU64::new(0),
             without_files: Mutex::default(),
         })
     }
@@ -290,13 +334,20 @@ impl NodeReader {
     async fn ask(&self, request: GetChunkRequest) -> Result<GetChunkResponse, ReadError> {
         let sent_at = Instant::now();
         let in_flight = InFlight::begin(&self.health);
-        let limit = Duration::from_millis(ATTEMPT_MS_MAX);
-        let result = match timeout(limit, self.calls.call(request, ())).await {
-            Ok(Ok(answer)) => good_answer(answer),
-            Ok(Err(error)) => Err(ReadError::Failed(error.to_string())),
-            Err(_) => Err(ReadError::Failed(format!("no answer in {ATTEMPT_MS_MAX} ms"))),
+        let transfer = self.meter.begin(request.length as usize);
+        let number = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
+        let result = tokio::select! {
+            biased;
+            answer = self.calls.call(request, ()) => {
+                self.answered.fetch_max(number, Ordering::Relaxed);
+                answer.map_err(|error| ReadError::Failed(error.to_string())).and_then(good_answer)
+            }
+            () = self.overtaken(number) => Err(ReadError::Failed(String::from("it answers later requests only"))),
         };
         drop(in_flight);
+        if result.as_ref().is_ok_and(|answer| answer.place.is_none()) {
+            transfer.complete();
+        }
         let now = Instant::now();
         match &result {
             Ok(_) => self.health.lock().answered(now.duration_since(sent_at), now),
@@ -306,6 +357,29 @@ impl NodeReader {
         result
     }
 
+    fn is_outpaced(&self, others: &[Arc<NodeReader>]) -> bool {
+        self.meter.is_outpaced(others.iter().map(|other| &other.meter))
+    }
+
+    /// Returns when this node is slow and one of `others` is known to be much faster.
+    async fn outpaced_by(&self, others: &[Arc<NodeReader>]) {
+        loop {
+            tokio::time::sleep(PACE_CHECK_INTERVAL).await;
+            if self.is_outpaced(others) {
+                return;
+            }
+        }
+    }
+
+    /// Returns when the request `number` seems stuck on the node, and not merely queued behind earlier answers on a slow link.
+    async fn overtaken(&self, number: u64) {
+        let limit = Duration::from_millis(ATTEMPT_MS_MAX);
+        while self.answered.load(Ordering::Relaxed) < number {
+            tokio::time::sleep(limit / 10).await;
+        }
+        tokio::time::sleep(limit).await;
+    }
+
     /// Probes a failed node in the background if a probe is due, so that no read has to try it.
     fn probe_if_due(self: &Arc<Self>, now: Instant) {
         if !self.health.lock().start_probe_if_due(now) {
@@ -313,7 +387,7 @@ impl NodeReader {
         }
         let reader = self.clone();
         quorumfs_tasks::spawn(async move {
-            let back = match reader.connector.client(&reader.address, Purpose::Discovery) {
+            let back = match reader.connector.client(&reader.address, Purpose::Control) {
                 Ok(mut client) => {
                     let limit = Duration::from_millis(PROBE_TIMEOUT_MS);
                     let answer = timeout(limit, client.discover(DiscoverRequest {})).await;
@@ -371,7 +445,7 @@ mod tests {
             offset,
             block_crcs: block_crcs(&payload),
             payload: payload.into(),
-            place: None,
+            ..GetChunkResponse::default()
         }
     }
 

@@ -1,14 +1,16 @@
-//! Sends chunks to the leader, which answers when f + 1 voters have them on disk (P2).
+//! Stores chunks on f + 1 voters (P2): through the leader, or through a stand-in whose result the leader verifies.
 //!
-//! Invariant: the bytes in flight are bounded by a budget; a put waits for its permit before it is sent. A put is
-//! idempotent: the chunk id identifies the content.
+//! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id identifies the content. A put ends
+//! only with an answer of the leader, and whatever goes wrong with a stand-in leads to an ordinary put.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use quorumfs_flow::{BULK_BYTES_MIN, Window};
 use quorumfs_proto::FsError;
+use quorumfs_wire::calls::with_notices;
 use quorumfs_wire::file_system_client::FileSystemClient;
-use quorumfs_wire::{ChunkStatus, PutChunkRequest, PutChunkResponse};
-use tokio::sync::Semaphore;
+use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
@@ -17,21 +19,23 @@ use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
 use crate::connector::Purpose;
 use crate::leader_link::{LeaderLink, Protocol, Verdict};
+use crate::stand_ins::StandIns;
 
-/// Least cost of a chunk in a budget of bytes, so that a budget also bounds the number of chunks.
-pub(crate) const TRANSFER_COST_BYTES_MIN: usize = 32 << 10;
-/// Upper bound of a budget: many times the bytes that a connection carries in a second.
-pub(crate) const BYTES_IN_FLIGHT_MAX: usize = 256 << 20;
 /// Times that a chunk may arrive damaged; after that the copy in this process is considered damaged.
 const DAMAGED_MAX: u32 = 4;
+/// The smallest window: enough to keep this link busy while earlier chunks pass the two further links of their chains.
+const WINDOW_BYTES_MIN: usize = 8 << 20;
+/// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a client that makes no
+/// progress, and would otherwise not see this.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The protocol of chunk puts.
-pub(crate) struct Puts;
+/// The protocol of chunk puts. Small chunks and reports about stand-ins have a connection on which they do not wait behind bulk data.
+pub(crate) struct Puts<const IS_BULK: bool>;
 
-impl Protocol for Puts {
-    const NAME: &'static str = "put";
-    const PURPOSE: Purpose = Purpose::Bulk;
-    const OUTSTANDING_MAX: usize = BYTES_IN_FLIGHT_MAX / TRANSFER_COST_BYTES_MIN;
+impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
+    const NAME: &'static str = if IS_BULK { "put" } else { "small put" };
+    const PURPOSE: Purpose = if IS_BULK { Purpose::Bulk } else { Purpose::Control };
+    const OUTSTANDING_MAX: usize = Window::TRANSFERS_MAX;
     const RESEND_AFTER_MS: u64 = 5_000;
     type Request = PutChunkRequest;
     type Response = PutChunkResponse;
@@ -41,7 +45,11 @@ impl Protocol for Puts {
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<PutChunkRequest>,
     ) -> Result<Response<Streaming<PutChunkResponse>>, Status> {
-        client.put_chunks(requests).await
+        client.put_chunks(with_notices(requests)).await
+    }
+
+    fn progressed(cluster: &Cluster) {
+        cluster.put_progress.advance();
     }
 
     fn verdict(response: &PutChunkResponse) -> Verdict {
@@ -57,46 +65,27 @@ impl Protocol for Puts {
     }
 }
 
-/// Bounds the bytes of concurrent transfers.
-#[derive(Debug)]
-pub(crate) struct Budget {
-    permits: Semaphore,
-    bytes_max: usize,
-}
-
-impl Budget {
-    pub(crate) fn new(bytes_max: usize) -> Budget {
-        let bytes_max = bytes_max.clamp(TRANSFER_COST_BYTES_MIN, BYTES_IN_FLIGHT_MAX);
-        Budget {
-            permits: Semaphore::new(bytes_max),
-            bytes_max,
-        }
-    }
-
-    /// Waits for `bytes` of the budget. A request above the budget waits until it is alone.
-    pub(crate) async fn acquire(&self, bytes: usize) -> tokio::sync::SemaphorePermit<'_> {
-        let cost = bytes.max(TRANSFER_COST_BYTES_MIN).min(self.bytes_max) as u32;
-        let permit = self.permits.acquire_many(cost).await;
-        permit.expect("the budget is never closed")
-    }
-}
-
-/// Sends chunks to the leader.
+/// Stores chunks.
 pub(crate) struct ChunkWriter {
-    link: LeaderLink<Puts>,
-    budget: Budget,
+    pub(crate) bulk: LeaderLink<Puts<true>>,
+    pub(crate) small: LeaderLink<Puts<false>>,
+    stand_ins: StandIns,
+    window: Window,
 }
 
 impl ChunkWriter {
     pub(crate) fn new(cluster: Arc<Cluster>, bytes_in_flight_max: usize) -> ChunkWriter {
         ChunkWriter {
-            link: LeaderLink::new(cluster),
-            budget: Budget::new(bytes_in_flight_max),
+            bulk: LeaderLink::new(cluster.clone()),
+            small: LeaderLink::new(cluster.clone()),
+            stand_ins: StandIns::new(cluster),
+            window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
         }
     }
 
-    pub(crate) fn link(&self) -> &LeaderLink<Puts> {
-        &self.link
+    /// Ends the streams to stand-ins.
+    pub(crate) fn close(&self) {
+        self.stand_ins.close();
     }
 
     /// Returns when f + 1 voters hold `chunk`, however long that takes.
@@ -105,10 +94,44 @@ impl ChunkWriter {
     /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`] if the
     /// client is being closed or the chunk is damaged.
     pub(crate) async fn put(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        let _permit = self.budget.acquire(chunk.payload().len()).await;
+        let room = self.window.admit(chunk.payload().len()).await;
+        let transfer = self.bulk.cluster().uploads.begin(chunk.payload().len());
+        if !Box::pin(self.put_through_stand_in(chunk)).await {
+            self.put_through_leader(chunk).await?;
+        }
+        transfer.complete();
+        room.complete();
+        Ok(())
+    }
+
+    /// Returns whether a stand-in has replicated `chunk`, and the leader has confirmed that.
+    async fn put_through_stand_in(&self, chunk: &FreshChunk) -> bool {
+        let Some(stand_in) = self.stand_ins.choose(chunk) else {
+            return false;
+        };
+        let mut putting = std::pin::pin!(self.stand_ins.put(&stand_in, chunk));
+        let holders: Option<Vec<NodeRef>> = loop {
+            match tokio::time::timeout(PROGRESS_INTERVAL, &mut putting).await {
+                Ok(holders) => break holders,
+                Err(_) => tokio::select! {
+                    holders = &mut putting => break holders,
+                    _ = self.small.call(chunk.report(Vec::new())) => {}
+                },
+            }
+        };
+        let Some(holders) = holders else { return false };
+        let answer = self.small.call(chunk.report(holders)).await;
+        answer.is_some_and(|(answer, (), _)| answer.status() == ChunkStatus::Ok)
+    }
+
+    async fn put_through_leader(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let mut damaged = 0;
         loop {
-            let Some((response, (), _)) = self.link.call(chunk.request()).await else {
+            let answer = match chunk.payload().len() >= BULK_BYTES_MIN {
+                true => self.bulk.call(chunk.request()).await,
+                false => self.small.call(chunk.request()).await,
+            };
+            let Some((response, (), _)) = answer else {
                 return Err(FsError::Io);
             };
             match response.status() {

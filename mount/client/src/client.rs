@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::statistics::ClientStatistics;
@@ -42,7 +43,7 @@ const NOTICE_AFTER_MS: u64 = 2_000;
 const ASK_FOR_TLS_AFTER_MS: u64 = 250;
 /// Time for which [`Client::close`] waits for the cluster. If it does not answer, the session expires by itself.
 const CLOSE_TIMEOUT_MS: u64 = 3_000;
-/// Default budget of bytes in flight, separate for puts and gets: enough to fill a fast connection, and an upper bound
+/// Default maximum of the window of bytes in flight, separate for puts and gets: enough to fill a fast connection, and an upper bound
 /// of memory use.
 const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 
@@ -53,7 +54,8 @@ pub struct ClientOptions {
     pub addresses: Vec<String>,
     /// Description for administrators: host, process, mount point.
     pub description: String,
-    /// Longest time of a call, after which it fails with [`FsError::TimedOut`]; `None` means no limit (P6).
+    /// Longest time of a call, after which it fails with [`FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
+    /// chunk it is the longest time without progress.
     pub call_timeout: Option<Duration>,
     /// Longest time for [`Client::connect`] to find the leader.
     pub connect_timeout: Duration,
@@ -136,6 +138,8 @@ struct Inner {
     keep_alive: Arc<KeepAlive>,
     queries: Semaphore,
     call_timeout: Option<Duration>,
+    /// Never advances: the timeout of a call that transfers no chunk is a fixed time.
+    no_progress: Activity,
     closing: CancellationToken,
     tasks: Arc<Tasks>,
     /// Ends the background tasks when the last clone is dropped.
@@ -180,7 +184,8 @@ impl Client {
             closing.run_until_cancelled(cluster.follow_leader()).await;
         });
         run_link("client-calls", tasks, &calls, &closing);
-        run_link("client-puts", tasks, chunk_writer.link(), &closing);
+        run_link("client-puts", tasks, &chunk_writer.bulk, &closing);
+        run_link("client-small-puts", tasks, &chunk_writer.small, &closing);
 
         let limit = options.connect_timeout;
         let no_leader = || ConnectError::NoLeader {
@@ -240,6 +245,7 @@ impl Client {
                 keep_alive,
                 queries: Semaphore::new(QUERIES_MAX),
                 call_timeout: options.call_timeout,
+                no_progress: Activity::default(),
                 closing,
                 tasks: options.tasks.clone(),
                 _guard: guard,
@@ -403,7 +409,8 @@ impl Client {
         if chunk.id().session != self.session() {
             return Err(FsError::ChunkDead);
         }
-        self.bounded(self.inner.mutator.chunk_writer.put(chunk)).await
+        self.bounded_by_silence(self.put_progress(), self.inner.mutator.chunk_writer.put(chunk))
+            .await
     }
 
     /// Returns `length` bytes of a chunk from `offset` on, verified.
@@ -412,8 +419,21 @@ impl Client {
     /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if
     /// all copies are damaged. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
     pub async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        self.bounded(self.inner.chunk_reader.get(id, offset, length))
-            .await
+        self.bounded_by_silence(
+            self.read_progress(),
+            self.inner.chunk_reader.get(id, offset, length),
+        )
+        .await
+    }
+
+    /// Returns the record of when the puts of this client last made progress.
+    pub fn put_progress(&self) -> &Activity {
+        &self.inner.cluster.put_progress
+    }
+
+    /// Returns the record of when bytes of its reads last arrived.
+    pub fn read_progress(&self) -> &Activity {
+        &self.inner.cluster.read_progress
     }
 
     /// Sets the handler of questions about unlinked inodes. It gets unlinked inodes, returns those that this client
@@ -469,16 +489,23 @@ impl Client {
         }
         self.inner.closing.cancel();
         self.inner.chunk_reader.close();
+        self.inner.mutator.chunk_writer.close();
     }
 
     async fn bounded<T>(&self, work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
+        self.bounded_by_silence(&self.inner.no_progress, work).await
+    }
+
+    /// Runs `work` until the client is closed, or `progress` has stood still for the timeout of calls.
+    async fn bounded_by_silence<T>(
+        &self,
+        progress: &Activity,
+        work: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
         let open = self.inner.closing.run_until_cancelled(work);
         let done = match self.inner.call_timeout.filter(|_| has_time_limit()) {
             None => open.await,
-            Some(limit) => match timeout(limit, open).await {
-                Ok(done) => done,
-                Err(_) => return Err(FsError::TimedOut),
-            },
+            Some(limit) => progress.timeout(limit, open).await.ok_or(FsError::TimedOut)?,
         };
         done.unwrap_or(Err(FsError::Io))
     }

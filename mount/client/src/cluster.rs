@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use quorumfs_flow::{Activity, LinkMeter};
 use quorumfs_proto::{ClusterId, Member, NodeId, SessionId, SessionSecret};
 use quorumfs_wire::calls::describe;
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -59,6 +60,12 @@ pub(crate) struct Cluster {
     /// A keep-alive is to be sent before its time: the leader asks for one, or may not know that this client is alive.
     keep_alive_wanted: Notify,
     clock: LeaderClock,
+    /// Measure all puts, and all reads over the network.
+    pub(crate) uploads: LinkMeter,
+    pub(crate) downloads: LinkMeter,
+    /// When puts and reads last made progress, however slowly.
+    pub(crate) put_progress: Activity,
+    pub(crate) read_progress: Activity,
 }
 
 #[derive(Debug)]
@@ -112,6 +119,10 @@ impl Cluster {
             hello: Mutex::new(None),
             keep_alive_wanted: Notify::new(),
             clock: LeaderClock::default(),
+            uploads: LinkMeter::default(),
+            downloads: LinkMeter::default(),
+            put_progress: Activity::default(),
+            read_progress: Activity::default(),
         })
     }
 
@@ -166,6 +177,16 @@ impl Cluster {
     /// Returns the addresses of all nodes, the configured ones first.
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.state.lock().nodes.addresses()
+    }
+
+    /// Reads or updates what is known of the nodes.
+    pub(crate) fn nodes<T>(&self, access: impl FnOnce(&mut NodeAddresses) -> T) -> T {
+        access(&mut self.state.lock().nodes)
+    }
+
+    /// Returns the address of the leader, if it is known.
+    pub(crate) fn leader_address(&self) -> Option<Arc<str>> {
+        self.leader.borrow().address.clone()
     }
 
     /// Whether a member is known to be at `address`. A configured one may be that of a node that has left.
@@ -390,7 +411,7 @@ impl Cluster {
             .into_iter()
             .filter_map(|address| {
                 if !clients.contains_key(&address) {
-                    match self.connector.client(&address, Purpose::Discovery) {
+                    match self.connector.client(&address, Purpose::Control) {
                         Ok(client) => {
                             clients.insert(address.clone(), client);
                         }

@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_tls::{Certificates, demands_tls};
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -28,10 +29,10 @@ use crate::retired::{RetiredSockets, Socket};
 
 /// Time to establish a connection; far below the 3 s that a failover may take.
 const CONNECT_TIMEOUT_MS: u64 = 1_000;
-/// Interval of HTTP/2 pings and the time for the answer. TCP does not notice a stopped node or a cut cable; these
-/// pings do within their sum.
-const KEEP_ALIVE_PING_INTERVAL_MS: u64 = 1_000;
-const KEEP_ALIVE_PING_TIMEOUT_MS: u64 = 2_000;
+/// The interval of pings on an idle connection, and the silence after which a connection is closed. TCP does not notice a stopped
+/// node or a cut cable.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// HTTP/2 windows for bulk transfer; with the default windows 1 MiB messages reach half the throughput (measured).
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
@@ -48,8 +49,8 @@ const BACKOFF_MS_MAX: u64 = 250;
 pub(crate) enum Purpose {
     /// The calls of the session: small messages with low latency.
     Calls,
-    /// Questions about who leads.
-    Discovery,
+    /// Other small messages, such as questions about who leads.
+    Control,
     /// Chunks, with large flow-control windows.
     Bulk,
 }
@@ -107,10 +108,23 @@ impl Connector {
     /// # Errors
     /// `address` is not a valid authority of a URI.
     pub(crate) fn client(&self, address: &str, purpose: Purpose) -> Result<FileSystemClient<Channel>, Error> {
+        self.watched_client(address, purpose, Activity::default())
+    }
+
+    /// Like [`Connector::client`], and records the bytes that the connection receives in `arrivals`.
+    ///
+    /// # Errors
+    /// `address` is not a valid authority of a URI.
+    pub(crate) fn watched_client(
+        &self,
+        address: &str,
+        purpose: Purpose,
+        arrivals: Activity,
+    ) -> Result<FileSystemClient<Channel>, Error> {
         // With `https` tonic would do the handshake itself.
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .http2_keep_alive_interval(Duration::from_millis(KEEP_ALIVE_PING_INTERVAL_MS))
-            .keep_alive_timeout(Duration::from_millis(KEEP_ALIVE_PING_TIMEOUT_MS))
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(Watched::PING_TIMEOUT)
             .keep_alive_while_idle(true);
         if purpose == Purpose::Bulk {
             endpoint = endpoint
@@ -121,6 +135,7 @@ impl Connector {
         let connector = self.clone();
         let connect = move |uri: Uri| {
             let Connector { tls, local, retired } = connector.clone();
+            let arrivals = arrivals.clone();
             async move {
                 let host = uri.host().unwrap_or_default();
                 let default_port = if tls.is_some() { 443 } else { 80 };
@@ -130,7 +145,8 @@ impl Connector {
                     local.push_front(stream.local_addr()?);
                     local.truncate(LOCAL_ADDRESSES_MAX);
                 }
-                let stream = Socket::new(stream, (purpose == Purpose::Calls).then_some(retired));
+                let socket = |stream| Socket::new(stream, (purpose == Purpose::Calls).then_some(retired));
+                let stream = Watched::wrapping(stream, socket, SILENCE_MAX, arrivals);
                 std::io::Result::Ok(TokioIo::new(match tls {
                     Some(tls) => Either::Left(tls.connect(host, stream).await?),
                     None => Either::Right(stream),
@@ -147,9 +163,7 @@ impl Connector {
 /// Opens a TCP connection.
 async fn connect(host: &str, port: u16) -> std::io::Result<TcpStream> {
     let connecting = TcpStream::connect((host.trim_matches(['[', ']']), port));
-    let stream = tokio::time::timeout(Duration::from_millis(CONNECT_TIMEOUT_MS), connecting).await??;
-    stream.set_nodelay(true)?;
-    Ok(stream)
+    tokio::time::timeout(Duration::from_millis(CONNECT_TIMEOUT_MS), connecting).await?
 }
 
 /// The delays between attempts: 10 ms, doubling, with jitter, at most 500 ms, without end (P6).

@@ -87,7 +87,13 @@ impl KeepAlive {
         let _answering = self.mutator.unlinked_answer.lock().await;
         loop {
             let source = self.statistics.lock().clone();
-            let statistics = source.map(|source| (&source()).into());
+            let cluster = self.mutator.calls.cluster();
+            let statistics = source.map(|source| ClientStatistics {
+                uploads: Some(cluster.uploads.reading()),
+                downloads: Some(cluster.downloads.reading()),
+                ..source()
+            });
+            let statistics = statistics.as_ref().map(Into::into);
             let (state, question) = match self.mutator.calls.keep_alive(&call, statistics).await {
                 None => return KeepAliveOutcome::Closed,
                 Some((ClientResponse::Session(state), question)) => (state, question),

@@ -2,7 +2,7 @@
 //!
 //! Every submitted request is sent until it is answered. When the stream breaks, the leader changes or the leader does
 //! not answer, all outstanding requests are sent again in the order of submission; a request with a single lost answer
-//! is sent again on the same stream. Requests must therefore be idempotent (a mutation carries its request id, a chunk
+//! is sent again on the same stream. The leader's progress reports postpone both, so a slow link repeats nothing. Requests must therefore be idempotent (a mutation carries its request id, a chunk
 //! its id).
 //!
 //! The callers bound the number of outstanding requests (lanes, permits). The queue to the stream has room for twice
@@ -14,7 +14,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_wire::calls::{CallError, Limits, Multiplexer, Numbered, OnSend, Resend, describe, next_answer};
+use quorumfs_wire::calls::{
+    CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, describe, next_answer,
+};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
@@ -50,7 +52,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     /// Time after which an answer is considered lost while other answers arrive.
     const RESEND_AFTER_MS: u64;
     type Request: Numbered + Clone + Send + 'static;
-    type Response: Numbered + Send + 'static;
+    type Response: Numbered + ProgressReport + Send + 'static;
     /// What the link learns from an answer for its caller.
     type Learned: Default + Send + 'static;
 
@@ -75,6 +77,9 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     fn learn(_response: &Self::Response, _cluster: &Cluster, _sent_at: BootTime) -> Self::Learned {
         Self::Learned::default()
     }
+
+    /// Called for each answer with a decision, and for each progress report of a leader that has refused nothing since its last decision.
+    fn progressed(_cluster: &Cluster) {}
 
     /// Called when a stream has ended, before the next one is opened.
     fn ended(_cluster: &Arc<Cluster>) {}
@@ -236,6 +241,7 @@ impl<P: Protocol> LeaderLink<P> {
                 view,
                 confirmed: false,
                 is_suspected: false,
+                is_refusing: false,
                 answered: false,
             };
             let began = Instant::now();
@@ -283,6 +289,8 @@ struct Stream<'a, P: Protocol> {
     confirmed: bool,
     /// Whether [`Cluster::report_unresponsive`] was called since.
     is_suspected: bool,
+    /// Whether the latest answer was that the leader cannot decide.
+    is_refusing: bool,
     answered: bool,
 }
 
@@ -337,6 +345,13 @@ impl<P: Protocol> Stream<'_, P> {
     /// Processes an answer and delivers it to its caller.
     fn handle_answer(&mut self, answer: P::Response) -> Option<End> {
         let (cluster, calls) = (&self.link.cluster, &self.link.calls);
+        if let Some(pending_from) = answer.pending_from() {
+            calls.note_progress(pending_from);
+            if !self.is_refusing {
+                P::progressed(cluster);
+            }
+            return None;
+        }
         if P::take_notice(&answer, self.link) {
             return None;
         }
@@ -344,7 +359,12 @@ impl<P: Protocol> Stream<'_, P> {
         // If the request was sent several times, this may be the answer to the first.
         let sent_at = calls.note_answer(call_id);
         let learned = sent_at.map(|sent_at| P::learn(&answer, cluster, sent_at));
-        match P::verdict(&answer) {
+        let verdict = P::verdict(&answer);
+        self.is_refusing = verdict != Verdict::Decided;
+        if !self.is_refusing {
+            P::progressed(cluster);
+        }
+        match verdict {
             Verdict::NotLeader { hint } => return Some(End::NotLeader { hint }),
             Verdict::Unavailable { reason } => {
                 // Another node may lead its quorum now.

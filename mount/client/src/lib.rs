@@ -5,15 +5,15 @@
 //!
 //! 1. [`Client::new_chunk`] gives bytes an id of this session and checksums. From then on the low-water mark of the
 //!    session's mutations stays at or below the chunk.
-//! 2. [`Client::put_chunk`] sends the chunk to the leader over the stream of puts and waits until f + 1 voters hold it
-//!    (P2).
+//! 2. [`Client::put_chunk`] sends the chunk to the leader or a stand-in, and waits until the leader knows that f + 1 voters
+//!    hold it (P2).
 //! 3. [`Client::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over the
 //!    stream of calls to the current leader, again and again with the same id, until there is a verdict (P4, P6). A
 //!    new leader that does not know whether the chunks are durable asks for them again first. A mutation whose caller
 //!    stops waiting is voided in the background; no other mutation is sent until that is decided, so no later change
 //!    is overtaken by it.
 //!
-//! A read: [`Client::query`] asks the leader for extents. [`Client::get_chunk`] reads the bytes from the node with the
+//! A read: [`Client::query`] asks the leader for extents. [`Client::get_chunk`] reads the bytes from the holder with the
 //! lowest expected latency, or from the next one if that fails, and verifies them (P3).
 //!
 //! The modules; each imports only modules below it:
@@ -24,7 +24,7 @@
 //! - `mutation`: one mutation from its lane to its verdict.
 //! - `session`, `lanes`, `chunk`: the state of one session.
 //! - `calls`, `chunk_writer`, `chunk_reader`: the three streams. `sources` ranks the nodes to read from. `chunk_file`
-//!   reads from the files of a node on this machine.
+//!   reads from the files of a node on this machine. `stand_ins` sends chunks to their holders.
 //! - `leader_link`: a stream that follows the leader and resends unanswered requests, over the multiplexer of
 //!   `quorumfs_wire::calls`.
 //! - `cluster`: the leader and the addresses of all nodes. `discovery` evaluates the answers of the nodes,
@@ -56,6 +56,7 @@ mod renewal;
 mod retired;
 mod session;
 mod sources;
+mod stand_ins;
 mod time_limit;
 
 pub use chunk::FreshChunk;

@@ -1,4 +1,4 @@
-//! The addresses of the nodes of the cluster.
+//! The addresses of the nodes of the cluster, and which of them hold a chunk.
 //!
 //! Invariants: contains the configured addresses and the latest members that a node reported, at most
 //! [`ADDRESSES_MAX`]; one address for each node; answers of nodes of another cluster are ignored.
@@ -8,8 +8,9 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use quorumfs_proto::{ClusterId, Member, NodeId};
-use quorumfs_wire::DiscoverResponse;
+use quorumfs_proto::layout::Layout;
+use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId};
+use quorumfs_wire::{ClusterView, DiscoverResponse, node_ids};
 
 /// Most addresses that are used. A cluster has at most seven voters and few learners.
 const ADDRESSES_MAX: usize = 64;
@@ -22,6 +23,9 @@ pub(crate) struct NodeAddresses {
     members: Vec<Member>,
     /// The address at which a node last answered; it may differ from the address of the node in the cluster.
     reached: HashMap<NodeId, String>,
+    /// The placement that a leader last reported. It is a hint: any node serves any chunk.
+    layout: Option<Layout>,
+    allows_stand_ins: bool,
 }
 
 impl NodeAddresses {
@@ -38,6 +42,8 @@ impl NodeAddresses {
             cluster: None,
             members: Vec::new(),
             reached: HashMap::new(),
+            layout: None,
+            allows_stand_ins: false,
         }
     }
 
@@ -81,6 +87,54 @@ impl NodeAddresses {
             0 => self.configured.len(),
             known => known,
         }
+    }
+
+    /// Returns the addresses of the nodes that should hold `chunk`, its first holder first. Empty if every node holds it, or if the
+    /// placement is unknown.
+    pub(crate) fn holders_of(&self, chunk: ChunkId) -> Vec<String> {
+        let Some(layout) = self.layout.as_ref().filter(|layout| !layout.is_everywhere()) else {
+            return Vec::new();
+        };
+        let holders = layout.ranked(chunk).into_iter().take(layout.copies());
+        let members = holders.filter_map(|holder| self.members.iter().find(|member| member.id == holder));
+        members.map(|member| self.address_of(member)).collect()
+    }
+
+    /// Whether the leader lets chunks go to their holders directly.
+    pub(crate) fn allows_stand_ins(&self) -> bool {
+        self.allows_stand_ins
+    }
+
+    /// Ends that permission, because the next leader may not give it.
+    pub(crate) fn forbid_stand_ins(&mut self) {
+        self.allows_stand_ins = false;
+    }
+
+    /// Takes over the members and the placement that the leader has sent.
+    pub(crate) fn learn_view(&mut self, view: &ClusterView) {
+        let members = view
+            .members
+            .iter()
+            .filter_map(|member| Member::try_from(member.clone()).ok());
+        let members = Vec::from_iter(members.take(ADDRESSES_MAX));
+        // A member that has left or moved is no longer where it answered.
+        let known = &self.members;
+        self.reached.retain(|id, at| {
+            let has_moved = |member: &Member| {
+                known.iter().any(|old| old.id == *id && old.addresses.grpc == *at)
+                    && member.addresses.grpc != *at
+            };
+            members
+                .iter()
+                .any(|member| member.id == *id && !has_moved(member))
+        });
+        self.members = members;
+        let replicas = u8::try_from(view.replicas).unwrap_or(u8::MAX);
+        self.layout = Some(Layout::new(
+            node_ids(&view.voters).into_iter().collect(),
+            replicas,
+        ));
+        self.allows_stand_ins = view.allows_stand_ins;
     }
 
     /// Forgets that a node answered at `address`, because nothing answers there now.

@@ -50,6 +50,11 @@ impl Health {
         self.probe_after = Some(now + Duration::from_millis(delay_ms));
     }
 
+    /// Whether the node has failed and is not known to be back.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
     fn recovered(&mut self) {
         self.failures = 0;
         self.probe_after = None;
@@ -77,11 +82,12 @@ impl Health {
             .measured_at
             .map_or(Duration::ZERO, |at| now.duration_since(at));
         let faded = self.latency_us * 0.5f64.powf(age.as_secs_f64() / HALF_LIFE_S);
-        faded * (f64::from(self.in_flight) + 1.0)
+        // Without the floor, a node that was not measured yet would get all concurrent reads.
+        faded.max(1.0) * (f64::from(self.in_flight) + 1.0)
     }
 
     fn compare(&self, other: &Health, now: Instant) -> Ordering {
-        let failed = (self.failures > 0).cmp(&(other.failures > 0));
+        let failed = self.has_failed().cmp(&other.has_failed());
         failed.then(self.expected_us(now).total_cmp(&other.expected_us(now)))
     }
 }

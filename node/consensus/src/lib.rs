@@ -29,6 +29,7 @@ mod error;
 mod fatal;
 mod fit;
 mod flusher;
+mod heartbeats;
 mod intake;
 mod log;
 mod maintenance;

@@ -35,9 +35,9 @@ use super::wal::{Place, WalError, WalOptions};
 
 mod status;
 
-/// Most bytes of entries in one message to a follower: half of the largest message, which leaves space for its envelope
-/// and for the entry that exceeds the bound.
-const REPLICATION_BYTES_MAX: u64 = 2 << 20;
+/// Most bytes of entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the timeout of an append; several
+/// messages are in flight at once.
+const REPLICATION_BYTES_MAX: u64 = 256 << 10;
 /// Most bytes of entries that one read of many entries holds at once.
 const READ_BYTES_MAX: u64 = 4 << 20;
 

@@ -4,7 +4,8 @@
 //! incarnation at the old address and refuses messages for the old one; otherwise it would vote and acknowledge for
 //! entries that it has lost.
 //!
-//! Appends use one long bidirectional stream with many requests in flight; snapshots use the bulk connection.
+//! Appends use one long bidirectional stream with many requests in flight, on a connection of their own, so that no heartbeat waits
+//! behind them. Snapshots use the bulk connection.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -32,22 +33,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::commit_only;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
+use super::heartbeats::Heartbeats;
 use super::revocable::revocable;
 use super::runtime::VOTE_TIMEOUT;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use quorumfs_transport::{Peer, Purpose, Transport};
 
-/// Most time for the first answer on a stream: a connection and a round trip.
-const SETUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Most time for the answer to an append: the follower flushes before it answers, and a slow disk is no reason to send
-/// everything again.
+/// everything again. It also limits the opening of a stream, which may wait behind the entries of the previous one.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Most time for a node to answer whether it could lead.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
-type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+pub type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// A message and its receiver.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -142,15 +142,30 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             shared: self.clone(),
             target,
             addresses: node.clone(),
+            purpose: Purpose::Log,
+            heartbeats: None,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: VoterId, node: &Addresses) -> PeerNetwork {
+        PeerNetwork {
+            purpose: Purpose::Raft,
+            heartbeats: Some(Heartbeats::default()),
+            ..self.new_client(target, node).await
         }
     }
 }
 
 /// The connection to one peer. The transport owns the sockets.
+#[derive(Clone)]
 pub struct PeerNetwork {
     shared: NetworkFactory,
     target: VoterId,
     addresses: Addresses,
+    /// The connection of its appends.
+    purpose: Purpose,
+    /// Set if its appends are heartbeats.
+    heartbeats: Option<Heartbeats>,
 }
 
 impl PeerNetwork {
@@ -261,18 +276,26 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
+        if let Some(heartbeats) = self.heartbeats.clone() {
+            let plain = PeerNetwork {
+                heartbeats: None,
+                ..self.clone()
+            };
+            let answers: BoxStream<'s, _> = Box::pin(heartbeats.send(plain, input, option));
+            return Box::pin(std::future::ready(Ok(answers)));
+        }
         Box::pin(async move {
-            let mut peer = self.peer(Purpose::Raft)?;
+            let mut peer = self.peer(self.purpose)?;
             let in_flight = Arc::new(AtomicU64::new(0));
             let (to, sent) = (self.target, in_flight.clone());
             let position = Arc::new(self.shared.cutoff.position());
             let sending = position.clone();
-            let slow_to_open = self.timeout(RPCTypes::AppendEntries, SETUP_TIMEOUT);
+            let slow_to_open = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let slow_to_answer = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let answers: BoxStream<'s, _> = Box::pin(async_stream::stream! {
                 let mut input = input.peekable();
@@ -289,7 +312,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                     sending.sends(&body);
                     to_wire(&Addressed { to, body })
                 });
-                let opened = tokio::time::timeout(SETUP_TIMEOUT, peer.append_entries(outgoing)).await;
+                let opened = tokio::time::timeout(APPEND_TIMEOUT, peer.append_entries(outgoing)).await;
                 let mut incoming = match opened {
                     Err(_) => return yield Err(slow_to_open.into()),
                     Ok(Err(status)) => return yield Err(rpc_error(&status)),
@@ -400,7 +423,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
 }
 
 /// The error that a stream of answers ended too early.
-fn unanswered<T>() -> RpcResult<T> {
+pub fn unanswered<T>() -> RpcResult<T> {
     Err(NetworkError::from_string("the stream ended before all was answered").into())
 }
 

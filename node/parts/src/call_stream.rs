@@ -43,6 +43,8 @@ pub enum Notice {
     Recall(Recall),
     /// The locks on a file have changed.
     ChangedLocks(InodeNumber),
+    /// The members or the placement have changed.
+    Cluster(wire::ClusterView),
 }
 
 /// What is to be sent to a client without having been asked.

@@ -146,6 +146,9 @@ pub struct Settings {
     /// Give a cluster without a schedule of snapshots the usual one (false in tests that count entries or space)
     #[arg(long, env = "QUORUMFS_USUAL_SCHEDULE", hide = true)]
     usual_schedule: Option<bool>,
+    /// While this node leads, mounts send all file data to it, even if the cluster has more nodes than replicas [default: false]
+    #[arg(long, env = "QUORUMFS_DATA_THROUGH_LEADER", value_name = "BOOL")]
+    data_through_leader: Option<bool>,
     /// File with the cluster's secret, the same for every node; it is required for /replicate and /delete-content
     #[arg(long, env = "QUORUMFS_SECRET_FILE", value_name = "FILE")]
     secret_file: Option<PathBuf>,
@@ -238,6 +241,8 @@ pub struct Config {
     pub election_ms: Option<u64>,
     /// Whether a cluster without a schedule of snapshots gets the usual one.
     pub usual_schedule: bool,
+    /// Whether clients send all chunks to this node while it leads.
+    pub data_through_leader: bool,
     /// The secret of the internal endpoints; without it they are closed.
     pub secret: Option<ClusterSecret>,
     /// Interval of the summary in the log, in seconds.
@@ -288,7 +293,7 @@ each_setting!(
     slot members join grpc replace data http listen_grpc listen_http tls_ca tls_cert tls_key
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
-    metrics_summary_s usual_schedule leader_priority
+    metrics_summary_s usual_schedule leader_priority data_through_leader
 );
 
 impl Settings {
@@ -416,6 +421,7 @@ impl Settings {
             leader_priority: Number::of(self.leader_priority) as u8,
             election_ms: self.election_ms.map(|Number(ms)| ms),
             usual_schedule: self.usual_schedule.unwrap_or(true),
+            data_through_leader: self.data_through_leader.unwrap_or(false),
             secret,
             metrics_summary_s: Number::of(self.metrics_summary_s),
         })

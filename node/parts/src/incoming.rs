@@ -16,9 +16,10 @@ use std::time::Duration;
 use anyhow::ensure;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
+use quorumfs_flow::{Activity, Watched};
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::CertificateDer;
@@ -28,6 +29,7 @@ use tracing::warn;
 
 use crate::logging::RecentMessages;
 use quorumfs_tls::{Certificates, IdentityFiles, Port, uris_of};
+use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
 
 /// The URI in the certificate of a node.
 const NODE_URI: &str = "quorumfs:node";
@@ -36,6 +38,8 @@ const ADMINISTRATOR_URI: &str = "quorumfs:admin";
 
 /// Most time for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The silence after which a connection is closed and what it holds is freed. The server pings an idle client every five seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Most handshakes at a time; further connections wait. So many that silent connections do not keep nodes and mounts out.
 const HANDSHAKES_MAX: usize = 4096;
 
@@ -84,6 +88,7 @@ pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<
 pub struct Connection {
     peer: Option<SocketAddr>,
     ended: Arc<AtomicBool>,
+    arrivals: Activity,
 }
 
 impl Connection {
@@ -109,7 +114,11 @@ impl Connection {
     /// One that is over when `ended` says so.
     #[cfg(test)]
     pub fn for_tests(ended: Arc<AtomicBool>) -> Connection {
-        Connection { peer: None, ended }
+        Connection {
+            peer: None,
+            ended,
+            arrivals: Activity::default(),
+        }
     }
 }
 
@@ -122,6 +131,13 @@ pub fn connection_of(extensions: &Extensions) -> Option<Connection> {
             .map(TlsConnectInfo::get_ref)
     };
     plain.or_else(protected).cloned()
+}
+
+/// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` shows the progress of what the
+/// calls wait for.
+pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -> Option<Reports<A>> {
+    let connection = connection_of(request.extensions()).filter(|_| wants_notices(request))?;
+    Some(Reports::new(connection.arrivals, work))
 }
 
 /// Refuses a request over TLS from whoever is no node.
@@ -145,12 +161,12 @@ pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
 pub fn incoming(listener: TcpListener) -> impl Stream<Item = io::Result<Incoming>> {
     TcpListenerStream::new(listener).map(|accepted| {
         let stream = accepted?;
-        // Without it, small messages wait for the acknowledgement of earlier ones.
-        let _ = stream.set_nodelay(true);
         let connection = Connection {
             peer: stream.peer_addr().ok(),
             ended: Arc::default(),
+            arrivals: Activity::default(),
         };
+        let stream = Watched::new(stream, SILENCE_MAX, connection.arrivals.clone());
         Ok(Incoming { stream, connection })
     })
 }
@@ -193,7 +209,7 @@ pub fn protected(
 /// A TCP stream that notes when its other end closes it.
 #[derive(Debug)]
 pub struct Incoming {
-    stream: TcpStream,
+    stream: Watched,
     connection: Connection,
 }
 
@@ -269,6 +285,7 @@ impl AsyncWrite for Incoming {
 mod tests {
     use super::*;
     use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpStream;
 
     #[tokio::test]
     async fn a_connection_that_its_other_end_closes_is_noted() {

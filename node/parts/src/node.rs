@@ -319,6 +319,7 @@ impl Node {
             content: &parts.content,
             space: &parts.space,
             placement: &parts.placement,
+            peers: &parts.read_path.peers,
             tasks: &self.tasks,
         };
         MetricsReport::gather(&self.metrics, sources, standing)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::http::Extensions;
+use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_wire::file_system_server::FileSystemServer;
 use quorumfs_wire::peer_server::PeerServer;
@@ -37,6 +38,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 
 /// Serves nodes and mounts until `stopped` is true.
 pub async fn serve_grpc(
+    config: Config,
     tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
     listener: TcpListener,
@@ -48,8 +50,8 @@ pub async fn serve_grpc(
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(256 << 10)
         .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)));
-    let filesystem = FileSystemServer::new(FileSystemService::new(node.clone()))
+        .http2_keepalive_timeout(Some(Watched::PING_TIMEOUT));
+    let filesystem = FileSystemServer::new(FileSystemService::new(node.clone(), !config.data_through_leader))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let peer = PeerServer::new(PeerService::new(node))

@@ -12,11 +12,13 @@ use std::time::Duration;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId, Sha256};
 use quorumfs_tls::Certificates;
 use quorumfs_wire::peer_client::PeerClient;
 use subtle::ConstantTimeEq as _;
+use tokio_util::either::Either;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -32,15 +34,21 @@ pub const NODE_KEY: &str = "quorumfs-node";
 
 /// Most time for a connection attempt; after that the node is unreachable.
 const CONNECT_TIMEOUT_MS: u64 = 1_000;
+/// The interval of pings on an idle connection, and the silence after which a connection is closed.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// Windows for bulk transfer: with the defaults 1 MiB messages reach half the throughput (measured).
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Purpose {
-    /// Messages of the consensus.
+    /// Heartbeats, votes and probes.
     Raft,
+    /// Log entries. They carry the content of small files, which takes seconds on a slow link.
+    Log,
     /// Small requests and their responses.
     Control,
     /// Chunks and snapshots.
@@ -83,7 +91,7 @@ pub struct Transport {
     tls: Option<Arc<Certificates>>,
     cluster: Mutex<Option<ClusterId>>,
     places: Mutex<HashMap<NodeId, Place>>,
-    channels: Mutex<HashMap<(String, Purpose), Channel>>,
+    channels: Mutex<HashMap<(String, Purpose), (Channel, Activity)>>,
 }
 
 impl Transport {
@@ -130,6 +138,14 @@ impl Transport {
         self.client(&self.place_of(member), Some(member.id), purpose)
     }
 
+    /// Returns the record of the bytes that arrive on the connection to `member`.
+    ///
+    /// # Errors
+    /// If the address is not valid.
+    pub fn arrivals(&self, member: &Member, purpose: Purpose) -> Result<Activity, tonic::transport::Error> {
+        Ok(self.channel(&self.place_of(member), purpose)?.1)
+    }
+
     /// Like [`Transport::member`], for requests that name their receiver themselves, or may go to another one.
     ///
     /// # Errors
@@ -163,7 +179,7 @@ impl Transport {
         node: Option<NodeId>,
         purpose: Purpose,
     ) -> Result<Peer, tonic::transport::Error> {
-        let channel = self.channel(address, purpose)?;
+        let (channel, _) = self.channel(address, purpose)?;
         let header = |text: String| {
             text.parse()
                 .expect("hexadecimal digits and an @ are a header value")
@@ -177,7 +193,11 @@ impl Transport {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    fn channel(&self, address: &str, purpose: Purpose) -> Result<Channel, tonic::transport::Error> {
+    fn channel(
+        &self,
+        address: &str,
+        purpose: Purpose,
+    ) -> Result<(Channel, Activity), tonic::transport::Error> {
         let mut channels = self.channels.lock();
         let key = (address.to_string(), purpose);
         if let Some(channel) = channels.get(&key) {
@@ -185,30 +205,32 @@ impl Transport {
         }
         let mut tcp = HttpConnector::new();
         tcp.set_connect_timeout(Some(Duration::from_millis(CONNECT_TIMEOUT_MS)));
-        tcp.set_nodelay(true);
         // With `https` tonic would do the handshake itself.
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(4))
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(Watched::PING_TIMEOUT)
             .keep_alive_while_idle(true);
         if purpose == Purpose::Bulk {
             endpoint = endpoint
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+                .max_frame_size(FRAME_BYTES_MAX);
         }
-        let channel = match self.tls.clone() {
-            None => endpoint.connect_with_connector_lazy(tcp),
-            Some(tls) => endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-                let (tcp, tls) = (tcp.clone(), tls.clone());
-                async move {
-                    let stream = tcp.oneshot(uri.clone()).await?.into_inner();
-                    let stream = tls.connect(uri.host().unwrap_or_default(), stream).await?;
-                    Ok::<_, tower::BoxError>(TokioIo::new(stream))
-                }
-            })),
-        };
-        channels.insert(key, channel.clone());
-        Ok(channel)
+        let (tls, arrivals) = (self.tls.clone(), Activity::default());
+        let recorded = arrivals.clone();
+        let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
+            let (tcp, tls, arrivals) = (tcp.clone(), tls.clone(), recorded.clone());
+            async move {
+                let stream = tcp.oneshot(uri.clone()).await?.into_inner();
+                let stream = Watched::new(stream, SILENCE_MAX, arrivals);
+                Ok::<_, tower::BoxError>(TokioIo::new(match tls {
+                    Some(tls) => Either::Left(tls.connect(uri.host().unwrap_or_default(), stream).await?),
+                    None => Either::Right(stream),
+                }))
+            }
+        }));
+        channels.insert(key, (channel.clone(), arrivals.clone()));
+        Ok((channel, arrivals))
     }
 }
 

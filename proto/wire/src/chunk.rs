@@ -41,13 +41,11 @@ impl From<BadChunk> for MalformedChunk {
 impl From<&Chunk> for PutChunkRequest {
     fn from(chunk: &Chunk) -> PutChunkRequest {
         PutChunkRequest {
-            call_id: 0,
             chunk: Some(chunk.id().into()),
             sha256: Bytes::copy_from_slice(&chunk.sha256().0),
             payload: chunk.payload().clone(),
             block_crcs: chunk.block_crcs().to_vec(),
-            inode: 0,
-            file_offset: 0,
+            ..PutChunkRequest::default()
         }
     }
 }

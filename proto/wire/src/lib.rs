@@ -18,7 +18,7 @@ mod messages {
 }
 
 pub use chunk::MalformedChunk;
-pub use member::MalformedMember;
+pub use member::{MalformedMember, node_ids};
 pub use messages::*;
 
 #[doc = include_str!("../FORMAT.md")]

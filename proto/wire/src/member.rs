@@ -57,3 +57,23 @@ impl From<messages::ChunkId> for ChunkId {
         }
     }
 }
+
+impl From<NodeId> for messages::NodeRef {
+    fn from(id: NodeId) -> messages::NodeRef {
+        messages::NodeRef {
+            slot: u32::from(id.slot),
+            incarnation: id.incarnation,
+        }
+    }
+}
+
+/// Returns the nodes that `references` name, without those that no node can have.
+pub fn node_ids(references: &[messages::NodeRef]) -> Vec<NodeId> {
+    let id = |node: &messages::NodeRef| {
+        Some(NodeId {
+            slot: u16::try_from(node.slot).ok()?,
+            incarnation: node.incarnation,
+        })
+    };
+    references.iter().filter_map(id).collect()
+}

@@ -1,7 +1,9 @@
 //! Conversions of the statistics of a client to and from messages.
 
 use quorumfs_measure::Latency;
-use quorumfs_proto::statistics::{CacheStatistics, ClientStatistics, FailedTask, VerbStatistics};
+use quorumfs_proto::statistics::{
+    CacheStatistics, ClientStatistics, FailedTask, LinkStatistics, VerbStatistics,
+};
 
 use crate::messages;
 
@@ -37,6 +39,8 @@ impl From<&ClientStatistics> for messages::ClientStatistics {
             cache_misses: statistics.cache.misses,
             cache_bytes: statistics.cache.bytes,
             dirty_bytes: statistics.dirty_bytes,
+            uploads: statistics.uploads.map(Into::into),
+            downloads: statistics.downloads.map(Into::into),
             failed_tasks: statistics
                 .failed_tasks
                 .iter()
@@ -46,6 +50,26 @@ impl From<&ClientStatistics> for messages::ClientStatistics {
                     last_error: cut(&task.last_error),
                 })
                 .collect(),
+        }
+    }
+}
+
+impl From<LinkStatistics> for messages::LinkStatistics {
+    fn from(link: LinkStatistics) -> messages::LinkStatistics {
+        messages::LinkStatistics {
+            transferred_bytes: link.transferred_bytes,
+            bytes_per_s: link.bytes_per_s,
+            queueing_delay_us: link.queueing_delay_us,
+        }
+    }
+}
+
+impl From<messages::LinkStatistics> for LinkStatistics {
+    fn from(link: messages::LinkStatistics) -> LinkStatistics {
+        LinkStatistics {
+            transferred_bytes: link.transferred_bytes,
+            bytes_per_s: link.bytes_per_s,
+            queueing_delay_us: link.queueing_delay_us,
         }
     }
 }
@@ -87,6 +111,8 @@ impl From<messages::ClientStatistics> for ClientStatistics {
                 bytes: statistics.cache_bytes,
             },
             dirty_bytes: statistics.dirty_bytes,
+            uploads: statistics.uploads.map(Into::into),
+            downloads: statistics.downloads.map(Into::into),
             failed_tasks: statistics
                 .failed_tasks
                 .into_iter()
@@ -130,6 +156,12 @@ mod tests {
                 bytes: 1 << 20,
             },
             dirty_bytes: 77,
+            uploads: Some(LinkStatistics {
+                transferred_bytes: 1,
+                bytes_per_s: Some(2),
+                queueing_delay_us: 3,
+            }),
+            downloads: None,
             failed_tasks: vec![FailedTask {
                 name: "write-back".to_string(),
                 failures: 2,

@@ -2,11 +2,14 @@
 //! count and log. They use the harness of the tests with real processes, but their waits take no time and nothing depends on the machine.
 
 mod audit;
+mod chains;
 mod damage;
 mod failover;
 mod health;
 mod incarnations;
+mod lan;
 mod leadership;
+mod links;
 mod logs;
 mod membership;
 mod metrics;

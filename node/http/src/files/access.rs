@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorumfs_client::Client;
+use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle};
 use quorumfs_proto::query::{DirectoryPage, TypedQuery};
@@ -33,9 +34,24 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// Makes a call and waits for it, at most for the time-out of the request.
+    /// Makes a call and waits for it, at most for the timeout of the request. A call may have to wait for written bytes, so the time
+    /// counts only while no put makes progress.
     pub(super) async fn call<T, Work>(
         &self,
+        call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
+    ) -> Result<T, CallError>
+    where
+        Work: Future<Output = Result<T, FsError>> + Send + 'static,
+        T: 'static,
+    {
+        self.call_while(self.filesystem.cluster().put_progress(), call)
+            .await
+    }
+
+    /// Like [`Access::call`]; the time counts only while `progress` stands still.
+    pub(super) async fn call_while<T, Work>(
+        &self,
+        progress: &Activity,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
     ) -> Result<T, CallError>
     where
@@ -46,9 +62,9 @@ impl Access {
         let call = ToEnd::with(call, |mut call| {
             Box::pin(async move { run_interrupted(Pin::new(&mut call)).await })
         });
-        match tokio::time::timeout(self.timeout, call).await {
-            Ok(Err(FsError::TimedOut)) | Err(_) => Err(CallError::Unavailable(self.unavailable_reason())),
-            Ok(result) => result.map_err(CallError::Verdict),
+        match progress.timeout(self.timeout, call).await {
+            Some(Err(FsError::TimedOut)) | None => Err(CallError::Unavailable(self.unavailable_reason())),
+            Some(result) => result.map_err(CallError::Verdict),
         }
     }
 

@@ -80,7 +80,8 @@ impl Content {
             chunks: (share / 2).saturating_sub(1).clamp(1, READAHEAD_CHUNKS_MAX),
             end: Some(self.range.end),
         };
-        let read = self.access.call(|filesystem| async move {
+        let progress = self.access.filesystem.cluster().read_progress();
+        let read = self.access.call_while(progress, |filesystem| async move {
             filesystem
                 .read_version(handle, version, from, length, ahead)
                 .await

@@ -27,7 +27,7 @@ use quorumfs_consensus::Consensus;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
 
-/// Time for a peer to send a chunk before the next is asked as well. A client gives this node two seconds.
+/// Time after which the next peer is asked as well, unless bytes are arriving. A client gives this node two seconds.
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
 /// Most time for the search for a chunk that no file refers to. Nearly always it is dead, and a node that has lost power never says that
 /// it has none. If this node is only behind, the client finds the chunk at the others.
@@ -117,6 +117,7 @@ impl ReadPath {
     /// # Errors
     /// [`ContentError`] if no node can deliver it.
     pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkRange, ContentError> {
+        self.peers.note_foreground_work(length as usize);
         let content = self.content.clone();
         // A page-cache miss waits for the disk, so this must not run on a runtime thread.
         let own = self
@@ -169,18 +170,26 @@ impl ReadPath {
             UNNAMED_SEARCH_TIME / 4
         };
         let search = async move {
+            let mut is_next_due = true;
+            let mut latest = None;
             loop {
-                asked.extend(
-                    members
-                        .next()
-                        .map(|member| self.peers.fetch(member, id, offset, length)),
-                );
-                match timeout(patience, asked.next()).await {
-                    Ok(Some(Ok(range))) => return Some(range),
-                    Ok(Some(Err(error))) => debug!(chunk = %id, %error, "a peer could not serve a chunk"),
-                    Ok(None) => return None,
-                    Err(_) => {}
+                if is_next_due && let Some(member) = members.next() {
+                    asked.push(self.peers.fetch(member, id, offset, length));
+                    latest = Some(member);
                 }
+                is_next_due = match timeout(patience, asked.next()).await {
+                    Ok(Some(Ok(range))) => return Some(range),
+                    Ok(Some(Err(error))) => {
+                        debug!(chunk = %id, %error, "a peer could not serve a chunk");
+                        true
+                    }
+                    Ok(None) => return None,
+                    // A peer whose bytes keep arriving is slow and not stuck, and a second copy would only share the link.
+                    Err(_) => {
+                        !is_named
+                            || latest.is_none_or(|member| self.peers.fetch_silence(member) >= patience / 2)
+                    }
+                };
             }
         };
         match is_named {

@@ -1,8 +1,8 @@
 //! The write path: content to f + 1 voters, then the command to the log.
 //!
-//! 1. [`WritePath::put_chunk`] copies a chunk to all nodes that should hold it at once, which may include this one. It
-//!    returns when a majority of every active configuration has it on disk, and remembers the holders. If a node that
-//!    should hold it fails or is slow, another takes a copy instead.
+//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns when a majority of every active configuration has the chunk on
+//!    disk, and remembers the holders. With more nodes than replicas, a client may instead send the chunk to one of its holders
+//!    ([`WritePath::stand_in`]) and report that to the leader, which asks the holders itself ([`WritePath::verify_put`]).
 //! 2. [`WritePath::mutate`] takes a command that names such chunks. It proposes the command only if this node, in its
 //!    present term, knows a quorum of holders for each chunk (P2). If it does not (it has just become leader), it asks
 //!    the peers, and the client puts again the chunks that they do not confirm. That the holders are a quorum of the
@@ -11,9 +11,10 @@
 //! Every verdict comes from the log, ENOSPC too: a command that cannot be taken for lack of space is proposed as its
 //! refusal, so that the retry of a command that was applied gets its result (P4).
 
+mod chain;
 mod holders;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -28,35 +29,33 @@ use quorumfs_proto::limits::{JOURNAL_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
 use quorumfs_proto::{
     Chunk, ChunkBody, ChunkId, ClientResponse, FsError, Member, NodeId, Refusal, SessionId, Timestamp,
 };
-use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
+use self::chain::{CopyError, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
 use super::support::{Support, support_of};
 use crate::observe::clock::StampClock;
 use crate::observe::metrics::Metrics;
-use crate::observe::metrics::replication::{CopyPlace, ReplicationSpan};
+use crate::replication::PeerChunks;
+use crate::replication::peers::STALL_TIME;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
-use crate::replication::{PeerChunks, PushError};
 use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_content::{ContentError, ContentStore};
+use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, Crowded, LogBody, LogCommand, SessionKey, Token, TokenId, level};
 
-/// Longest time for a chunk to reach a quorum before the client is told to put it again.
-const QUORUM_TIMEOUT_MS: u64 = 10_000;
-/// Time without a quorum after which all remaining nodes take a copy.
-const SUBSTITUTE_AFTER_MS: u64 = 500;
-/// Time for which a node that failed or was slow is not used, if others can take its copies.
-const SUSPECT_MS: u64 = 5_000;
+/// Longest time for the peers to say which chunks they hold, while those that have answered are no quorum.
+const HELD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest time for a holder that a stand-in has named to confirm a chunk. After that the client sends the chunk to the leader.
+const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The write path of a node; see the module documentation.
 pub struct WritePath {
     consensus: Consensus,
     content: Arc<ContentStore>,
-    recovery: Arc<Recovery>,
+    replicator: Arc<Replicator>,
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
     space: Arc<SpaceMonitor>,
@@ -64,8 +63,6 @@ pub struct WritePath {
     stamps: Arc<StampClock>,
     metrics: Arc<Metrics>,
     holders: Mutex<Holders>,
-    /// Nodes that did not take a copy in time, and the time.
-    suspects: Mutex<HashMap<NodeId, Instant>>,
 }
 
 /// Why a chunk is not on a quorum.
@@ -77,7 +74,7 @@ pub enum PutError {
     /// Fewer than f + 1 voters have space.
     #[error("no space left on a quorum of nodes")]
     NoSpace,
-    /// Too few voters stored it in time.
+    /// Too few voters stored it.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -94,9 +91,15 @@ impl WritePath {
         metrics: Arc<Metrics>,
     ) -> Arc<WritePath> {
         Arc::new(WritePath {
+            replicator: Replicator::new(
+                consensus.clone(),
+                recovery,
+                peers.clone(),
+                placement.clone(),
+                metrics.clone(),
+            ),
             consensus,
             content,
-            recovery,
             peers,
             placement,
             space,
@@ -104,7 +107,6 @@ impl WritePath {
             stamps,
             metrics,
             holders: Mutex::new(Holders::default()),
-            suspects: Mutex::default(),
         })
     }
 
@@ -114,38 +116,91 @@ impl WritePath {
     /// # Errors
     /// [`PutError`].
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
+        let id = chunk.id();
+        self.admit(id, chunk.length(), place).await?;
+        let mut work = self.leases.begin_work(id.session);
+        let term = self.consensus.term();
+        // A client that has lost the answer repeats the put.
+        if !self.not_on_quorum(&[id]).is_empty() {
+            let holders = self.replicate(chunk).await?;
+            self.holders.lock().remember(id, term, holders);
+        }
+        work.has_succeeded = true;
+        Ok(())
+    }
+
+    /// Replicates a chunk in place of the leader, and returns the quorum that holds it. That counts for nothing until the leader has
+    /// verified it.
+    ///
+    /// # Errors
+    /// [`PutError`]; the client then sends the chunk to the leader.
+    pub async fn stand_in(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
+        if !self.space.own().has_room || !self.space.quorum_has_room() {
+            return Err(PutError::NoSpace);
+        }
+        self.replicate(chunk).await
+    }
+
+    /// Admits a chunk of `length` bytes that a client has sent to a stand-in, and asks the `claimed` holders whether they have it. Returns
+    /// whether those that do are a quorum. Without any, the client only reports that the chunk is still on its way.
+    ///
+    /// # Errors
+    /// [`PutError`].
+    pub async fn verify_put(
+        &self,
+        id: ChunkId,
+        length: u32,
+        place: Option<FilePlace>,
+        claimed: &[NodeId],
+    ) -> Result<bool, PutError> {
+        let mut work = self.leases.begin_work(id.session);
+        if claimed.is_empty() {
+            work.has_succeeded = true;
+            return Ok(false);
+        }
+        self.admit(id, length, place).await?;
+        let term = self.consensus.term();
+        let confirm = async |member: Member| {
+            let holds = match member.id == self.consensus.id() {
+                true => self.content.holds(id),
+                false => {
+                    let answer =
+                        tokio::time::timeout(VERIFY_TIMEOUT, self.peers.ask_for_receipt(&member, id, false));
+                    matches!(answer.await, Ok(Ok(Some(_))))
+                }
+            };
+            holds.then_some(member.id)
+        };
+        let mut members = self.consensus.members();
+        members.retain(|member| claimed.contains(&member.id));
+        let confirmed = futures::future::join_all(members.into_iter().map(confirm)).await;
+        self.holders
+            .lock()
+            .remember(id, term, confirmed.into_iter().flatten().collect());
+        work.has_succeeded = self.not_on_quorum(&[id]).is_empty();
+        Ok(work.has_succeeded)
+    }
+
+    /// Checks that this node leads and that the cluster has room for a new chunk.
+    async fn admit(&self, id: ChunkId, length: u32, place: Option<FilePlace>) -> Result<(), PutError> {
         if !self.consensus.is_leader() {
             return Err(PutError::NotLeader(self.consensus.leader()));
         }
         // The command that names the chunk is checked for its whole length.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
-        let id = chunk.id();
         if !self
             .has_room(id.session, || self.space.has_set_aside(written.as_slice()))
             .await
         {
             return Err(PutError::NoSpace);
         }
-        self.space.accept(u64::from(chunk.length()));
-        let mut work = self.leases.begin_work(id.session);
-        let term = self.consensus.term();
-        let (targets, substitutes) = self.copy_targets(id);
-        let span = self
-            .metrics
-            .replication
-            .begin(chunk.payload().len() as u64, targets.len());
-        let enough = self.copy_to_quorum(chunk, targets, substitutes, &span);
-        let holders = tokio::time::timeout(Duration::from_millis(QUORUM_TIMEOUT_MS), enough)
-            .await
-            .unwrap_or_else(|_| {
-                Err(PutError::Unavailable(format!(
-                    "no quorum stored the chunk in {QUORUM_TIMEOUT_MS} ms"
-                )))
-            });
-        span.answered(Ending::of(&holders));
-        self.holders.lock().remember(id, term, holders?);
-        work.has_succeeded = true;
+        self.space.accept(u64::from(length));
         Ok(())
+    }
+
+    async fn replicate(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
+        let replicated = self.replicator.replicate(chunk).await;
+        replicated.map_err(|refusals| self.put_error(&refusals))
     }
 
     /// Whether the disks take more data of `session`. The space that is reserved for the holders of write leases is theirs alone.
@@ -159,94 +214,6 @@ impl WritePath {
         (keeps_reserve && self.space.quorum_has_room())
             || has_set_aside()
             || (keeps_reserve && self.space.quorum_gets_room().await)
-    }
-
-    /// Returns the nodes that should hold a new chunk, and those that can replace them, best first.
-    fn copy_targets(&self, id: ChunkId) -> (Vec<Member>, VecDeque<Member>) {
-        let members = self.consensus.members();
-        let snapshot = self.placement.snapshot();
-        let Some(layout) = snapshot.newest().filter(|_| !snapshot.is_everywhere()) else {
-            return (members, VecDeque::new());
-        };
-        let mut expected = snapshot.holders(id);
-        let suspects = {
-            let mut suspects = self.suspects.lock();
-            suspects.retain(|_, since| since.elapsed() < Duration::from_millis(SUSPECT_MS));
-            suspects.clone()
-        };
-        let (sound, suspected): (Vec<NodeId>, Vec<NodeId>) = layout
-            .ranked(id)
-            .into_iter()
-            .partition(|node| !suspects.contains_key(node));
-        // Recovery gives a skipped node its copy when the node is back.
-        expected.retain(|node| !suspects.contains_key(node));
-        // If too few are sound, suspects are asked all the same: there is no quorum without them.
-        expected.extend(sound.iter().chain(&suspected).take(layout.copies()));
-        let substitutes = sound
-            .into_iter()
-            .chain(suspected)
-            .filter(|node| !expected.contains(node));
-        let member = |node: NodeId| members.iter().find(|member| member.id == node).cloned();
-        let substitutes = substitutes.filter_map(member).collect();
-        (expected.into_iter().filter_map(member).collect(), substitutes)
-    }
-
-    /// Copies the chunk to `targets`, and to `substitutes` as necessary; returns the holders when they are a quorum. The
-    /// other copies continue without being awaited; recovery replaces those that fail.
-    async fn copy_to_quorum(
-        &self,
-        chunk: Chunk,
-        targets: Vec<Member>,
-        mut substitutes: VecDeque<Member>,
-        span: &Arc<ReplicationSpan>,
-    ) -> Result<BTreeSet<NodeId>, PutError> {
-        let voter_sets = self.consensus.voter_sets();
-        // Capacity for every answer: no copy waits for the receiver.
-        let (results, mut copies) = mpsc::channel((targets.len() + substitutes.len()).max(1));
-        let mut open = BTreeSet::new();
-        let copy_to = |member: Member, open: &mut BTreeSet<NodeId>| {
-            open.insert(member.id);
-            self.make_copy(chunk.clone(), member, span, results.clone());
-        };
-        targets.into_iter().for_each(|member| copy_to(member, &mut open));
-        let slow = tokio::time::sleep(Duration::from_millis(SUBSTITUTE_AFTER_MS));
-        tokio::pin!(slow);
-        let mut holders = BTreeSet::new();
-        let mut refusals = Vec::new();
-        while !open.is_empty() {
-            let copied = tokio::select! {
-                copied = copies.recv() => copied,
-                () = &mut slow, if !substitutes.is_empty() => {
-                    let now = Instant::now();
-                    self.suspects.lock().extend(open.iter().map(|node| (*node, now)));
-                    for member in substitutes.drain(..) {
-                        span.goes_on_to_another();
-                        copy_to(member, &mut open);
-                    }
-                    continue;
-                }
-            };
-            // Cannot happen: `results` is alive, so the channel is open.
-            let Some((node, result)) = copied else { break };
-            open.remove(&node);
-            match result {
-                Ok(()) => {
-                    holders.insert(node);
-                    if voter_sets.is_quorum(|voter| holders.contains(voter)) {
-                        return Ok(holders);
-                    }
-                }
-                Err(refusal) => {
-                    refusals.push((node, refusal));
-                    if let Some(member) = substitutes.pop_front() {
-                        self.suspects.lock().insert(node, Instant::now());
-                        span.goes_on_to_another();
-                        copy_to(member, &mut open);
-                    }
-                }
-            }
-        }
-        Err(self.put_error(&refusals))
     }
 
     /// Applies a mutation once, however often it arrives.
@@ -406,32 +373,6 @@ impl WritePath {
         decided
     }
 
-    /// Begins to copy the chunk to `member`; sends the result to `results`.
-    fn make_copy(
-        &self,
-        chunk: Chunk,
-        member: Member,
-        span: &Arc<ReplicationSpan>,
-        results: mpsc::Sender<(NodeId, Result<(), CopyError>)>,
-    ) {
-        let span = Arc::clone(span);
-        if member.id == self.consensus.id() {
-            let recovery = self.recovery.clone();
-            quorumfs_tasks::spawn(async move {
-                let result = recovery.take_copy(chunk).await.map_err(CopyError::Own);
-                span.copied(CopyPlace::Own, Ending::of(&result));
-                let _ = results.send((member.id, result)).await;
-            });
-        } else {
-            let peers = self.peers.clone();
-            quorumfs_tasks::spawn(async move {
-                let result = peers.push(&member, &chunk).await.map_err(CopyError::Peer);
-                span.copied(CopyPlace::Peer, Ending::of(&result));
-                let _ = results.send((member.id, result)).await;
-            });
-        }
-    }
-
     /// Returns the error for the client when too few copies were made.
     fn put_error(&self, refusals: &[(NodeId, CopyError)]) -> PutError {
         for (node, refusal) in refusals {
@@ -487,12 +428,12 @@ impl WritePath {
         let is_quorum = |nodes: &BTreeSet<NodeId>| voter_sets.is_quorum(|voter| nodes.contains(voter));
         while !holders.values().all(is_quorum) {
             // The last leader may be silent for good. To put the chunks again is faster than to find that out.
-            let patience_ms = if is_quorum(&answered) {
-                SUBSTITUTE_AFTER_MS
+            let patience = if is_quorum(&answered) {
+                STALL_TIME
             } else {
-                QUORUM_TIMEOUT_MS
+                HELD_TIMEOUT
             };
-            let next = tokio::time::timeout(Duration::from_millis(patience_ms), answers.next());
+            let next = tokio::time::timeout(patience, answers.next());
             let Ok(Some((member, answer))) = next.await else {
                 break;
             };
@@ -538,24 +479,6 @@ fn reply_to(decided: Result<ApplyResult, ProposeError>) -> ClientResponse {
         }
         Ok(ApplyResult::NeverDecided) => ClientResponse::Refused(Refusal::NeverDecided),
         Err(error) => Refusal::from(error).into(),
-    }
-}
-
-/// Why a copy was not made.
-#[derive(Debug, thiserror::Error)]
-enum CopyError {
-    #[error("{0}")]
-    Own(ContentError),
-    #[error("{0}")]
-    Peer(PushError),
-}
-
-impl CopyError {
-    fn is_full(&self) -> bool {
-        matches!(
-            self,
-            CopyError::Own(ContentError::NoSpace) | CopyError::Peer(PushError::NoSpace { .. })
-        )
     }
 }
 

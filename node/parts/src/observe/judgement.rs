@@ -220,6 +220,7 @@ impl Facts {
                     "node {slot} is new; it votes when it has its content and the number of voters stays odd"
                 ));
             }
+            notices.extend(says.slow_links.iter().cloned());
             notices.extend(
                 says.outdated_settings
                     .iter()

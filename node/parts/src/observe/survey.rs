@@ -101,6 +101,8 @@ pub struct NodeSummary {
     pub majority_round_trip_us: Option<u64>,
     /// Whether a flush of its log was slow in the last five minutes; if so, it is not made leader automatically.
     pub slow_disk: bool,
+    /// A sentence for each slow link: its own, and those of its mounts.
+    pub slow_links: Vec<String>,
     /// Since when it has lacked chunks in each report.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
@@ -327,6 +329,7 @@ impl Survey {
             commit_p99_us: status.commit_p99_us,
             mounts: status.mounts,
             ending_certificates: status.ending_certificates,
+            slow_links: status.slow_links,
             bytes_missing: status.bytes_missing,
             recovery_seconds_to_go: status.recovery_seconds_to_go,
             version: status.version,

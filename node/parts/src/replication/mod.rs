@@ -14,4 +14,4 @@ pub mod space;
 #[cfg(test)]
 mod tests;
 
-pub use peers::{FetchError, HeldError, PeerChunks, PushError, Verdict};
+pub use peers::{FetchError, HeldError, PeerChunks, PushError, Receipt, Verdict};

@@ -1,45 +1,47 @@
 //! Access to the content of other nodes: pushing, fetching, and queries of what they hold.
 //!
-//! Many concurrent calls share one long stream for each peer and direction; the bytes in flight are bounded for each
-//! peer. A push that exceeds the bound fails at once ([`PushError::QueueFull`]), so that a slow peer does not delay
-//! the others; the peer gets the chunk by recovery. A fetch waits, because its caller needs the bytes.
+//! Many concurrent calls share one long stream for each peer and direction. A call fails when its peer is silent, never because it is
+//! slow. The pushes are in `pushes`. A fetch waits until its bytes fit the bound for its peer.
 //!
 //! Invariant: the result of a fetch was verified against its CRCs, and a whole chunk against its SHA-256.
 //!
 //! Does not know the placement.
+
+mod pushes;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorumfs_flow::{Activity, BULK_BYTES_MIN};
+use quorumfs_proto::statistics::LinkStatistics;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Member, NodeId, Sha256};
 use quorumfs_wire::calls::{CallError, NodeCalls, NodeLimits};
-use quorumfs_wire::{
-    ChunkStatus, GetChunkRequest, GetChunkResponse, HeldChunksRequest, PutChunkRequest, PutChunkResponse,
-    VerifyChunksRequest,
-};
+use quorumfs_wire::{ChunkStatus, GetChunkRequest, GetChunkResponse, HeldChunksRequest, VerifyChunksRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use quorumfs_transport::{Peer, Purpose, Transport};
+use quorumfs_transport::{Purpose, Transport};
 use quorumfs_wire::MalformedChunk;
 
-/// Most bytes of pushes in flight to one peer: more than half a second at 100 MB/s. A peer that is further behind is
-/// left to recovery.
-const PUSH_BYTES_MAX: usize = 64 << 20;
+use self::pushes::Pushes;
+pub use self::pushes::{PushError, Receipt, STALL_TIME};
+
 /// Most bytes of fetches in flight from one peer: fills the flow-control window of the connection.
 const FETCH_BYTES_MAX: usize = 32 << 20;
 /// Bytes of one permit; a number of permits has 32 bits.
 const PERMIT_BYTES: usize = 1 << 10;
-/// Time without an answer, while calls are outstanding, after which a peer is considered unreachable; far above the
+/// Time without progress, while calls are outstanding, after which a peer is considered unreachable; far above the
 /// flush time of a slow disk.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between the end of a stream and the next attempt, so that a peer that is down is not called in a tight loop.
 const RECONNECT_PAUSE_MS: u64 = 100;
 /// Most streams over which a call is sent: one retry, because the peer may just have restarted.
 const STREAMS_MAX: u32 = 2;
-/// Most chunk ids in one query of held chunks: well below the largest message.
-pub const HELD_IDS_MAX: usize = 1 << 16;
+/// Time for which background work yields after a bulk transfer of a client; longer than a chunk takes at 2 Mbit/s.
+const FOREGROUND_TIME: Duration = Duration::from_secs(5);
+/// Most chunk ids in one query of held chunks: they take half a second at 2 Mbit/s.
+pub const HELD_IDS_MAX: usize = 1 << 13;
 /// Time limit of a query of held chunks, which the peer answers from memory.
 const HELD_TIMEOUT_MS: u64 = 5_000;
 
@@ -59,41 +61,6 @@ pub enum Verdict {
     Corrupt(String),
     /// The copy could not be verified; says why.
     Unknown(String),
-}
-
-/// Why a push failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PushError {
-    /// Too many bytes are in flight to this peer.
-    #[error("the queue of pushes to node {peer} is full")]
-    QueueFull {
-        /// The peer that was called.
-        peer: NodeId,
-    },
-    /// The disk of the peer is full.
-    #[error("the disk of node {peer} is full")]
-    NoSpace {
-        /// The peer that was called.
-        peer: NodeId,
-    },
-    /// The peer refused the chunk.
-    #[error("node {peer} did not store the chunk: {} {detail}", .status.as_str_name())]
-    Refused {
-        /// The peer that was called.
-        peer: NodeId,
-        /// The status of the answer.
-        status: ChunkStatus,
-        /// The reason that the peer gave.
-        detail: String,
-    },
-    /// The peer did not answer; it may have stored the chunk.
-    #[error("cannot reach node {peer}: {reason}")]
-    Unreachable {
-        /// The peer that was called.
-        peer: NodeId,
-        /// The reason.
-        reason: String,
-    },
 }
 
 /// Why a fetch failed.
@@ -143,44 +110,22 @@ pub struct HeldError {
     pub reason: String,
 }
 
-/// The streams of chunks to and from one peer. Each call holds a permit for its bytes.
+/// The streams of chunks to and from one peer. Each fetch holds a permit for its bytes.
 struct PeerStreams {
     address: String,
-    push: NodeCalls<PutChunkRequest, PutChunkResponse, OwnedSemaphorePermit>,
-    push_admission: Arc<Semaphore>,
+    pushes: Arc<Pushes>,
     fetch: NodeCalls<GetChunkRequest, GetChunkResponse, OwnedSemaphorePermit>,
     fetch_admission: Arc<Semaphore>,
-}
-
-impl PeerStreams {
-    fn new(address: &str, peer: &Peer, progress_timeout: Duration) -> PeerStreams {
-        let limits = |bytes_max: usize| NodeLimits {
-            queue_max: bytes_max / PERMIT_BYTES,
-            streams_max: STREAMS_MAX,
-            silence_max: progress_timeout,
-            pause: Duration::from_millis(RECONNECT_PAUSE_MS),
-        };
-        let (push, fetch) = (peer.clone(), peer.clone());
-        PeerStreams {
-            address: address.to_string(),
-            push: NodeCalls::new(limits(PUSH_BYTES_MAX), move |requests| {
-                let mut peer = push.clone();
-                async move { peer.push_chunks(requests).await }
-            }),
-            push_admission: Arc::new(Semaphore::new(PUSH_BYTES_MAX / PERMIT_BYTES)),
-            fetch: NodeCalls::new(limits(FETCH_BYTES_MAX), move |requests| {
-                let mut peer = fetch.clone();
-                async move { peer.fetch_chunks(requests).await }
-            }),
-            fetch_admission: Arc::new(Semaphore::new(FETCH_BYTES_MAX / PERMIT_BYTES)),
-        }
-    }
 }
 
 /// The content stores of the other nodes.
 pub struct PeerChunks {
     transport: Arc<Transport>,
     progress_timeout: Duration,
+    push_progress: Activity,
+    /// Bulk transfers for clients on this node, and on the peers that it fetches from.
+    foreground: Activity,
+    peer_foreground: Activity,
     // One entry for each node that was contacted and not forgotten. Locked only for a lookup.
     streams: Mutex<HashMap<NodeId, Arc<PeerStreams>>>,
 }
@@ -196,35 +141,46 @@ impl PeerChunks {
         PeerChunks {
             transport,
             progress_timeout,
+            push_progress: Activity::default(),
+            foreground: Activity::default(),
+            peer_foreground: Activity::default(),
             streams: Mutex::new(HashMap::new()),
         }
     }
 
-    /// Pushes `chunk` to `to`; it is on disk there when this returns.
-    ///
-    /// # Errors
-    /// A [`PushError`]; the chunk may have been stored after [`PushError::Unreachable`].
-    pub async fn push(&self, to: &Member, chunk: &Chunk) -> Result<(), PushError> {
-        let peer = to.id;
-        let unreachable = |reason: String| PushError::Unreachable { peer, reason };
-        let streams = self.streams(to).map_err(|error| unreachable(error.to_string()))?;
-        let admission = Arc::clone(&streams.push_admission)
-            .try_acquire_many_owned(permits(chunk.payload().len()))
-            .map_err(|_| PushError::QueueFull { peer })?;
-        let answer = streams
-            .push
-            .call(chunk.into(), admission)
-            .await
-            .map_err(|error: CallError| unreachable(error.to_string()))?;
-        match answer.status() {
-            ChunkStatus::Ok => Ok(()),
-            ChunkStatus::NoSpace => Err(PushError::NoSpace { peer }),
-            status => Err(PushError::Refused {
-                peer,
-                status,
-                detail: answer.detail,
-            }),
+    /// Notes that this node transfers `bytes` of a chunk for a client.
+    pub fn note_foreground_work(&self, bytes: usize) {
+        if bytes >= BULK_BYTES_MIN {
+            self.foreground.advance();
         }
+    }
+
+    /// Whether this node is transferring bulk data for clients, so that background work should yield.
+    pub fn is_busy(&self) -> bool {
+        self.foreground.is_recent(FOREGROUND_TIME)
+    }
+
+    /// Whether a peer from which this node has fetched recently is busy in that sense.
+    pub fn is_source_busy(&self) -> bool {
+        self.peer_foreground.is_recent(FOREGROUND_TIME)
+    }
+
+    /// Returns the measurements of the links over which this node has pushed chunks, in the order of the peers.
+    pub fn links(&self) -> Vec<(NodeId, LinkStatistics)> {
+        let streams = self.streams.lock();
+        let mut links = Vec::from_iter(
+            streams
+                .iter()
+                .map(|(id, streams)| (*id, streams.pushes.meter.reading())),
+        );
+        links.sort_by_key(|(id, _)| *id);
+        links
+    }
+
+    /// Returns for how long fetches from `member` have waited while no byte arrived from it.
+    pub fn fetch_silence(&self, member: &Member) -> Duration {
+        self.streams(member)
+            .map_or(Duration::MAX, |streams| streams.fetch.silence())
     }
 
     /// Fetches the blocks of `id` that contain the bytes `offset..offset + length` from `from`, and verifies their
@@ -265,6 +221,9 @@ impl PeerChunks {
             .call(request, admission)
             .await
             .map_err(|error: CallError| unreachable(error.to_string()))?;
+        if answer.is_busy {
+            self.peer_foreground.advance();
+        }
         match answer.status() {
             ChunkStatus::Ok => {
                 let range = ChunkRange::try_from(answer).map_err(|error| match error {
@@ -402,8 +361,28 @@ impl PeerChunks {
         {
             return Ok(Arc::clone(known));
         }
-        let peer = self.transport.member(member, Purpose::Bulk)?;
-        let created = Arc::new(PeerStreams::new(address, &peer, self.progress_timeout));
+        let limits = |queue_max| NodeLimits {
+            queue_max,
+            streams_max: STREAMS_MAX,
+            silence_max: self.progress_timeout,
+            pause: Duration::from_millis(RECONNECT_PAUSE_MS),
+        };
+        let bulk = self.transport.member(member, Purpose::Bulk)?;
+        let control = self.transport.member(member, Purpose::Control)?;
+        let arrivals = self.transport.arrivals(member, Purpose::Bulk)?;
+        let created = Arc::new(PeerStreams {
+            address: address.clone(),
+            pushes: Pushes::new(bulk.clone(), control, limits, self.push_progress.clone()),
+            fetch: NodeCalls::new(
+                limits(FETCH_BYTES_MAX / PERMIT_BYTES),
+                arrivals,
+                move |requests| {
+                    let mut peer = bulk.clone();
+                    async move { peer.fetch_chunks(requests).await }
+                },
+            ),
+            fetch_admission: Arc::new(Semaphore::new(FETCH_BYTES_MAX / PERMIT_BYTES)),
+        });
         streams.insert(member.id, Arc::clone(&created));
         Ok(created)
     }

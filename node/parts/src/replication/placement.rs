@@ -1,11 +1,7 @@
 //! The assignment of chunks to nodes. Each chunk has `replicas` copies: at least as many as a majority of the
 //! voters, and at most one on each voter.
 //!
-//! The holders of a chunk are chosen by rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to
-//! increase hit rates", 1998): each pair of chunk and node has a weight, and the nodes with the largest weights hold
-//! the chunk. Every node computes this without communication, and a change of members moves no more copies than
-//! necessary. [`Layout`] is this function; it is pure.
-//!
+//! A [`Layout`] computes the holders of a chunk among a set of voters.
 //! [`Placement`] knows the layouts of the voters that this node has applied, and of planned voters
 //! ([`Placement::prepare_for`]). The node fetches and keeps what it should hold under any of them.
 //!
@@ -14,13 +10,12 @@
 //! an answer about held chunks carries an epoch, the index of the log entry of the layout; because a node deletes
 //! nothing for a reason that is older than its answer; and because epochs only increase.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::hash::Hasher as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+pub use quorumfs_proto::layout::Layout;
 use quorumfs_proto::{ChunkId, Member, NodeId};
 use tokio::sync::watch;
 use tracing::error;
@@ -28,8 +23,6 @@ use tracing::error;
 use quorumfs_consensus::{Consensus, voters_at};
 use quorumfs_metadata::{MetadataStore, Position, Replicas};
 
-/// The key of the weights, which must be equal on all nodes.
-const WEIGHT_KEY: [u8; 16] = *b"QuorumFS chunks.";
 /// Time for which planned voters are prepared for after the last request. The leader repeats the request every few
 /// seconds until the change is applied or it loses leadership.
 const PREPARATION_MS: u64 = 600_000;
@@ -37,78 +30,6 @@ const PREPARATION_MS: u64 = 600_000;
 const PLANS_MAX: usize = 6;
 /// Interval at which the placement is checked for changes.
 const CHECK_INTERVAL_MS: u64 = 250;
-
-/// The assignment of chunks to a set of voters.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Layout {
-    voters: BTreeSet<NodeId>,
-    copies: usize,
-}
-
-impl Layout {
-    /// Creates a layout with `replicas` copies of each chunk, at least a majority of `voters` and at most all.
-    pub fn new(voters: BTreeSet<NodeId>, replicas: u8) -> Layout {
-        let majority = voters.len() / 2 + 1;
-        let copies = usize::from(replicas).max(majority).min(voters.len());
-        Layout { voters, copies }
-    }
-
-    /// Returns the number of copies of each chunk.
-    pub fn copies(&self) -> usize {
-        self.copies
-    }
-
-    /// Returns the voters.
-    pub fn voters(&self) -> &BTreeSet<NodeId> {
-        &self.voters
-    }
-
-    /// Whether every voter holds every chunk.
-    pub fn is_everywhere(&self) -> bool {
-        self.copies == self.voters.len()
-    }
-
-    /// Returns the number of voters that may be incomplete while every chunk still has copies on as many nodes as a
-    /// majority.
-    pub fn incomplete_max(&self) -> usize {
-        self.copies.saturating_sub(self.voters.len() / 2 + 1)
-    }
-
-    /// Returns all voters, ordered by decreasing weight for `chunk`.
-    pub fn ranked(&self, chunk: ChunkId) -> Vec<NodeId> {
-        let mut ranked: Vec<NodeId> = self.voters.iter().copied().collect();
-        ranked.sort_by_key(|node| Reverse(weight(chunk, *node)));
-        ranked
-    }
-
-    /// Returns the nodes that should hold `chunk`.
-    pub fn holders(&self, chunk: ChunkId) -> BTreeSet<NodeId> {
-        if self.is_everywhere() {
-            return self.voters.clone();
-        }
-        self.ranked(chunk).into_iter().take(self.copies).collect()
-    }
-
-    /// Whether `node` should hold `chunk`.
-    pub fn is_holder(&self, chunk: ChunkId, node: NodeId) -> bool {
-        if !self.voters.contains(&node) {
-            return false;
-        }
-        let own = weight(chunk, node);
-        let heavier = |other: &&NodeId| weight(chunk, **other) > own;
-        self.is_everywhere() || self.voters.iter().filter(heavier).count() < self.copies
-    }
-}
-
-/// Returns the weight of `node` for `chunk`. It depends on the slot only, so that a new incarnation holds the same
-/// chunks; two incarnations of a slot are never voters together.
-fn weight(chunk: ChunkId, node: NodeId) -> (u64, u16) {
-    let mut hasher = siphasher::sip::SipHasher13::new_with_key(&WEIGHT_KEY);
-    hasher.write_u64(chunk.session.0.to_le());
-    hasher.write_u64(chunk.counter.to_le());
-    hasher.write_u16(node.slot.to_le());
-    (hasher.finish(), node.slot)
-}
 
 /// The placement at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -327,7 +248,7 @@ impl Placement {
             tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
             {
                 let mut state = self.state.lock();
-                let newest = state.applied.newest().map(|layout| layout.voters.clone());
+                let newest = state.applied.newest().map(|layout| layout.voters().clone());
                 // A plan ends when its voters are the newest applied ones.
                 state
                     .planned_voters

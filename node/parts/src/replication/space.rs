@@ -41,6 +41,8 @@ const FREEING_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const SPACE_BYTES_MIN: u64 = 4 << 20;
 /// Free space that is kept beside what is set aside: the log and the metadata may grow by so much meanwhile.
 const OTHER_GROWTH_BYTES: u64 = 80 << 20;
+/// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
+const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
 /// Free space above which a full node accepts content again; larger, so that the state does not flap.
 const RESUME_BYTES: u64 = 16 << 20;
 
@@ -201,6 +203,12 @@ impl SpaceMonitor {
         reports.all(|(id, room)| {
             !voter_sets.contains(&id) || room.has_more_than(kept_free_bytes, accepted_bytes)
         })
+    }
+
+    /// Whether every voter has so much room that chunks may be stored before the leader has admitted them.
+    pub fn is_plentiful(&self) -> bool {
+        let sessions = self.metadata.view().map_or(0, |view| view.living_count());
+        self.has_room_for_journals(sessions as u64 * UNADMITTED_BYTES_MAX)
     }
 
     /// Returns `false` if a quorum answers and too few of its nodes have `bytes` free, set aside or not.

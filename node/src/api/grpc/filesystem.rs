@@ -10,20 +10,22 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{self, PollNext};
+use quorumfs_flow::Activity;
 use quorumfs_measure::Ending;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Chunk, InodeNumber, SessionId, codec};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::{AnswerStream, answer_calls};
+use quorumfs_wire::calls::{AnswerStream, answer_calls, answer_calls_with_reports, wants_notices};
 use quorumfs_wire::file_system_server::FileSystem;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::calls::{self, origin_of};
+use super::cluster_view;
 use super::transfer_budget::TransferBudget;
 use quorumfs_node_parts::call_stream::{CallStream, Notice};
-use quorumfs_node_parts::incoming::connection_of;
+use quorumfs_node_parts::incoming::{connection_of, reports_for};
 use quorumfs_node_parts::leader::write::PutError;
 use quorumfs_node_parts::node::{Node, NodeHandle};
 use quorumfs_node_parts::observe::metrics::kinds::OperationKind;
@@ -41,14 +43,17 @@ const CHUNKS_PER_STREAM_MAX: usize = 48;
 pub struct FileSystemService {
     node: NodeHandle,
     transfers: TransferBudget,
+    allows_stand_ins: bool,
 }
 
 impl FileSystemService {
-    /// Creates the service of `node`, which may not have found its cluster yet.
-    pub fn new(node: Arc<Node>) -> FileSystemService {
+    /// Creates the service of `node`, which may not have found its cluster yet. Without `allows_stand_ins`, clients send all chunks
+    /// to this node while it leads.
+    pub fn new(node: Arc<Node>, allows_stand_ins: bool) -> FileSystemService {
         FileSystemService {
             node: Arc::new(node),
             transfers: TransferBudget::default(),
+            allows_stand_ins,
         }
     }
 
@@ -59,6 +64,14 @@ impl FileSystemService {
         let node = self.node.clone();
         let extensions = request.extensions();
         let (stream, notices) = CallStream::new(connection_of(extensions));
+        let reports = reports_for(&request, Activity::default());
+        if wants_notices(&request) {
+            quorumfs_tasks::spawn(cluster_view::publish(
+                node.clone(),
+                self.allows_stand_ins,
+                stream.notices(),
+            ));
+        }
         let stream = Arc::new(stream);
         let answer = move |mut request: wire::CallRequest| {
             let (node, stream) = (node.clone(), stream.clone());
@@ -69,7 +82,8 @@ impl FileSystemService {
             }
             async move { calls::answer(&node, &stream, request).await }
         };
-        let answers = answer_calls(request.into_inner(), CALLS_PER_STREAM_MAX, (), answer);
+        let answers =
+            answer_calls_with_reports(request.into_inner(), CALLS_PER_STREAM_MAX, (), reports, answer);
         let nudges = ReceiverStream::new(notices.nudges).map(|()| wire::CallResponse {
             keep_alive_now: true,
             ..wire::CallResponse::default()
@@ -77,6 +91,10 @@ impl FileSystemService {
         let others = ReceiverStream::new(notices.notices).map(|notice| match notice {
             Notice::Recall(recall) => wire::CallResponse {
                 recall: codec::encode(&recall),
+                ..wire::CallResponse::default()
+            },
+            Notice::Cluster(view) => wire::CallResponse {
+                cluster: Some(view),
                 ..wire::CallResponse::default()
             },
             Notice::ChangedLocks(inode) => wire::CallResponse {
@@ -93,12 +111,20 @@ impl FileSystemService {
 
     fn store_stream(
         &self,
-        requests: Streaming<wire::PutChunkRequest>,
+        request: Request<Streaming<wire::PutChunkRequest>>,
     ) -> AnswerStream<wire::PutChunkResponse> {
+        let pushes = self
+            .node
+            .parts()
+            .map(|parts| parts.read_path.peers.push_progress());
+        let reports = reports_for(&request, pushes.unwrap_or_default());
         let node = self.node.clone();
         let answer = move |request: wire::PutChunkRequest| {
             let node = node.clone();
             async move {
+                if request.report.is_some() {
+                    return put_chunk(&node, request).await;
+                }
                 let (began, bytes) = (Instant::now(), request.payload.len() as u64);
                 let session = request.chunk.as_ref().map_or(0, |chunk| chunk.session);
                 let response = put_chunk(&node, request).await;
@@ -113,10 +139,11 @@ impl FileSystemService {
                 response
             }
         };
-        Box::pin(answer_calls(
-            requests,
+        Box::pin(answer_calls_with_reports(
+            request.into_inner(),
             CHUNKS_PER_STREAM_MAX,
             self.transfers.stream(put_bytes),
+            reports,
             answer,
         ))
     }
@@ -174,7 +201,7 @@ impl FileSystem for FileSystemService {
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
     ) -> Result<Response<AnswerStream<wire::PutChunkResponse>>, Status> {
-        Ok(Response::new(self.store_stream(request.into_inner())))
+        Ok(Response::new(self.store_stream(request)))
     }
 
     async fn get_chunks(
@@ -252,12 +279,40 @@ async fn put_chunk(node: &Node, request: wire::PutChunkRequest) -> wire::PutChun
         inode: InodeNumber(request.inode),
         offset: request.file_offset,
     });
-    let chunk = match Chunk::try_from(request) {
-        Ok(chunk) => chunk,
-        Err(malformed) => return put_status(malformed.status(), malformed.to_string()),
+    let stored = || put_status(ChunkStatus::Ok, String::new());
+    let result = if let (Some(report), Some(id)) = (&request.report, request.chunk) {
+        let (length, claimed) = (
+            report.length.min(CHUNK_BYTES_MAX),
+            wire::node_ids(&report.holders),
+        );
+        let verified = parts
+            .write_path
+            .verify_put(id.into(), length, place, &claimed)
+            .await;
+        verified.map(|is_on_quorum| match is_on_quorum {
+            true => stored(),
+            false => put_status(ChunkStatus::NotFound, String::new()),
+        })
+    } else {
+        let as_stand_in = request.as_stand_in;
+        let chunk = match Chunk::try_from(request) {
+            Ok(chunk) => chunk,
+            Err(malformed) => return put_status(malformed.status(), malformed.to_string()),
+        };
+        match as_stand_in {
+            true => parts
+                .write_path
+                .stand_in(chunk)
+                .await
+                .map(|holders| wire::PutChunkResponse {
+                    holders: holders.into_iter().map(Into::into).collect(),
+                    ..stored()
+                }),
+            false => parts.write_path.put_chunk(chunk, place).await.map(|()| stored()),
+        }
     };
-    match parts.write_path.put_chunk(chunk, place).await {
-        Ok(()) => put_status(ChunkStatus::Ok, String::new()),
+    match result {
+        Ok(response) => response,
         Err(PutError::NotLeader(leader)) => wire::PutChunkResponse {
             status: ChunkStatus::NotLeader.into(),
             leader: leader.map(|member| member.addresses.grpc).unwrap_or_default(),

@@ -1,6 +1,7 @@
 //! The gRPC services for mounts and for other nodes.
 
 mod calls;
+mod cluster_view;
 pub mod filesystem;
 pub mod peer;
 pub mod transfer_budget;

@@ -22,6 +22,7 @@ use quorumfs_node_parts::leader::leadership::Transfer;
 use quorumfs_node_parts::membership::changes::{ChangeError, Gone, IfSilent, Removal};
 use quorumfs_node_parts::membership::identity::Membership;
 use quorumfs_node_parts::node::{Node, NodeHandle, Parts};
+use quorumfs_node_parts::observe::metrics::links::slow_links;
 use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
 
 /// The message to other nodes while this one is starting. It does not include the reason, which may be a refusal of
@@ -121,6 +122,7 @@ fn leader_or_status(error: ChangeError) -> Result<String, Status> {
 impl Peer for PeerService {
     type AppendEntriesStream = AnswerStream<wire::RaftMessage>;
     type PushChunksStream = AnswerStream<wire::PutChunkResponse>;
+    type AwaitChunksStream = AnswerStream<wire::PutChunkResponse>;
     type FetchChunksStream = AnswerStream<wire::GetChunkResponse>;
 
     async fn hello(
@@ -421,7 +423,15 @@ impl Peer for PeerService {
         request: Request<Streaming<wire::PutChunkRequest>>,
     ) -> Result<Response<AnswerStream<wire::PutChunkResponse>>, Status> {
         let parts = self.admit(&request)?;
-        Ok(Response::new(chunks::store(parts, request.into_inner())))
+        Ok(Response::new(chunks::store(parts, request)))
+    }
+
+    async fn await_chunks(
+        &self,
+        request: Request<Streaming<wire::AwaitChunkRequest>>,
+    ) -> Result<Response<AnswerStream<wire::PutChunkResponse>>, Status> {
+        let parts = self.admit(&request)?;
+        Ok(Response::new(chunks::await_arrival(parts, request.into_inner())))
     }
 
     async fn fetch_chunks(
@@ -507,6 +517,7 @@ impl Peer for PeerService {
         let reading = self.node.reading_of(parts);
         let (now, standing) = (reading.throughput, reading.standing);
         Ok(Response::new(wire::NodeStatusResponse {
+            slow_links: slow_links(reading.slot, &reading.links, &reading.mounts),
             chunks_held: reading.content.chunks,
             chunk_bytes_held: reading.content.bytes,
             chunks_missing: standing.missing_chunks,

@@ -2,7 +2,7 @@
 //!
 //! - [`Multiplexer`]: numbers calls, sends them over a stream and delivers the answers.
 //! - [`NodeCalls`]: the calls to one node, over consecutive streams.
-//! - [`answer_calls`]: answers a stream of calls.
+//! - [`answer_calls`]: answers a stream of calls; [`answer_calls_with_reports`] also reports progress meanwhile.
 //!
 //! The messages of openraft do not use it: they are answered in order, and openraft itself matches them.
 //!
@@ -10,14 +10,17 @@
 
 mod multiplexer;
 mod node_calls;
+mod reports;
 mod server;
 
 pub use multiplexer::{CallError, Limits, Multiplexer, OnSend, PendingCall, Resend, describe, next_answer};
 pub use node_calls::{NodeCalls, NodeLimits};
-pub use server::{Admission, AnswerStream, answer_calls};
+pub use reports::{ProgressReport, Reports, wants_notices, with_notices};
+pub use server::{Admission, AnswerStream, answer_calls, answer_calls_with_reports};
 
 use crate::messages::{
-    CallRequest, CallResponse, GetChunkRequest, GetChunkResponse, PutChunkRequest, PutChunkResponse,
+    AwaitChunkRequest, CallRequest, CallResponse, GetChunkRequest, GetChunkResponse, PutChunkRequest,
+    PutChunkResponse,
 };
 
 /// A message that carries a call id.
@@ -43,6 +46,7 @@ macro_rules! numbered {
 }
 
 numbered!(
+    AwaitChunkRequest,
     CallRequest,
     CallResponse,
     GetChunkRequest,

@@ -395,6 +395,23 @@ where
         state.outstanding.get(&call_id).map(|call| call.held.clone())
     }
 
+    /// Notes a progress report: the calls from `pending_from` on are in transit or being processed. They are resent only after
+    /// the longest delay, or when a later report shows that their answer is lost.
+    pub fn note_progress(&self, pending_from: u64) {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        state.last_answer = now;
+        let Some(resend) = self.limits.resend else {
+            return;
+        };
+        for (call_id, call) in &mut state.outstanding {
+            match *call_id >= pending_from {
+                true => (call.last_sent_at, call.resend_after) = (now, resend.after_max),
+                false => call.resend_after = resend.after,
+            }
+        }
+    }
+
     /// Resends the calls whose resend time on the current stream has passed.
     pub fn resend_due(&self) {
         let Some(resend) = self.limits.resend else {

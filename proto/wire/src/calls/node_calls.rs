@@ -1,13 +1,14 @@
 //! The calls of one kind to one node, over consecutive streams.
 //!
 //! A stream is opened for the first call. After a stream ends, the next call opens another, not before
-//! [`NodeLimits::pause`] has passed. If calls are outstanding and no answer arrives for [`NodeLimits::silence_max`]
+//! [`NodeLimits::pause`] has passed. If calls are outstanding and nothing arrives for [`NodeLimits::silence_max`]
 //! (including the time to open the stream), the stream is closed and its calls end as [`CallError::Timeout`]; they are
-//! not sent over another stream.
+//! not sent over another stream. Answers, progress reports and the bytes of a large answer all end a silence.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorumfs_flow::Activity;
 use tokio::task::AbortHandle;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,6 +34,7 @@ pub struct NodeLimits {
 /// The calls of one kind to one node. Dropping it ends the stream.
 pub struct NodeCalls<Q, R, H = ()> {
     calls: Arc<Multiplexer<Q, R, H>>,
+    arrivals: Activity,
     driver: AbortHandle,
 }
 
@@ -43,8 +45,12 @@ where
     H: Send + 'static,
 {
     /// Creates the calls; `open` opens a stream for the given requests. Must be called in a tokio runtime, which runs
-    /// the task that reads the answers.
-    pub fn new<Open, Opening, Answers>(limits: NodeLimits, open: Open) -> NodeCalls<Q, R, H>
+    /// the task that reads the answers. `arrivals` shows the bytes that the connection receives.
+    pub fn new<Open, Opening, Answers>(
+        limits: NodeLimits,
+        arrivals: Activity,
+        open: Open,
+    ) -> NodeCalls<Q, R, H>
     where
         Open: Fn(ReceiverStream<Q>) -> Opening + Send + Sync + 'static,
         Opening: Future<Output = Result<Response<Answers>, Status>> + Send,
@@ -56,14 +62,14 @@ where
             resend: None,
         };
         let calls = Arc::new(Multiplexer::new(multiplexer, ()));
-        let task_calls = Arc::clone(&calls);
+        let (task_calls, task_arrivals) = (Arc::clone(&calls), arrivals.clone());
         let driver = tokio::spawn(async move {
             loop {
                 task_calls.calls_outstanding().await;
                 let opening = open(task_calls.attach());
                 let error = tokio::select! {
                     error = deliver_answers(opening, &task_calls) => error,
-                    () = wait_for_silence(&task_calls, limits.silence_max) => CallError::Timeout(limits.silence_max),
+                    () = wait_for_silence(&task_calls, &task_arrivals, limits.silence_max) => CallError::Timeout(limits.silence_max),
                 };
                 tracing::debug!(reason = %error, "a stream of calls to a node ended");
                 match error {
@@ -75,8 +81,14 @@ where
         });
         NodeCalls {
             calls,
+            arrivals,
             driver: driver.abort_handle(),
         }
+    }
+
+    /// Returns for how long calls have been outstanding while nothing arrived.
+    pub fn silence(&self) -> Duration {
+        silent_since(&self.calls, &self.arrivals).map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Sends `request` and returns the answer; `held` is kept until the call ends.
@@ -116,10 +128,21 @@ where
     }
 }
 
-/// Returns when calls have been outstanding for `max` without an answer.
-async fn wait_for_silence<Q: Numbered + Clone, R, H>(calls: &Multiplexer<Q, R, H>, max: Duration) {
+fn silent_since<Q: Numbered + Clone, R, H>(
+    calls: &Multiplexer<Q, R, H>,
+    arrivals: &Activity,
+) -> Option<Instant> {
+    Some(calls.silent_since()?).max(arrivals.last())
+}
+
+/// Returns when calls have been outstanding for `max` while nothing arrived.
+async fn wait_for_silence<Q: Numbered + Clone, R, H>(
+    calls: &Multiplexer<Q, R, H>,
+    arrivals: &Activity,
+    max: Duration,
+) {
     loop {
-        let deadline = calls.silent_since().unwrap_or_else(Instant::now) + max;
+        let deadline = silent_since(calls, arrivals).unwrap_or_else(Instant::now) + max;
         if deadline <= Instant::now() {
             return;
         }

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-use super::Numbered;
+use super::{Numbered, Reports};
 
 /// The type of the streams of answers that the services return.
 pub type AnswerStream<A> = Pin<Box<dyn Stream<Item = Result<A, Status>> + Send>>;
@@ -57,6 +57,23 @@ where
     F: Fn(Q) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = A> + Send + 'static,
 {
+    answer_calls_with_reports(requests, at_once_max, admission, None, answer)
+}
+
+/// Like [`answer_calls`], and sends `reports` between the answers.
+pub fn answer_calls_with_reports<Q, A, F, Fut>(
+    requests: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
+    at_once_max: usize,
+    admission: impl Admission<Q>,
+    mut reports: Option<Reports<A>>,
+    answer: F,
+) -> impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static
+where
+    Q: Numbered + Send + Sync + 'static,
+    A: Numbered + Send + 'static,
+    F: Fn(Q) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = A> + Send + 'static,
+{
     let (sender, answers) = mpsc::channel(at_once_max);
     tokio::spawn(async move {
         // None after the end of the requests.
@@ -67,25 +84,34 @@ where
             let next = OptionFuture::from(admitted.as_mut().map(|admitted| admitted.next()));
             tokio::select! {
                 biased;
-                Some(()) = in_work.next() => {}
+                Some(call_id) = in_work.next() => {
+                    if let Some(reports) = &mut reports {
+                        reports.ended(call_id);
+                    }
+                }
                 // The client has disconnected, so a request that waits for admission need not be processed.
                 () = sender.closed(), if more => admitted = None,
                 Some(next) = next, if in_work.len() < at_once_max => match next {
                     Some((request, held)) => {
                         let (call_id, sender) = (request.call_id(), sender.clone());
+                        if let Some(reports) = &mut reports {
+                            reports.begun(call_id);
+                        }
                         // After a panic the future is dropped without another poll. The panic hook has logged it.
                         let answer = AssertUnwindSafe(answer(request)).catch_unwind();
                         in_work.push(async move {
-                            let Ok(mut answer) = answer.await else {
-                                return;
-                            };
-                            answer.set_call_id(call_id);
-                            // Fails if the client disconnected; it sends the call to another node.
-                            let _ = sender.send((answer, held)).await;
+                            if let Ok(mut answer) = answer.await {
+                                answer.set_call_id(call_id);
+                                // Fails if the client disconnected; it sends the call to another node.
+                                let _ = sender.send((answer, Some(held))).await;
+                            }
+                            call_id
                         });
                     }
                     None => admitted = None,
                 },
+                // A full queue has enough signs of life for the client.
+                Some(report) = OptionFuture::from(reports.as_mut().map(Reports::next)) => drop(sender.try_send((report, None))),
             }
         }
     });

@@ -17,8 +17,8 @@ use crate::linearizable::History;
 use crate::risk::Receipt;
 use crate::time::sleep_up_to;
 
-/// Of a file with several chunks.
-const LARGE_BYTES: usize = 1_200_000;
+/// Of a file with two chunks that are large enough for a chain or a stand-in.
+const LARGE_BYTES: usize = 1_320_000;
 
 /// How the value is kept.
 #[derive(Clone, Copy, PartialEq, Eq)]

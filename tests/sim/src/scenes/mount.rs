@@ -17,12 +17,15 @@ pub struct Mount {
 
 impl Mount {
     pub fn new(cluster: &Cluster) -> Mount {
+        Mount::at_addresses(cluster.members().split(',').map(String::from).collect())
+    }
+
+    pub fn at_addresses(addresses: Vec<String>) -> Mount {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("start a runtime");
-        let addresses = cluster.members().split(',').map(String::from).collect();
         Mount {
             files: runtime.block_on(files::Mount::new(addresses, Durability::Close)),
             runtime,

@@ -17,6 +17,7 @@ use quorumfs_tests::process::Process;
 use quorumfs_tests::simulated::{Host, World};
 use quorumfs_tests::{Cluster, Sandbox};
 use tokio::sync::Notify;
+use tracing_subscriber::fmt::writer::EitherWriter;
 
 use crate::nodes::run_node;
 
@@ -41,11 +42,9 @@ fn log_by_machine(sandbox: &Sandbox) {
     let log = move || {
         let name = Machine::current().expect("only simulated threads log").name();
         let path = any.with_file_name(name).with_extension("log");
-        File::options()
-            .create(true)
-            .append(true)
-            .open(path)
-            .expect("open a log")
+        // A machine with a disk of its own does not have that directory.
+        let file = File::options().create(true).append(true).open(path);
+        file.map_or_else(|_| EitherWriter::B(std::io::stderr()), EitherWriter::A)
     };
     let filter = std::env::var("QUORUMFS_TEST_LOG").unwrap_or_else(|_| "info,openraft=off".into());
     tracing_subscriber::fmt()

@@ -50,6 +50,7 @@ fn elsewhere<T>() -> Result<Response<T>, Status> {
 impl Peer for Service {
     type AppendEntriesStream = BoxStream<'static, Result<RaftMessage, Status>>;
     type PushChunksStream = BoxStream<'static, Result<PutChunkResponse, Status>>;
+    type AwaitChunksStream = BoxStream<'static, Result<PutChunkResponse, Status>>;
     type FetchChunksStream = BoxStream<'static, Result<GetChunkResponse, Status>>;
 
     async fn append_entries(
@@ -92,6 +93,13 @@ impl Peer for Service {
     async fn push_chunks(
         &self,
         _: Request<Streaming<PutChunkRequest>>,
+    ) -> Result<Response<Self::PushChunksStream>, Status> {
+        elsewhere()
+    }
+
+    async fn await_chunks(
+        &self,
+        _: Request<Streaming<quorumfs_wire::AwaitChunkRequest>>,
     ) -> Result<Response<Self::PushChunksStream>, Status> {
         elsewhere()
     }

@@ -247,7 +247,7 @@ impl State {
             call_id: request.call_id,
             status: status.into(),
             detail: REASON.to_string(),
-            leader: String::new(),
+            ..PutChunkResponse::default()
         }
     }
 

@@ -58,6 +58,8 @@ const CHUNK_COST_BYTES: u64 = 16 << 10;
 const SLICE_BYTES: u64 = 4 << 20;
 /// Interval at which the cursor is written during a scrub: after a crash at most the work of this time is repeated.
 const SAVE_INTERVAL_MS: u64 = 5_000;
+/// The factor by which the scrub slows down while this node transfers bulk data for clients.
+const BUSY_SLOWDOWN: u64 = 4;
 /// Interval at which new copies are looked for.
 const SETTLE_TICK_MS: u64 = 100;
 
@@ -247,7 +249,12 @@ impl Repair {
                 let (rest, bytes) = slice.await.map_err(|panic| panic.to_string())??;
                 page = rest;
                 // The bytes have been read already; the time that they may take is waited afterwards.
-                pacer.take(Instant::now(), bytes);
+                let slowdown = if self.parts.peers.is_busy() {
+                    BUSY_SLOWDOWN
+                } else {
+                    1
+                };
+                pacer.take(Instant::now(), bytes * slowdown);
                 tokio::time::sleep(pacer.take(Instant::now(), 0)).await;
                 if saved.elapsed() >= Duration::from_millis(SAVE_INTERVAL_MS) {
                     saved = Instant::now();

@@ -10,6 +10,7 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use quorumfs_measure::Snapshot;
 
+use super::links::LinkRow;
 use super::report::{HttpRow, MetricsReport, OperationRow, ReplicationReport, Standing};
 use crate::observe::judgement::ClusterState;
 
@@ -59,6 +60,7 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     operations(&mut families, &report.operations);
     http(&mut families, &report.http);
     replication(&mut families, &report.replication);
+    links(&mut families, &report.links);
     node(&mut families, report);
     report.standing.add_to(&mut families);
     let failures = report
@@ -115,10 +117,7 @@ impl Standing {
             "quorumfs_corrupt_copies_total" "Copies on this node that were found to be bad." self.corrupt_copies,
             "quorumfs_repaired_copies_total" "Bad copies that were replaced." self.repaired_copies,
         }
-        let mut build = labelled(&[("version", env!("CARGO_PKG_VERSION"))]);
-        let mut one = Gauge::default();
-        one.set_value(1.0);
-        build.set_gauge(one);
+        let build = gauge(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
         let help = "The version of this node's program.";
         families.add(MetricType::GAUGE, "quorumfs_build_info", help, vec![build]);
     }
@@ -147,9 +146,11 @@ impl Families {
     }
 
     fn add_gauge(&mut self, name: &str, help: &str, value: f64) {
-        let mut gauge = Gauge::default();
-        gauge.set_value(value);
-        self.add(MetricType::GAUGE, name, help, vec![Metric::from_gauge(gauge)]);
+        self.add_gauges(name, help, vec![gauge(&[], value)]);
+    }
+
+    fn add_gauges(&mut self, name: &str, help: &str, metrics: Vec<Metric>) {
+        self.add(MetricType::GAUGE, name, help, metrics);
     }
 
     fn add_histogram(&mut self, name: &str, help: &str, metrics: Vec<Metric>) {
@@ -179,6 +180,14 @@ fn counter(labels: Labels<'_>, value: u64) -> Metric {
     counter.set_value(value as f64);
     let mut metric = labelled(labels);
     metric.set_counter(counter);
+    metric
+}
+
+fn gauge(labels: Labels<'_>, value: f64) -> Metric {
+    let mut gauge = Gauge::default();
+    gauge.set_value(value);
+    let mut metric = labelled(labels);
+    metric.set_gauge(gauge);
     metric
 }
 
@@ -264,6 +273,24 @@ fn replication(families: &mut Families, report: &ReplicationReport) {
         table! { families.add_gauge:
             "quorumfs_replication_overhead_ratio" "Bytes copied for each byte of chunks received." factor,
         }
+    }
+}
+
+fn links(families: &mut Families, rows: &[LinkRow]) {
+    let (mut bytes, mut throughputs, mut delays) = (vec![], vec![], vec![]);
+    for LinkRow { to_slot, pushes } in rows {
+        let slot = to_slot.to_string();
+        let labels = &[("to_slot", slot.as_str())];
+        bytes.push(counter(labels, pushes.transferred_bytes));
+        throughputs.extend(pushes.bytes_per_s.map(|rate| gauge(labels, rate as f64)));
+        delays.push(gauge(labels, pushes.queueing_delay_us as f64 / 1e6));
+    }
+    table! { families.add_counter:
+        "quorumfs_link_pushed_bytes_total" "Bytes of chunks that another node has taken from this one." bytes,
+    }
+    table! { families.add_gauges:
+        "quorumfs_link_throughput_bytes_per_second" "Throughput of recent pushes to another node while the link was busy." throughputs,
+        "quorumfs_link_queueing_delay_seconds" "Mean time for which recent pushes to another node waited behind others." delays,
     }
 }
 

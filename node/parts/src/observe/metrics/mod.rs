@@ -11,6 +11,7 @@
 
 pub mod exposition;
 pub mod kinds;
+pub mod links;
 pub mod memory;
 pub mod mounts;
 pub mod replication;

@@ -8,11 +8,13 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kinds::{Endpoint, OperationKind, Origin, RefusalKind};
+use super::links::{self, LinkRow};
 use super::memory::MemoryReport;
 use super::mounts::MountRow;
 use super::window::Rate;
 use super::{Metrics, STATUS_CLASSES};
 use crate::observe::judgement::ClusterState;
+use crate::replication::PeerChunks;
 use crate::replication::placement::Placement;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::{Consensus, Role};
@@ -41,6 +43,8 @@ pub struct MetricsReport {
     pub http: Vec<HttpRow>,
     /// The replication of chunks.
     pub replication: ReplicationReport,
+    /// The links over which this node pushes chunks.
+    pub links: Vec<LinkRow>,
     /// The consensus and its log.
     pub raft: RaftReport,
     /// The content store.
@@ -193,7 +197,7 @@ pub struct StatusRow {
     pub count: u64,
 }
 
-/// Replication of the chunks that clients sent to this node (as the leader).
+/// Replication of the chunks that clients sent to this node (as the leader or a stand-in).
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ReplicationReport {
     /// Number of nodes that should hold each chunk.
@@ -335,6 +339,8 @@ pub struct Sources<'a> {
     pub space: &'a SpaceMonitor,
     /// Knows the placement of chunks.
     pub placement: &'a Placement,
+    /// The links to the other nodes.
+    pub peers: &'a PeerChunks,
     /// The background tasks.
     pub tasks: &'a Tasks,
 }
@@ -361,6 +367,7 @@ impl MetricsReport {
                 })
                 .collect(),
             http,
+            links: links::rows(sources.peers),
             replication: replication(metrics, sources.consensus, sources.placement.copies()),
             raft: raft(metrics, sources.consensus),
             content: content(sources.content),

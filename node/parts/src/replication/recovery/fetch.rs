@@ -2,11 +2,15 @@
 //!
 //! A fetched chunk is verified against the length and SHA-256 of the metadata before it is stored. The order of the
 //! nodes rotates; nodes that did not answer recently are asked last.
+//!
+//! Recovery yields to clients: while this node or its source transfers bulk data for them, it fetches one MiB at a time and then rests
+//! three times as long as that took.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use quorumfs_flow::Window;
 use quorumfs_proto::{ChunkId, Member};
 use tokio::sync::Semaphore;
 use tracing::{debug, warn};
@@ -17,10 +21,16 @@ use quorumfs_content::ContentError;
 
 /// Most concurrent fetches; small chunks share a flush.
 const FETCHES_MAX: usize = 32;
-/// Most bytes of concurrent fetches.
+/// The bounds of the window of concurrent fetches.
+const FETCH_BYTES_MIN: usize = 2 << 20;
 const FETCH_BYTES_MAX: usize = 16 << 20;
-/// Bytes of one permit; a number of permits has 32 bits.
-const PERMIT_BYTES: usize = 1 << 10;
+/// The bytes that are fetched between two rests while clients are busy.
+const YIELDING_BATCH_BYTES: usize = 1 << 20;
+/// The length of such a rest as a multiple of the time of the fetches, and its maximum.
+const REST_FACTOR: u32 = 3;
+const REST_MAX: Duration = Duration::from_secs(15);
+/// Time after which a chunk that is on its way from another node is looked at again.
+const EXPECTED_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which chunks in transit are checked.
 const ARRIVAL_TICK_MS: u64 = 100;
 /// Most chunks checked each time.
@@ -47,8 +57,15 @@ enum FetchOutcome {
 /// Fetches missing chunks; never returns.
 pub(super) async fn run(recovery: Arc<Recovery>) {
     let slots = Arc::new(Semaphore::new(FETCHES_MAX));
-    let bytes = Arc::new(Semaphore::new(FETCH_BYTES_MAX / PERMIT_BYTES));
+    let window = Window::new(FETCH_BYTES_MIN, FETCH_BYTES_MAX);
+    let mut batch_bytes = 0;
     loop {
+        if batch_bytes >= YIELDING_BATCH_BYTES {
+            batch_bytes = 0;
+            let began = Instant::now();
+            drop(slots.acquire_many(FETCHES_MAX as u32).await);
+            tokio::time::sleep((REST_FACTOR * began.elapsed()).min(REST_MAX)).await;
+        }
         let next = recovery.ledger.lock().next(Instant::now());
         let (id, length) = match next {
             Ok(next) => next,
@@ -57,21 +74,26 @@ pub(super) async fn run(recovery: Arc<Recovery>) {
                 continue;
             }
         };
+        if recovery.arrivals.is_expected(id) {
+            recovery.ledger.lock().defer(id, Instant::now() + EXPECTED_DELAY);
+            continue;
+        }
+        if recovery.content.contains(id) {
+            recovery.finish(id, &FetchOutcome::Stored);
+            continue;
+        }
+        if recovery.peers.is_busy() || recovery.peers.is_source_busy() {
+            batch_bytes += length as usize;
+        }
         let pause = recovery.pace.lock().take(Instant::now(), u64::from(length));
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
-        let permits = (length as usize).div_ceil(PERMIT_BYTES).max(1);
-        // Neither semaphore is ever closed.
-        let (Ok(slot), Ok(byte_permits)) = (
-            slots.clone().acquire_owned().await,
-            bytes
-                .clone()
-                .acquire_many_owned(u32::try_from(permits).unwrap_or(u32::MAX))
-                .await,
-        ) else {
+        // The semaphore is never closed.
+        let Ok(slot) = slots.clone().acquire_owned().await else {
             return;
         };
+        let room = window.admit(length as usize).await;
         let recovery = recovery.clone();
         recovery.fetches_in_flight.fetch_add(1, Ordering::AcqRel);
         quorumfs_tasks::spawn(async move {
@@ -82,7 +104,10 @@ pub(super) async fn run(recovery: Arc<Recovery>) {
                 // The slot is kept, so that unreachable nodes are not called by all fetches at once.
                 tokio::time::sleep(Duration::from_millis(FAILURE_PAUSE_MS)).await;
             }
-            drop((slot, byte_permits));
+            if matches!(outcome, FetchOutcome::Stored) {
+                room.complete();
+            }
+            drop(slot);
         });
     }
 }

@@ -225,6 +225,14 @@ impl Ledger {
         self.delayed.insert((now + Duration::from_millis(delay_ms), id));
     }
 
+    /// Puts `id` back until `due`, because it is on its way to this node.
+    pub fn defer(&mut self, id: ChunkId, due: Instant) {
+        if let Some(missing) = self.missing.get_mut(&id) {
+            missing.fetching = false;
+            self.delayed.insert((due, id));
+        }
+    }
+
     /// Makes all delayed chunks due now, because conditions have improved.
     pub fn retry_now(&mut self) {
         for (_, id) in std::mem::take(&mut self.delayed) {

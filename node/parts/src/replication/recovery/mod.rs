@@ -10,8 +10,9 @@
 //! No state is kept across restarts: fetched chunks are held, and the walk at the start finds the others.
 //!
 //! [`ledger`] records the missing chunks, `fetch` fetches them, `surplus` deletes surplus copies. `log_release`
-//! releases inline content that did not fit on the disk from the log.
+//! releases inline content that did not fit on the disk from the log. `arrivals` receives the chunks that other nodes push.
 
+mod arrivals;
 mod fetch;
 mod lacking;
 pub mod ledger;
@@ -30,6 +31,7 @@ use quorumfs_proto::{Chunk, ChunkId, NodeId};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
+use self::arrivals::Arrivals;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
 use self::surplus::Surplus;
 use super::names::FileNameCache;
@@ -64,6 +66,7 @@ pub struct Recovery {
     // Locked only for one chunk or a page of chunks; never during I/O.
     ledger: Mutex<Ledger>,
     surplus: Surplus,
+    arrivals: Arrivals,
     pace: Mutex<Pacer>,
     rate: Mutex<RateMeter>,
     /// Nodes that did not answer, with the time; they are asked last for a while.
@@ -102,6 +105,7 @@ impl Recovery {
             placement,
             ledger: Mutex::new(Ledger::new()),
             surplus: Surplus::default(),
+            arrivals: Arrivals::default(),
             pace: Mutex::new(Pacer::new(bytes_per_s)),
             rate: Mutex::default(),
             unresponsive: Mutex::default(),
@@ -174,12 +178,13 @@ impl Recovery {
         self.effects_handled.fetch_add(1, Ordering::Release);
     }
 
-    /// Stores the copy of a new chunk that the leader gives to this node, which may be the leader itself.
+    /// Stores the copy of a new chunk that the head of its chain gives to this node, which may be the head itself.
     ///
     /// # Errors
     /// Those of the content store.
     pub async fn take_copy(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
+        self.peers.note_foreground_work(chunk.payload().len());
         self.content.put(chunk).await?;
         self.note_if_surplus(id).await;
         Ok(())

@@ -1,40 +1,70 @@
 //! Chunks for other nodes: stored, read, asked for and verified in the content store of this node.
 
+use quorumfs_flow::Activity;
 use quorumfs_proto::{Chunk, ChunkId};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::{AnswerStream, answer_calls};
-use tonic::{Status, Streaming};
+use quorumfs_wire::calls::{AnswerStream, answer_calls, answer_calls_with_reports};
+use tonic::{Request, Status, Streaming};
 
+use quorumfs_node_parts::incoming::reports_for;
 use quorumfs_node_parts::leader::read::unread;
 use quorumfs_node_parts::node::Parts;
 use quorumfs_node_parts::replication::Verdict;
-use quorumfs_node_parts::replication::messages::{
-    get_error, get_response, put_response, put_status, requested_range,
-};
+use quorumfs_node_parts::replication::messages::{get_error, get_response, put_status, requested_range};
 use quorumfs_node_parts::replication::peers::VERIFY_IDS_MAX;
 
 /// Most concurrent chunks of one stream.
 const CHUNKS_PER_STREAM_MAX: usize = 64;
+/// Most concurrent questions of one stream: more than the pushes that a head can have under way.
+const AWAITS_PER_STREAM_MAX: usize = 16 << 10;
 /// Most chunk ids accepted in one query of held chunks.
 const HELD_IDS_MAX: usize = 100_000;
 
-/// Stores the chunks of `requests`.
+/// Stores the chunks of a stream, and forwards them along their chains.
 pub(super) fn store(
     parts: &Parts,
-    requests: Streaming<wire::PutChunkRequest>,
+    request: Request<Streaming<wire::PutChunkRequest>>,
 ) -> AnswerStream<wire::PutChunkResponse> {
     let recovery = parts.recovery.clone();
     let answer = move |request: wire::PutChunkRequest| {
         let recovery = recovery.clone();
         async move {
-            let chunk = match Chunk::try_from(request) {
-                Ok(chunk) => chunk,
-                Err(malformed) => return put_status(malformed.status(), malformed.to_string()),
-            };
-            put_response(&recovery.take_copy(chunk).await)
+            let chain = wire::node_ids(&request.forward_to);
+            match Chunk::try_from(request) {
+                Ok(chunk) => recovery.receive_push(chunk, &chain).await,
+                Err(malformed) => put_status(malformed.status(), malformed.to_string()),
+            }
         }
     };
-    Box::pin(answer_calls(requests, CHUNKS_PER_STREAM_MAX, (), answer))
+    let reports = reports_for(&request, Activity::default());
+    Box::pin(answer_calls_with_reports(
+        request.into_inner(),
+        CHUNKS_PER_STREAM_MAX,
+        (),
+        reports,
+        answer,
+    ))
+}
+
+/// Answers the questions about chunks that are on their way to this node.
+pub(super) fn await_arrival(
+    parts: &Parts,
+    requests: Streaming<wire::AwaitChunkRequest>,
+) -> AnswerStream<wire::PutChunkResponse> {
+    let recovery = parts.recovery.clone();
+    let answer = move |request: wire::AwaitChunkRequest| {
+        let recovery = recovery.clone();
+        async move {
+            match request.chunk {
+                Some(id) => recovery.answer_await(id.into(), request.wait).await,
+                None => put_status(
+                    wire::ChunkStatus::Invalid,
+                    String::from("the chunk id is missing"),
+                ),
+            }
+        }
+    };
+    Box::pin(answer_calls(requests, AWAITS_PER_STREAM_MAX, (), answer))
 }
 
 /// Reads the ranges that `requests` name.
@@ -43,9 +73,10 @@ pub(super) fn read(
     requests: Streaming<wire::GetChunkRequest>,
 ) -> AnswerStream<wire::GetChunkResponse> {
     let (content, repair) = (parts.content.clone(), parts.repair.clone());
-    let reads = parts.read_path.disk_reads.clone();
+    let (reads, peers) = (parts.read_path.disk_reads.clone(), parts.read_path.peers.clone());
     let answer = move |request: wire::GetChunkRequest| {
         let (content, repair, reads) = (content.clone(), repair.clone(), reads.clone());
+        let is_busy = peers.is_busy();
         async move {
             let (id, offset, length) = match requested_range(&request) {
                 Ok(asked) => asked,
@@ -60,7 +91,10 @@ pub(super) fn read(
                 let reason = bad.to_string();
                 quorumfs_tasks::spawn(async move { repair.found_bad(id, reason).await });
             }
-            get_response(range)
+            wire::GetChunkResponse {
+                is_busy,
+                ..get_response(range)
+            }
         }
     };
     Box::pin(answer_calls(requests, CHUNKS_PER_STREAM_MAX, (), answer))

@@ -172,6 +172,24 @@ async fn a_call_is_resent_on_the_same_stream_with_growing_delays() {
 }
 
 #[tokio::test]
+async fn after_a_progress_report_only_a_call_whose_answer_is_lost_is_resent() {
+    let resend = Some(Resend {
+        after: Duration::ZERO,
+        after_max: Duration::from_secs(3600),
+    });
+    let calls = calls(Limits { resend, ..LIMITS });
+    let mut stream = calls.attach();
+    let _calls = (submit(&calls, 1), submit(&calls, 2));
+    assert_eq!(queued(&mut stream).len(), 2);
+    calls.note_progress(1);
+    calls.resend_due();
+    assert_eq!(queued(&mut stream), []);
+    calls.note_progress(2);
+    calls.resend_due();
+    assert_eq!(queued(&mut stream), [(1, 1)]);
+}
+
+#[tokio::test]
 async fn silence_is_counted_from_the_oldest_call_or_the_last_answer() {
     let calls = calls(LIMITS);
     let _stream = calls.attach();

@@ -40,7 +40,7 @@ fn node(
 ) -> (Calls, Arc<AtomicUsize>) {
     let streams = Arc::new(AtomicUsize::new(0));
     let counted = streams.clone();
-    let calls = NodeCalls::new(LIMITS, move |requests| {
+    let calls = NodeCalls::new(LIMITS, Activity::default(), move |requests| {
         let number = counted.fetch_add(1, Ordering::Relaxed) + 1;
         let answers = answers(number, requests).map(Response::new);
         async move { answers }

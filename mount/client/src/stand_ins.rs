@@ -1,0 +1,133 @@
+//! Sends bulk chunks to one of their holders, which replicates them in place of the leader.
+//!
+//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. A stand-in that fails, stalls or is
+//! much slower than the others is given up for all its chunks, and avoided for [`AVOID_TIME`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter, Window};
+use quorumfs_wire::calls::{NodeCalls, NodeLimits, with_notices};
+use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
+use tonic::Status;
+
+use crate::chunk::FreshChunk;
+use crate::cluster::Cluster;
+use crate::connector::Purpose;
+
+/// The silence after which a stand-in on a fast link is considered stalled. It needs up to a second to get around a stalled peer.
+const STALL_TIME: Duration = Duration::from_millis(1_200);
+/// Interval at which a put that takes long is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(150);
+/// Time for which a stand-in is not used after a failure.
+const AVOID_TIME: Duration = Duration::from_secs(10);
+const LIMITS: NodeLimits = NodeLimits {
+    queue_max: Window::TRANSFERS_MAX,
+    streams_max: 1,
+    silence_max: Duration::from_secs(5),
+    pause: Duration::ZERO,
+};
+
+/// The streams of puts to nodes other than the leader.
+pub(crate) struct StandIns {
+    cluster: Arc<Cluster>,
+    nodes: Mutex<HashMap<String, Arc<StandIn>>>,
+}
+
+/// The stream of puts to one node.
+pub(crate) struct StandIn {
+    address: String,
+    calls: NodeCalls<PutChunkRequest, PutChunkResponse>,
+    meter: LinkMeter,
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl StandIns {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> StandIns {
+        StandIns {
+            cluster,
+            nodes: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn close(&self) {
+        self.nodes.lock().clear();
+    }
+
+    /// Returns the first usable holder of `chunk`; `None` if the chunk is to go to the leader.
+    pub(crate) fn choose(&self, chunk: &FreshChunk) -> Option<Arc<StandIn>> {
+        let (holders, all) = self.cluster.nodes(|nodes| {
+            let is_allowed = nodes.allows_stand_ins() && chunk.payload().len() >= BULK_BYTES_MIN;
+            is_allowed.then(|| (nodes.holders_of(chunk.id()), nodes.addresses()))
+        })?;
+        let leader = self.cluster.leader_address()?;
+        let mut nodes = self.nodes.lock();
+        nodes.retain(|address, _| all.contains(address));
+        for address in holders.into_iter().take_while(|address| **address != *leader) {
+            let node = nodes
+                .entry(address)
+                .or_insert_with_key(|address| self.connect(address))
+                .clone();
+            if !node.is_avoided(&nodes) {
+                return Some(node);
+            }
+        }
+        None
+    }
+
+    /// Sends `chunk` to `node`, and returns the holders that it names; `None` if that fails.
+    pub(crate) async fn put(&self, node: &StandIn, chunk: &FreshChunk) -> Option<Vec<NodeRef>> {
+        let request = PutChunkRequest {
+            as_stand_in: true,
+            ..chunk.request()
+        };
+        let transfer = node.meter.begin(chunk.payload().len());
+        let lag = async {
+            while !node.is_avoided(&self.nodes.lock()) {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let reason = tokio::select! {
+            biased;
+            answer = node.calls.call(request, ()) => match answer {
+                Ok(answer) if answer.status() == ChunkStatus::Ok && !answer.holders.is_empty() => {
+                    transfer.complete();
+                    return Some(answer.holders);
+                }
+                Ok(answer) => format!("{}: {}", answer.status().as_str_name(), answer.detail),
+                Err(error) => error.to_string(),
+            },
+            () = lag => String::from("it is stalled or slow"),
+        };
+        tracing::debug!(chunk = %chunk.id(), node = node.address, reason, "a stand-in did not replicate a chunk; it goes to the leader");
+        *node.failed_at.lock() = Some(Instant::now());
+        None
+    }
+
+    fn connect(&self, address: &str) -> Arc<StandIn> {
+        let (at, connector) = (address.to_string(), self.cluster.connector().clone());
+        let calls = NodeCalls::new(LIMITS, Activity::default(), move |requests| {
+            let client = connector.client(&at, Purpose::Bulk);
+            async move {
+                let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
+                client.put_chunks(with_notices(requests)).await
+            }
+        });
+        Arc::new(StandIn {
+            address: address.to_string(),
+            calls,
+            meter: LinkMeter::default(),
+            failed_at: Mutex::default(),
+        })
+    }
+}
+
+impl StandIn {
+    fn is_avoided(&self, all: &HashMap<String, Arc<StandIn>>) -> bool {
+        self.failed_at.lock().is_some_and(|at| at.elapsed() < AVOID_TIME)
+            || self.meter.is_stalled(self.calls.silence(), STALL_TIME)
+            || self.meter.is_outpaced(all.values().map(|other| &other.meter))
+    }
+}

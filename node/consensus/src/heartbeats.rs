@@ -1,0 +1,85 @@
+//! Heartbeats over links whose round trip is longer than the heartbeat interval.
+//!
+//! openraft gives up on a heartbeat after one interval. Behind the queues of a slow link it would never see an acknowledgement, take its
+//! quorum for lost, and cause one election after another. So a heartbeat stays in flight for up to [`ROUND_TRIP_MAX`], and if its own
+//! answer is late, an acknowledgement of an earlier heartbeat that has just arrived stands in for it.
+//!
+//! This makes openraft's time of the last acknowledgement too recent by at most [`ROUND_TRIP_MAX`] and [`FRESH_FOR`]. No read or commit
+//! depends on that time: the read barrier counts only the answers to its own questions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _};
+use openraft::network::{RPCOption, RaftNetworkV2 as _};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use super::network::{PeerNetwork, RpcResult, unanswered};
+use super::types::{TypeConfig, Vote};
+
+/// The longest round trip of a heartbeat whose acknowledgement counts.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+/// The time after its arrival for which a late acknowledgement counts.
+const FRESH_FOR: Duration = Duration::from_millis(200);
+
+type Answer = RpcResult<StreamAppendResult<TypeConfig>>;
+
+/// The heartbeats to one peer: the vote of the latest one that was acknowledged too late, and when that happened.
+#[derive(Clone, Default)]
+pub struct Heartbeats(Arc<Mutex<Option<(Vote, Instant)>>>);
+
+impl Heartbeats {
+    /// Sends each of `requests` over `network`, and yields its answer.
+    pub fn send(
+        self,
+        network: PeerNetwork,
+        requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>>,
+        option: RPCOption,
+    ) -> impl Stream<Item = Answer> {
+        requests.then(move |request| self.clone().send_one(network.clone(), request, option.clone()))
+    }
+
+    async fn send_one(
+        self,
+        mut network: PeerNetwork,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Answer {
+        let (vote, patience) = (request.vote, option.soft_ttl());
+        let (sender, mut answer) = oneshot::channel();
+        let late = Arc::clone(&self.0);
+        quorumfs_tasks::spawn(async move {
+            let began = Instant::now();
+            let exchange = async {
+                let mut answers = network
+                    .stream_append(futures::stream::iter([request]), option)
+                    .await?;
+                let first = answers.next().await.unwrap_or_else(unanswered);
+                // Reading to the end closes the stream without a reset.
+                answers.next().await;
+                first
+            };
+            let answer = timeout(ROUND_TRIP_MAX, exchange)
+                .await
+                .unwrap_or_else(|_| unanswered());
+            // After a pause of this process an answer can be much older than the timeout.
+            if matches!(sender.send(answer), Err(Ok(Ok(_)))) && began.elapsed() <= ROUND_TRIP_MAX {
+                *late.lock() = Some((vote, Instant::now()));
+            }
+        });
+        let own = match timeout(patience, &mut answer).await {
+            Ok(own) => own,
+            Err(_) if self.take_late_acknowledgement(vote) => return Ok(Ok(None)),
+            Err(_) => answer.await,
+        };
+        own.unwrap_or_else(|_| unanswered())
+    }
+
+    fn take_late_acknowledgement(&self, vote: Vote) -> bool {
+        let late = self.0.lock().take();
+        late.is_some_and(|(of, at)| of == vote && at.elapsed() <= FRESH_FOR)
+    }
+}

@@ -1,0 +1,68 @@
+//! The links over which this node and its mounts transfer chunks, and which of them are slow.
+
+use bytesize::ByteSize;
+use quorumfs_proto::statistics::LinkStatistics;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::mounts::MountRow;
+use crate::replication::PeerChunks;
+
+/// The throughput below which the status names a link: a quarter of what Fast Ethernet carries.
+const SLOW_BYTES_PER_S: u64 = 3 << 20;
+/// The maximum number of mounts that the status names.
+const SLOW_MOUNTS_MAX: usize = 5;
+
+/// The pushes of chunks from this node to another.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+pub struct LinkRow {
+    /// The slot of the receiving node.
+    pub to_slot: u16,
+    /// The measurements. They include the time that the receiver needs to store a chunk.
+    pub pushes: LinkStatistics,
+}
+
+/// Returns a row for each node that this one has contacted.
+pub(super) fn rows(peers: &PeerChunks) -> Vec<LinkRow> {
+    let links = peers.links().into_iter();
+    links
+        .map(|(node, pushes)| LinkRow {
+            to_slot: node.slot,
+            pushes,
+        })
+        .collect()
+}
+
+/// Returns a sentence for each slow link of the node in `slot`, and of its `mounts`.
+pub fn slow_links(slot: u16, links: &[LinkRow], mounts: &[MountRow]) -> Vec<String> {
+    let of_node = links.iter().filter_map(|link| {
+        let (to, speed) = (link.to_slot, if_slow(link.pushes)?);
+        Some(format!(
+            "the link from node {slot} to node {to}, or the disk of node {to}, is slow: {speed}"
+        ))
+    });
+    let of_mounts = mounts.iter().flat_map(|mount| {
+        [
+            ("writes", mount.statistics.uploads),
+            ("reads", mount.statistics.downloads),
+        ]
+        .into_iter()
+        .filter_map(|(verb, link)| {
+            Some(format!(
+                "the {} {verb} slowly: {}",
+                mount.description,
+                if_slow(link?)?
+            ))
+        })
+    });
+    of_node.chain(of_mounts.take(SLOW_MOUNTS_MAX)).collect()
+}
+
+fn if_slow(link: LinkStatistics) -> Option<String> {
+    let bytes_per_s = link.bytes_per_s.filter(|rate| *rate < SLOW_BYTES_PER_S)?;
+    let delay_s = link.queueing_delay_us as f64 / 1e6;
+    Some(format!(
+        "{}/s, and chunks wait {delay_s:.1} s in the queue",
+        ByteSize(bytes_per_s).display().iec()
+    ))
+}

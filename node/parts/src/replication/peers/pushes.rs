@@ -1,0 +1,293 @@
+//! Pushes chunks to a peer, and asks it about chunks that another node pushes to it.
+//!
+//! Invariants:
+//! - A chunk is in flight to a peer at most once: a repeated push joins the transfer under way.
+//! - The queue to a peer holds what its link carries in [`QUEUE_TIME`]. A push beyond that fails at once ([`PushError::QueueFull`]), so
+//!   that a slow peer delays nobody who can do without it; the peer then gets the chunk by recovery.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, Shared, WeakShared};
+use futures::{FutureExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use quorumfs_flow::{Activity, LinkMeter};
+use quorumfs_proto::{Chunk, ChunkId, Member, NodeId};
+use quorumfs_transport::Peer;
+use quorumfs_wire::calls::{CallError, NodeCalls, NodeLimits, with_notices};
+use quorumfs_wire::{AwaitChunkRequest, ChunkStatus, PutChunkRequest, PutChunkResponse};
+use tokio::sync::Notify;
+
+use super::PeerChunks;
+
+/// The silence after which a peer on a fast link is considered stalled, so that its chunks take another way.
+pub const STALL_TIME: Duration = Duration::from_millis(500);
+/// The time that the queue to a peer should need, and the bounds of its size.
+const QUEUE_TIME: Duration = Duration::from_secs(2);
+const QUEUE_BYTES_MIN: usize = 8 << 20;
+const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// The throughput below which a second copy of a chunk delays the first by more than a relay would: about 100 Mbit/s.
+const SLOW_LINK_BYTES_PER_S: u64 = 12 << 20;
+/// The minimum cost of a push, so that the queue also bounds their number.
+const COST_BYTES_MIN: usize = 8 << 10;
+const CALLS_MAX: usize = QUEUE_BYTES_MAX / COST_BYTES_MIN;
+
+/// Why a push failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PushError {
+    /// Too many bytes are in flight to this peer.
+    #[error("the queue of pushes to node {peer} is full")]
+    QueueFull {
+        /// The peer that was called.
+        peer: NodeId,
+    },
+    /// The disk of the peer is full.
+    #[error("the disk of node {peer} is full")]
+    NoSpace {
+        /// The peer that was called.
+        peer: NodeId,
+    },
+    /// The peer refused the chunk.
+    #[error("node {peer} did not store the chunk: {} {detail}", .status.as_str_name())]
+    Refused {
+        /// The peer that was called.
+        peer: NodeId,
+        /// The status of the answer.
+        status: ChunkStatus,
+        /// The reason that the peer gave.
+        detail: String,
+    },
+    /// The peer did not answer; it may have stored the chunk.
+    #[error("cannot reach node {peer}: {reason}")]
+    Unreachable {
+        /// The peer that was called.
+        peer: NodeId,
+        /// The reason.
+        reason: String,
+    },
+}
+
+/// A peer's confirmation that it has a chunk on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    /// Whether the peer is pushing the chunk on to the next node of the chain, and that push is making progress.
+    pub is_forwarding: bool,
+}
+
+type Pushing = BoxFuture<'static, Result<Receipt, PushError>>;
+
+/// The pushes to one peer.
+pub(super) struct Pushes {
+    calls: NodeCalls<PutChunkRequest, PutChunkResponse, Queued>,
+    questions: NodeCalls<AwaitChunkRequest, PutChunkResponse>,
+    queue: Arc<Queue>,
+    under_way: Mutex<HashMap<ChunkId, WeakShared<Pushing>>>,
+    pub(super) meter: LinkMeter,
+}
+
+#[derive(Default)]
+struct Queue {
+    bytes: AtomicUsize,
+    shortened: Notify,
+}
+
+/// The bytes of one push, until it is answered or its stream ends.
+struct Queued(Arc<Queue>, usize);
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        self.0.bytes.fetch_sub(self.1, Ordering::AcqRel);
+        self.0.shortened.notify_waiters();
+    }
+}
+
+/// The entry of a push in [`Pushes::under_way`].
+struct UnderWay(Arc<Pushes>, ChunkId);
+
+impl Drop for UnderWay {
+    fn drop(&mut self) {
+        self.0.under_way.lock().remove(&self.1);
+    }
+}
+
+impl Pushes {
+    /// Creates the streams. Questions use the `control` connection, so that they do not queue behind chunks. Every answer and
+    /// progress report for a push advances `progress`.
+    pub(super) fn new(
+        bulk: Peer,
+        control: Peer,
+        limits: impl Fn(usize) -> NodeLimits,
+        progress: Activity,
+    ) -> Arc<Pushes> {
+        Arc::new(Pushes {
+            calls: NodeCalls::new(limits(CALLS_MAX), Activity::default(), move |requests| {
+                let (mut peer, progress) = (bulk.clone(), progress.clone());
+                async move {
+                    let opened = peer.push_chunks(with_notices(requests)).await?;
+                    Ok(opened.map(|answers| answers.inspect_ok(move |_| progress.advance())))
+                }
+            }),
+            questions: NodeCalls::new(limits(CALLS_MAX), Activity::default(), move |requests| {
+                let mut peer = control.clone();
+                async move { peer.await_chunks(requests).await }
+            }),
+            queue: Arc::default(),
+            under_way: Mutex::default(),
+            meter: LinkMeter::default(),
+        })
+    }
+
+    fn has_room(&self) -> bool {
+        let limit = self
+            .meter
+            .bytes_in(QUEUE_TIME)
+            .clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
+        self.queue.bytes.load(Ordering::Acquire) < limit
+    }
+}
+
+impl PeerChunks {
+    /// Begins to push `chunk` to `to`, which is to forward it along `chain`. The future returns when the chunk is on disk at `to`; the
+    /// chunk may also have been stored after [`PushError::Unreachable`].
+    ///
+    /// # Errors
+    /// A [`PushError`] if the push cannot begin now.
+    pub fn push(&self, to: &Member, chunk: &Chunk, chain: &[NodeId]) -> Result<Shared<Pushing>, PushError> {
+        let (peer, pushes) = (to.id, self.pushes(to)?);
+        let mut under_way = pushes.under_way.lock();
+        if let Some(pushing) = under_way.get(&chunk.id()).and_then(WeakShared::upgrade) {
+            return Ok(pushing);
+        }
+        if !pushes.has_room() {
+            return Err(PushError::QueueFull { peer });
+        }
+        let cost = chunk.payload().len().max(COST_BYTES_MIN);
+        pushes.queue.bytes.fetch_add(cost, Ordering::AcqRel);
+        let queued = Queued(Arc::clone(&pushes.queue), cost);
+        let request = PutChunkRequest {
+            forward_to: chain.iter().map(|node| (*node).into()).collect(),
+            ..chunk.into()
+        };
+        let (entry, transfer) = (
+            UnderWay(Arc::clone(&pushes), chunk.id()),
+            pushes.meter.begin(chunk.payload().len()),
+        );
+        let pushing = async move {
+            let entry = entry;
+            let receipt = receipt_of(peer, entry.0.calls.call(request, queued).await)?;
+            transfer.complete();
+            Ok(receipt)
+        };
+        let pushing = pushing.boxed().shared();
+        under_way.extend(pushing.downgrade().map(|weak| (chunk.id(), weak)));
+        Ok(pushing)
+    }
+
+    /// Returns when the queue to `to` takes another push.
+    pub async fn wait_for_room(&self, to: &Member) {
+        let Ok(pushes) = self.pushes(to) else { return };
+        loop {
+            let shortened = pushes.queue.shortened.notified();
+            if pushes.has_room() {
+                return;
+            }
+            shortened.await;
+        }
+    }
+
+    /// Asks `at` whether it has the chunk `id` on disk; with `wait`, it waits a short time for the chunk. `None` if it has not arrived.
+    ///
+    /// # Errors
+    /// A [`PushError`] if `at` does not answer, or could not store the chunk.
+    pub async fn ask_for_receipt(
+        &self,
+        at: &Member,
+        id: ChunkId,
+        wait: bool,
+    ) -> Result<Option<Receipt>, PushError> {
+        let request = AwaitChunkRequest {
+            call_id: 0,
+            chunk: Some(id.into()),
+            wait,
+        };
+        match self.pushes(at)?.questions.call(request, ()).await {
+            Ok(answer) if answer.status() == ChunkStatus::NotFound => Ok(None),
+            answer => {
+                let receipt = receipt_of(at.id, answer)?;
+                self.push_progress.advance();
+                Ok(Some(receipt))
+            }
+        }
+    }
+
+    /// Whether the pushes to `node` have stalled, or are much slower than those to another peer.
+    pub fn is_lagging(&self, node: NodeId) -> bool {
+        let all = self.streams.lock();
+        all.get(&node).is_some_and(|streams| {
+            let Pushes { calls, meter, .. } = &*streams.pushes;
+            meter.is_stalled(calls.silence(), STALL_TIME)
+                || meter.is_outpaced(all.values().map(|other| &other.pushes.meter))
+        })
+    }
+
+    /// Returns how long to wait for a small answer that passes the link to `node`, if `patience` is the limit on a fast link.
+    pub fn patience_with(&self, node: NodeId, patience: Duration) -> Duration {
+        let all = self.streams.lock();
+        all.get(&node)
+            .map_or(patience, |streams| streams.pushes.meter.patience(patience))
+    }
+
+    /// Whether even the fastest recent pushes were slow, so that the link of this node is probably the limit.
+    pub fn is_own_link_slow(&self) -> bool {
+        let fastest = self
+            .links()
+            .into_iter()
+            .filter_map(|(_, link)| link.bytes_per_s)
+            .max();
+        fastest.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
+    }
+
+    /// Whether this node is pushing the chunk `id` to a peer that is not lagging.
+    pub fn is_forwarding(&self, id: ChunkId) -> bool {
+        let all = self.streams.lock();
+        let receivers = all
+            .iter()
+            .filter(|(_, streams)| streams.pushes.under_way.lock().contains_key(&id));
+        let receivers = Vec::from_iter(receivers.map(|(node, _)| *node));
+        drop(all);
+        receivers.into_iter().any(|node| !self.is_lagging(node))
+    }
+
+    /// Returns the record of the progress of all pushes, including those that peers forward for this node.
+    pub fn push_progress(&self) -> Activity {
+        self.push_progress.clone()
+    }
+
+    fn pushes(&self, member: &Member) -> Result<Arc<Pushes>, PushError> {
+        let streams = self.streams(member).map_err(|error| PushError::Unreachable {
+            peer: member.id,
+            reason: error.to_string(),
+        })?;
+        Ok(Arc::clone(&streams.pushes))
+    }
+}
+
+fn receipt_of(peer: NodeId, answer: Result<PutChunkResponse, CallError>) -> Result<Receipt, PushError> {
+    let answer = answer.map_err(|error| PushError::Unreachable {
+        peer,
+        reason: error.to_string(),
+    })?;
+    match answer.status() {
+        ChunkStatus::Ok => Ok(Receipt {
+            is_forwarding: answer.is_forwarding,
+        }),
+        ChunkStatus::NoSpace => Err(PushError::NoSpace { peer }),
+        status => Err(PushError::Refused {
+            peer,
+            status,
+            detail: answer.detail,
+        }),
+    }
+}

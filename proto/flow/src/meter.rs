@@ -1,0 +1,232 @@
+//! Measures the link to one peer from the transfers that it acknowledges.
+//!
+//! The *service time* of a transfer runs from its start, or from the end of the transfer before it, to its acknowledgement. The rest of
+//! its duration is queueing delay. Only bulk transfers are measured, because small ones show the round trip and not the bandwidth.
+//! The acknowledgement follows the peer's flush, so a slow disk looks like a slow link.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorumfs_proto::statistics::LinkStatistics;
+use tokio::time::Instant;
+
+use crate::BULK_BYTES_MIN;
+
+const MIB: f64 = (1 << 20) as f64;
+/// The weight of a new sample in the moving averages.
+const SAMPLE_WEIGHT: f64 = 0.25;
+/// The age at which a measurement is forgotten, so that a link that was avoided is tried again.
+const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(30);
+/// A link is avoided if a MiB takes at least this long on it, and [`OUTPACED_FACTOR`] times as long as on another link.
+const OUTPACED_S_PER_MIB: f64 = 0.5;
+/// Connections that share one slow link differ by less than this factor.
+const OUTPACED_FACTOR: f64 = 8.0;
+/// The factor by which the silence that counts as a stall grows on a slow link, where a lost packet delays an answer for longer.
+const PATIENCE_FACTOR_MAX: u32 = 4;
+
+/// The measurements of one link. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct LinkMeter(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    transferred_bytes: u64,
+    bulk_in_flight: usize,
+    /// The start of the present service time, while bulk transfers are in flight.
+    serving_since: Option<Instant>,
+    measured: Option<Measured>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Measured {
+    at: Instant,
+    s_per_mib: f64,
+    queueing_s: f64,
+}
+
+/// A transfer in flight.
+#[derive(Debug)]
+pub struct Transfer {
+    meter: LinkMeter,
+    bytes: usize,
+    began: Instant,
+    is_complete: bool,
+}
+
+impl State {
+    fn recent(&self) -> Option<Measured> {
+        self.measured
+            .filter(|measured| measured.at.elapsed() < MEASUREMENT_LIFETIME)
+    }
+
+    fn pending_s(&self) -> f64 {
+        self.serving_since
+            .map_or(0.0, |since| since.elapsed().as_secs_f64())
+    }
+
+    /// The time for a MiB, which is at least as long as the present transfer has taken so far.
+    fn s_per_mib(&self) -> f64 {
+        self.pending_s()
+            .max(self.recent().map_or(0.0, |measured| measured.s_per_mib))
+    }
+}
+
+impl LinkMeter {
+    /// Notes the start of a transfer of `bytes`.
+    pub fn begin(&self, bytes: usize) -> Transfer {
+        let began = Instant::now();
+        if bytes >= BULK_BYTES_MIN {
+            let mut state = self.0.lock();
+            state.bulk_in_flight += 1;
+            state.serving_since.get_or_insert(began);
+        }
+        Transfer {
+            meter: self.clone(),
+            bytes,
+            began,
+            is_complete: false,
+        }
+    }
+
+    /// Returns how many bytes the link carries in `period`; unlimited while nothing is known about it.
+    pub fn bytes_in(&self, period: Duration) -> usize {
+        let state = self.0.lock();
+        let s_per_mib = state
+            .recent()
+            .map_or_else(|| state.pending_s(), |measured| measured.s_per_mib);
+        // The conversion saturates.
+        (period.as_secs_f64() / s_per_mib * MIB) as usize
+    }
+
+    /// Whether this link is slow, and one of `others` is known to be much faster.
+    pub fn is_outpaced<'a>(&self, others: impl IntoIterator<Item = &'a LinkMeter>) -> bool {
+        let own = self.0.lock().s_per_mib();
+        let is_much_faster = |other: &LinkMeter| {
+            let other = other.0.lock();
+            other.recent().is_some() && other.s_per_mib() * OUTPACED_FACTOR < own
+        };
+        own >= OUTPACED_S_PER_MIB && others.into_iter().any(is_much_faster)
+    }
+
+    /// Whether `silence` means that the peer has stalled. `patience` is the limit on a fast link.
+    pub fn is_stalled(&self, silence: Duration, patience: Duration) -> bool {
+        let state = self.0.lock();
+        let measured = state.recent().map_or(0.0, |measured| measured.s_per_mib);
+        let before_silence = measured.max(state.pending_s() - silence.as_secs_f64());
+        silence >= Duration::from_secs_f64(before_silence).clamp(patience, PATIENCE_FACTOR_MAX * patience)
+    }
+
+    /// Returns how long to wait for a small answer over this link, if `patience` is the limit on a fast one.
+    pub fn patience(&self, patience: Duration) -> Duration {
+        let factor = self.0.lock().s_per_mib() / OUTPACED_S_PER_MIB;
+        patience.mul_f64(factor.clamp(1.0, PATIENCE_FACTOR_MAX.into()))
+    }
+
+    /// Returns the present state of the link.
+    pub fn reading(&self) -> LinkStatistics {
+        let state = self.0.lock();
+        let recent = state.recent();
+        LinkStatistics {
+            transferred_bytes: state.transferred_bytes,
+            bytes_per_s: recent.map(|measured| (MIB / measured.s_per_mib.max(1e-6)) as u64),
+            queueing_delay_us: recent.map_or(0, |measured| (measured.queueing_s * 1e6) as u64),
+        }
+    }
+}
+
+impl Transfer {
+    /// Notes that the peer has acknowledged the transfer.
+    pub fn complete(mut self) {
+        self.is_complete = true;
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        let mut state = self.meter.0.lock();
+        if self.is_complete {
+            state.transferred_bytes += self.bytes as u64;
+        }
+        if self.bytes < BULK_BYTES_MIN {
+            return;
+        }
+        let (now, service_s, recent) = (Instant::now(), state.pending_s(), state.recent());
+        // Of an abandoned transfer it is unknown how much has arrived, so it counts as a whole MiB.
+        let s_per_mib = service_s
+            * if self.is_complete {
+                MIB / self.bytes as f64
+            } else {
+                1.0
+            };
+        // A transfer that was abandoned only shows that the link is at least this slow.
+        let is_sample =
+            self.is_complete || s_per_mib > recent.map_or(OUTPACED_S_PER_MIB, |known| known.s_per_mib);
+        if is_sample {
+            let queueing_s = ((now - self.began).as_secs_f64() - service_s).max(0.0);
+            let blend = |known: f64, sample: f64| known + SAMPLE_WEIGHT * (sample - known);
+            state.measured = Some(Measured {
+                at: now,
+                s_per_mib: recent.map_or(s_per_mib, |known| blend(known.s_per_mib, s_per_mib)),
+                queueing_s: recent.map_or(queueing_s, |known| blend(known.queueing_s, queueing_s)),
+            });
+            state.serving_since = Some(now);
+        }
+        state.bulk_in_flight -= 1;
+        if state.bulk_in_flight == 0 {
+            state.serving_since = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Sends `count` MiB at once over a link that needs `each` for one.
+    async fn carry(meter: &LinkMeter, count: usize, each: Duration) {
+        for transfer in Vec::from_iter((0..count).map(|_| meter.begin(1 << 20))) {
+            tokio::time::sleep(each).await;
+            transfer.complete();
+        }
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn the_wait_in_the_queue_does_not_count_as_slowness() {
+        let meter = LinkMeter::default();
+        assert_eq!(meter.bytes_in(SECOND), usize::MAX);
+        carry(&meter, 20, SECOND / 4).await;
+        let reading = meter.reading();
+        assert_eq!(reading.transferred_bytes, 20 << 20);
+        assert_eq!(reading.bytes_per_s.map(|rate| rate / 1_000_000), Some(4));
+        assert_eq!(reading.queueing_delay_us / 1_000_000, 4);
+        assert_eq!(meter.bytes_in(2 * SECOND) / 1_000_000, 8);
+        tokio::time::sleep(MEASUREMENT_LIFETIME + SECOND).await;
+        assert_eq!(meter.reading().bytes_per_s, None);
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn a_link_is_avoided_only_if_another_is_known_to_be_much_faster() {
+        let [slow, alike, fast, unknown] = std::array::from_fn(|_| LinkMeter::default());
+        carry(&alike, 1, SECOND / 2).await;
+        carry(&fast, 1, SECOND / 100).await;
+        let transfer = slow.begin(1 << 20);
+        assert!(!slow.is_outpaced([&fast]));
+        tokio::time::sleep(SECOND).await;
+        assert!(slow.is_outpaced([&fast]), "before its first transfer has ended");
+        drop(transfer);
+        assert!(slow.is_outpaced([&fast]), "after the transfer was abandoned");
+        assert!(!slow.is_outpaced([&alike, &unknown, &slow]));
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn a_slow_link_may_be_silent_for_longer() {
+        let (slow, fast) = (LinkMeter::default(), LinkMeter::default());
+        carry(&slow, 1, 4 * SECOND).await;
+        assert!(fast.is_stalled(SECOND / 2, SECOND / 2));
+        assert!(!slow.is_stalled(SECOND, SECOND / 2));
+        assert!(slow.is_stalled(2 * SECOND, SECOND / 2));
+    }
+}

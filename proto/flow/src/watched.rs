@@ -1,0 +1,189 @@
+//! A TCP connection that fails when its peer is silent, and not when the link is merely slow.
+//!
+//! The keep-alive of HTTP/2 waits for the answer to a ping, which queues behind bulk data. So pings only serve to make an idle
+//! connection speak, and this module decides when a connection is dead. A sign of life is any byte that arrives, and any write that
+//! succeeds after the socket was full, because the peer must have acknowledged earlier bytes.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep};
+
+use crate::Activity;
+use crate::receive_window::ReceiveWindow;
+
+/// The silence is counted in this many periods. A pause of this process counts as one period, however long it was.
+const PERIODS: u32 = 4;
+/// The maximum number of unsent bytes in the kernel. Without a limit it queues megabytes, which take seconds on a slow link and
+/// hide the progress from this module.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
+
+/// A connection whose reads fail with [`io::ErrorKind::TimedOut`] after a time without a sign of life.
+#[derive(Debug)]
+pub struct Watched<S = TcpStream> {
+    stream: S,
+    arrivals: Activity,
+    window: Option<ReceiveWindow>,
+    period: Duration,
+    timer: Pin<Box<Sleep>>,
+    silent_periods: u32,
+    has_sign_of_life: bool,
+    is_write_blocked: bool,
+}
+
+impl Watched {
+    /// The timeout to give the keep-alive of HTTP/2, so that it never ends a connection.
+    pub const PING_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+    /// Sets the options of a new connection and watches it; the bytes that it receives are recorded in `arrivals`.
+    pub fn new(stream: TcpStream, silence_max: Duration, arrivals: Activity) -> Watched {
+        Watched::wrapping(stream, |stream| stream, silence_max, arrivals)
+    }
+}
+
+impl<S> Watched<S> {
+    /// Like [`Watched::new`], for a connection that is used through the result of `wrap`, which keeps it open.
+    pub fn wrapping(
+        stream: TcpStream,
+        wrap: impl FnOnce(TcpStream) -> S,
+        silence_max: Duration,
+        arrivals: Activity,
+    ) -> Watched<S> {
+        // Both only improve latency, and they fail if the peer has already reset the connection.
+        let _ = stream.set_nodelay(true);
+        let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+        let window = ReceiveWindow::of(&stream);
+        Watched {
+            window,
+            ..Watched::any(wrap(stream), silence_max, arrivals)
+        }
+    }
+
+    fn any(stream: S, silence_max: Duration, arrivals: Activity) -> Watched<S> {
+        let period = silence_max / PERIODS;
+        Watched {
+            stream,
+            arrivals,
+            window: None,
+            period,
+            timer: Box::pin(tokio::time::sleep(period)),
+            silent_periods: 0,
+            has_sign_of_life: false,
+            is_write_blocked: false,
+        }
+    }
+
+    fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+        while self.timer.as_mut().poll(context).is_ready() {
+            self.timer.as_mut().reset(Instant::now() + self.period);
+            self.silent_periods = match std::mem::take(&mut self.has_sign_of_life) {
+                true => 0,
+                false => self.silent_periods + 1,
+            };
+            if self.silent_periods >= PERIODS {
+                let reason = format!("the peer was silent for {:?}", self.period * PERIODS);
+                return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, reason));
+            }
+        }
+        Poll::Pending
+    }
+
+    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.has_sign_of_life |= self.is_write_blocked && written.is_ready();
+        self.is_write_blocked = written.is_pending();
+        written
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if read.is_pending() {
+            return self.poll_silence(context).map(Err);
+        }
+        self.has_sign_of_life = true;
+        let bytes = buffer.filled().len() - before;
+        self.arrivals.add_bytes(bytes);
+        if let Some(window) = &mut self.window {
+            window.received(bytes);
+        }
+        read
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.note_write(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.note_write(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    const SILENCE: Duration = Duration::from_secs(4);
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn a_connection_lives_while_bytes_trickle_in_either_direction_and_ends_in_silence() {
+        let (near, mut far) = tokio::io::duplex(1);
+        let (mut reader, mut writer) = tokio::io::split(Watched::any(near, SILENCE, Activity::default()));
+        let began = Instant::now();
+        let peer = async {
+            for step in 0..20 {
+                tokio::time::sleep(SILENCE / 2).await;
+                match step < 10 {
+                    true => far.write_u8(0).await.unwrap(),
+                    false => drop(far.read_u8().await.unwrap()),
+                }
+            }
+        };
+        let mut received = Vec::new();
+        let (read, written, ()) = tokio::join!(
+            reader.read_to_end(&mut received),
+            writer.write_all(&[0; 11]),
+            peer
+        );
+        written.unwrap();
+        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(received.len(), 10);
+        let silence = began.elapsed() - 10 * SILENCE;
+        assert!(silence >= SILENCE && silence < 2 * SILENCE, "{silence:?}");
+    }
+}

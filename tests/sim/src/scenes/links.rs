@@ -1,0 +1,225 @@
+//! Transfers use what their links can carry, at any speed, and send each byte once for each replica.
+
+use std::time::Duration;
+
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::healing::ask;
+use quorumfs_tests::{Cluster, Random};
+
+use super::lan::{Job, Lan, MIB, link_time};
+use super::stage::{machine_of, stage};
+
+const REPLICAS: usize = 3;
+
+/// Asserts that `work` takes at most 1.3 times `needed_time`, and that the machines send at most 1.1 times `needed_bytes` until every
+/// replica is there.
+#[track_caller]
+fn assert_efficient(
+    lan: &Lan,
+    what: &str,
+    needed_time: Duration,
+    needed_bytes: usize,
+    work: impl FnOnce() -> Duration,
+) {
+    let before = lan.sent_bytes();
+    let time = work().div_duration_f64(needed_time);
+    lan.cluster.wait_at_rest();
+    let bytes = (lan.sent_bytes() - before) as f64 / needed_bytes as f64;
+    eprintln!("measured: {what}: {time:.2} of the time, {bytes:.3} of the bytes");
+    assert!(time <= 1.3, "{what} took {time:.2} times what the links need");
+    assert!(
+        (1.0..=1.1).contains(&bytes),
+        "{what} sent {bytes:.3} times the necessary bytes"
+    );
+}
+
+fn write_and_read_at(mbit: u64, nodes: usize, total_bytes: usize) {
+    let sandbox = stage(&format!("links-{mbit}-{nodes}"));
+    let cluster = Cluster::builder(&sandbox).nodes(nodes).start();
+    let lan = Lan::new(&cluster, 1);
+    let time = link_time(mbit, total_bytes);
+    for (streams, round_trip_ms) in [(1, 0), (12, 40), (12, 0), (1, 40)] {
+        lan.shape(mbit, round_trip_ms);
+        let name = format!("{streams}-streams-{round_trip_ms}-ms");
+        assert_efficient(
+            &lan,
+            &format!("writing {name}"),
+            time,
+            REPLICAS * total_bytes,
+            || lan.write(0, &name, streams, total_bytes / streams).wait(),
+        );
+        assert_efficient(&lan, &format!("reading {name}"), time, total_bytes, || {
+            lan.read(0, &name, streams).wait()
+        });
+    }
+}
+
+#[test]
+fn links_of_2_mbit_are_used_fully_and_nothing_is_sent_twice() {
+    write_and_read_at(2, 3, 12 * MIB);
+}
+
+#[test]
+fn links_of_10_mbit_are_used_fully_and_nothing_is_sent_twice() {
+    write_and_read_at(10, 3, 24 * MIB);
+}
+
+#[test]
+fn links_of_100_mbit_are_used_fully_and_nothing_is_sent_twice() {
+    write_and_read_at(100, 3, 48 * MIB);
+}
+
+#[test]
+fn links_of_10_mbit_are_used_fully_with_more_nodes_than_replicas() {
+    write_and_read_at(10, 5, 24 * MIB);
+}
+
+#[test]
+fn several_mounts_write_faster_than_the_link_of_the_leader_unless_all_data_must_pass_it() {
+    let sandbox = stage("links-stand-ins");
+    let link_times = |name: &str, arguments: &[&str]| {
+        let cluster = Cluster::builder(&sandbox)
+            .name(name)
+            .nodes(5)
+            .arguments(arguments)
+            .start();
+        let lan = Lan::new(&cluster, 3);
+        lan.shape(100, 0);
+        let jobs =
+            Vec::from_iter((0..3).map(|client| lan.write(client, &format!("of-{client}"), 1, 32 * MIB)));
+        let longest = jobs.into_iter().map(Job::wait).max().expect("three jobs");
+        longest.div_duration_f64(link_time(100, 3 * 32 * MIB))
+    };
+    let (spread, through_leader) = (
+        link_times("spread", &[]),
+        link_times("leader", &["--data-through-leader", "true"]),
+    );
+    eprintln!(
+        "measured: {spread:.2} of the time that one link needs, and {through_leader:.2} through the leader"
+    );
+    // Five links that carry three replicas need 0.6.
+    assert!(spread < 0.8, "{spread:.2}");
+    assert!((1.0..1.3).contains(&through_leader), "{through_leader:.2}");
+}
+
+#[test]
+fn a_slow_follower_delays_no_write_gets_each_chunk_once_and_is_named() {
+    let sandbox = stage("links-slow-follower");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 1);
+    lan.shape(400, 0);
+    let (leader, followers) = cluster.roles();
+    machine_of(&cluster, followers[0]).set_bandwidth(Some(10_000_000));
+    assert_efficient(
+        &lan,
+        "writing",
+        link_time(400, 48 * MIB) + Duration::from_millis(750),
+        REPLICAS * 48 * MIB,
+        || {
+            let took = lan.write(0, "file", 1, 48 * MIB).wait();
+            let named = format!("to node {}, or the disk of node {0}, is slow: ", followers[0]);
+            wait_for("the status names the link", HANG, || {
+                ask(&cluster, leader, "/status").to_string().contains(&named)
+            });
+            took
+        },
+    );
+    let metrics = ask(&cluster, leader, "/metrics");
+    let pushed_to = |slot: usize| {
+        let link = metrics["links"]
+            .as_array()?
+            .iter()
+            .find(|link| link["to_slot"] == slot)?;
+        link["pushes"]["transferred_bytes"].as_u64()
+    };
+    assert!(
+        pushed_to(followers[1]) >= Some(40 << 20),
+        "{:#}",
+        metrics["links"]
+    );
+}
+
+#[test]
+fn recovery_over_a_slow_link_ends_and_leaves_most_of_the_link_to_a_writer() {
+    let sandbox = stage("links-recovery");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 1);
+    let away = cluster.followers()[0];
+    cluster.kill(away);
+    lan.write(0, "missed", 1, 24 * MIB).wait();
+    lan.shape(10, 0);
+    cluster.start_node(away);
+    assert_efficient(
+        &lan,
+        "writing beside recovery",
+        link_time(10, 24 * MIB) * 5 / 4,
+        (REPLICAS + 1) * 24 * MIB,
+        || lan.write(0, "new", 1, 24 * MIB).wait(),
+    );
+}
+
+#[test]
+fn a_leader_keeps_its_quorum_over_round_trips_that_are_longer_than_its_heartbeat_interval() {
+    let sandbox = stage("links-far");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 1);
+    let term = || {
+        ask(&cluster, 1, "/metrics")["raft"]["term"]
+            .as_u64()
+            .expect("a term")
+    };
+    let before = term();
+    lan.shape(10, 200);
+    lan.write(0, "file", 1, 8 * MIB).wait();
+    lan.read(0, "file", 1).wait();
+    assert_eq!(term(), before);
+}
+
+#[test]
+fn a_reader_leaves_a_slow_node_for_a_fast_one() {
+    let sandbox = stage("links-slow-source");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 1);
+    lan.write(0, "file", 1, 12 * MIB).wait();
+    cluster.wait_at_rest();
+    lan.shape(100, 0);
+    machine_of(&cluster, cluster.followers()[0]).set_bandwidth(Some(2_000_000));
+    let took = lan.read(0, "file", 1).wait();
+    assert!(took < link_time(2, MIB), "{took:?}");
+}
+
+#[test]
+fn rest_transfers_outlast_the_request_timeout_while_they_make_progress() {
+    let sandbox = stage("links-rest");
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(5)
+        .arguments(&["--request-timeout-ms", "3000"])
+        .start();
+    let lan = Lan::new(&cluster, 0);
+    lan.shape(2, 0);
+    let (slot, content) = (cluster.followers()[0], Random::announced().bytes(3 * MIB));
+    cluster
+        .http(slot)
+        .post("/upload/file", content.clone())
+        .expect(&[201]);
+    for slot in cluster.followers() {
+        assert!(cluster.http(slot).get("/download/file").expect(&[200]).body == content);
+    }
+}
+
+#[test]
+fn small_synced_files_are_sent_once_over_a_slow_link() {
+    let sandbox = stage("links-small");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 1);
+    lan.shape(2, 0);
+    let (files, bytes) = (60, 30_000);
+    // Their content is in the log, which the leader sends to both followers.
+    assert_efficient(
+        &lan,
+        "writing",
+        link_time(2, 3 * files * bytes),
+        REPLICAS * files * bytes,
+        || lan.write(0, "small", files, bytes).wait(),
+    );
+}
