@@ -1,0 +1,240 @@
+#!/usr/bin/env python3
+"""Measures QuorumFS beside MooseFS on a network whose links are the limit.
+
+Every node and every mount has a network namespace of its own, and a link to one switch that carries --mbit in each
+direction. Throughput is printed as a share of the most that these links can carry with three replicas. The last row is
+the latency of synced 4 KiB writes on one mount while the other mounts write large files.
+
+Needs root and iproute2, and for MooseFS the Debian packages moosefs-master, moosefs-chunkserver and moosefs-client.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+MIB = 1 << 20
+REPLICAS = 3
+MOUNTS = 3
+# The share of a link that the headers of Ethernet, IP and TCP leave.
+PAYLOAD_SHARE = 0.956
+# An address range that is reserved for documentation.
+NET = "198.51.100"
+START_S_MAX = 60
+# The pause after a row, in which the last replicas are written.
+SETTLE_S = 3
+
+
+def run(*words: object) -> None:
+    subprocess.run([str(word) for word in words], check=True, stdout=subprocess.DEVNULL)
+
+
+class Lan:
+    """A switch with its hosts and their processes. `cleanup` removes all of it."""
+
+    def __init__(self, mbit: int, cleanup: ExitStack) -> None:
+        self.mbit = mbit
+        self.cleanup = cleanup
+        self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="quorumfs-lan.")))
+        self.data = self.directory / "data"
+        self.data.mkdir()
+        self.processes: list[subprocess.Popen[bytes]] = []
+        self.mounts: list[Path] = []
+        # Each mount is made in a mount namespace that hides the nodes' data, and must propagate back to this one.
+        for directory in (self.directory, self.data):
+            run("mount", "--bind", directory, directory)
+            cleanup.callback(run, "umount", "--lazy", directory)
+            run("mount", "--make-shared", directory)
+        self.switch = self.add_namespace("switch")
+        run("ip", "-n", self.switch, "link", "add", "br0", "up", "type", "bridge")
+
+    def add_namespace(self, name: object) -> str:
+        namespace = f"quorumfs-lan-{os.getpid()}-{name}"
+        run("ip", "netns", "add", namespace)
+        self.cleanup.callback(run, "ip", "netns", "delete", namespace)
+        return namespace
+
+    def add_host(self, number: int) -> str:
+        host, port = self.add_namespace(number), f"port{number}"
+        run("ip", "-n", self.switch, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", host)
+        run("ip", "-n", self.switch, "link", "set", port, "master", "br0", "up")
+        run("ip", "-n", host, "address", "add", f"{NET}.{number}/24", "dev", "eth0")
+        for device in ("eth0", "lo"):
+            run("ip", "-n", host, "link", "set", device, "up")
+        shape = ("root", "tbf", "rate", f"{self.mbit}mbit", "burst", "256kb", "latency", "10ms")
+        for namespace, device in ((host, "eth0"), (self.switch, port)):
+            run("tc", "-n", namespace, "qdisc", "add", "dev", device, *shape)
+        return host
+
+    def start(self, host: str, *words: object) -> None:
+        command = ["nsenter", f"--net=/run/netns/{host}", *map(str, words)]
+        environment = {**os.environ, "QUORUMFS_NTP": "none"}
+        with open(self.directory / f"{len(self.processes)}.log", "w") as log:
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+        self.processes.append(process)
+        self.cleanup.callback(process.wait)
+        self.cleanup.callback(process.kill)
+
+    def mount(self, *words: object) -> str:
+        """Runs `words` with a new mount point on a new host that cannot see the nodes' files; returns the host."""
+        host = self.add_host(100 + len(self.mounts))
+        point = self.directory / f"mount-{len(self.mounts)}"
+        point.mkdir()
+        hide = 'mount --make-private "$0" && mount -t tmpfs none "$0" && exec "$@"'
+        self.start(host, "unshare", "-m", "--propagation", "unchanged", "sh", "-c", hide, self.data, *words, point)
+        deadline = time.monotonic() + START_S_MAX
+        while not point.is_mount():
+            if time.monotonic() > deadline:
+                logs = "".join(log.read_text()[-600:] for log in sorted(self.directory.glob("*.log")))
+                sys.exit(f"{logs}\nnot mounted after {START_S_MAX} s")
+            time.sleep(0.1)
+        self.cleanup.callback(run, "umount", "--internal-only", "--lazy", point)
+        self.mounts.append(point)
+        return host
+
+    def cpu_s(self) -> float:
+        """Returns the processor time that all processes have used."""
+        stats = (Path(f"/proc/{process.pid}/stat").read_text() for process in self.processes)
+        ticks = sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:13])
+        return ticks / os.sysconf("SC_CLK_TCK")
+
+
+@contextmanager
+def network(mbit: int) -> Iterator[Lan]:
+    with ExitStack() as cleanup:
+        yield Lan(mbit, cleanup)
+
+
+def start_quorumfs(programs: Path, lan: Lan, nodes: int) -> None:
+    slots = range(1, nodes + 1)
+    members = ",".join(f"{NET}.{slot}:3030" for slot in slots)
+    for slot in slots:
+        flags = ("--slot", slot, "--members", members, "--http", f"{NET}.{slot}:8081", "--data", lan.data / str(slot))
+        lan.start(lan.add_host(slot), programs / "quorumfs-node", *flags, "--insecure-plaintext", "--open")
+    for _ in range(MOUNTS):
+        lan.mount(programs / "quorumfs-mount", "--foreground", members)
+
+
+def start_moosefs(lan: Lan, nodes: int) -> None:
+    def write(name: str, text: str) -> Path:
+        (lan.data / name).write_text(text)
+        return lan.data / name
+
+    def settings(name: str, **values: object) -> Path:
+        (lan.data / name).mkdir()
+        values.update(WORKING_USER="root", WORKING_GROUP="root", DATA_PATH=lan.data / name)
+        return write(f"{name}.cfg", "".join(f"{key} = {value}\n" for key, value in values.items()))
+
+    hosts = [lan.add_host(number) for number in range(1, nodes + 1)]
+    master = settings("master", EXPORTS_FILENAME=write("exports", "* / rw,alldirs,admin,maproot=0:0\n"))
+    shutil.copy("/var/lib/mfs/metadata.mfs.empty", lan.data / "master/metadata.mfs")
+    lan.start(hosts[0], "mfsmaster", "-f", "-c", master, "start")
+    for number, host in enumerate(hosts, 1):
+        (lan.data / f"disk-{number}").mkdir()
+        disks = write(f"disks-{number}", f"{lan.data}/disk-{number}\n")
+        own = settings(f"node-{number}", HDD_CONF_FILENAME=disks, MASTER_HOST=f"{NET}.1", BIND_HOST=f"{NET}.{number}")
+        lan.start(host, "mfschunkserver", "-f", "-c", own, "start")
+    # A chunk server that found no master tries again after five seconds.
+    time.sleep(7)
+    clients = [lan.mount("mfsmount", "-f", "-H", f"{NET}.1") for _ in range(MOUNTS)]
+    run("nsenter", f"--net=/run/netns/{clients[0]}", "mfssetgoal", "-r", REPLICAS, lan.mounts[0])
+
+
+def write_large(path: Path, seconds: float) -> int:
+    noise, deadline = os.urandom(MIB), time.monotonic() + seconds
+    with open(path, "wb", buffering=0) as file:
+        while time.monotonic() < deadline:
+            file.write(os.urandom(16) + noise[16:])
+        os.fsync(file.fileno())
+        return file.tell()
+
+
+def read_large(path: Path, seconds: float) -> int:
+    deadline = time.monotonic() + seconds
+    with open(path, "rb", buffering=0) as file:
+        while time.monotonic() < deadline and file.read(MIB):
+            pass
+        return file.tell()
+
+
+def write_synced(path: Path, seconds: float, latencies_ms: list[float]) -> int:
+    deadline = time.monotonic() + seconds
+    with open(path, "wb", buffering=0) as file:
+        while (began := time.monotonic()) < deadline:
+            file.write(bytes(4096))
+            os.fsync(file.fileno())
+            latencies_ms.append((time.monotonic() - began) * 1000)
+        return file.tell()
+
+
+def together(jobs: list[Callable[[], int]]) -> tuple[int, float]:
+    """Runs the jobs at once; returns their bytes, and the seconds until the last one ended."""
+    began = time.monotonic()
+    with ThreadPoolExecutor(len(jobs)) as pool:
+        total = sum(pool.map(lambda job: job(), jobs))
+    took = time.monotonic() - began
+    time.sleep(SETTLE_S)
+    return total, took
+
+
+def measure(lan: Lan, nodes: int, seconds: float) -> dict[str, float]:
+    def share(links: float, jobs: list[Callable[[], int]]) -> float:
+        total, took = together(jobs)
+        return total / took / (links * lan.mbit * 1e6 / 8 * PAYLOAD_SHARE)
+
+    mounts, cpu_before = lan.mounts, lan.cpu_s()
+    rows = {"one mount writes": share(1, [partial(write_large, mounts[0] / "one", seconds)])}
+    rows["core-seconds for a GB written"] = (lan.cpu_s() - cpu_before) / (mounts[0] / "one").stat().st_size * 1e9
+    rows["three mounts write"] = share(
+        min(MOUNTS, nodes / REPLICAS), [partial(write_large, mounts[m] / f"all-{m}", seconds) for m in range(MOUNTS)]
+    )
+    rows["one mount reads"] = share(1, [partial(read_large, mounts[1] / "one", seconds)])
+    rows["three mounts read"] = share(
+        min(MOUNTS, nodes), [partial(read_large, mounts[m - 1] / f"all-{m}", seconds) for m in range(MOUNTS)]
+    )
+    latencies_ms: list[float] = []
+    writers = [partial(write_large, mounts[m] / f"more-{m}", seconds) for m in range(1, MOUNTS)]
+    together([partial(write_synced, mounts[0] / "small", seconds, latencies_ms), *writers])
+    rows["fsync beside writers, median ms"] = statistics.median(latencies_ms)
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--programs", type=Path, required=True, help="directory of quorumfs-node and quorumfs-mount")
+    parser.add_argument("--systems", nargs="+", choices=["quorumfs", "moosefs"], default=["quorumfs", "moosefs"])
+    parser.add_argument("--nodes", nargs="+", type=int, default=[3, 5])
+    parser.add_argument("--mbit", type=int, default=400)
+    parser.add_argument("--seconds", type=float, default=6, help="duration of a row")
+    parser.add_argument("--runs", type=int, default=1)
+    arguments = parser.parse_args()
+    if os.geteuid() != 0:
+        parser.error("network namespaces and mounts need root")
+    # So that the network is removed.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    starters: dict[str, Callable[[Lan, int], None]] = {
+        "quorumfs": partial(start_quorumfs, arguments.programs.resolve()),
+        "moosefs": start_moosefs,
+    }
+    for _ in range(arguments.runs):
+        for nodes in arguments.nodes:
+            for system in arguments.systems:
+                with network(arguments.mbit) as lan:
+                    starters[system](lan, nodes)
+                    rows = {name: round(value, 2) for name, value in measure(lan, nodes, arguments.seconds).items()}
+                print(json.dumps({"system": system, "nodes": nodes, **rows}), flush=True)
+
+
+if __name__ == "__main__":
+    main()
