@@ -385,10 +385,7 @@ impl MembershipChanges {
     /// Returns the number of chunks that `member` lacks and should hold among `voters`; this node asks itself like any
     /// other. The member fetches them from now on.
     async fn missing_on(&self, member: &Member, voters: &BTreeSet<NodeId>) -> Result<u64, String> {
-        let voter = |id: &NodeId| wire::Voter {
-            slot: id.slot.into(),
-            incarnation: id.incarnation,
-        };
+        let voter = |id: &NodeId| wire::NodeRef::from(*id);
         let request = wire::ContentCompleteRequest {
             voters: voters.iter().map(voter).collect(),
             // A node that has not applied the entries that name content does not know what it lacks.

@@ -26,7 +26,7 @@ use quorumfs_wire as wire;
 use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
-use self::encoding::{VIEWS_MAX, node_from_wire, node_to_wire, view_from_wire, view_to_wire};
+use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
 use self::judgement::{Change, HealthState, PeerHealth};
 use self::merged::{AgedView, Belief, Merged, View};
 use crate::observe::clock::{ClockMonitor, StampClock};
@@ -207,7 +207,7 @@ impl HealthMonitor {
             .peer(member, Purpose::Raft)
             .map_err(|error| format!("its address is not valid: {error}"))?;
         let request = wire::ProbeRequest {
-            from: Some(node_to_wire(self.own)),
+            from: Some(self.own.into()),
             views: self.views_to_tell(),
             confirm_leader: leadership == Leadership::Confirm,
         };
@@ -238,7 +238,7 @@ impl HealthMonitor {
         };
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         wire::ProbeResponse {
-            node: Some(node_to_wire(self.own)),
+            node: Some(self.own.into()),
             wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
             views: self.views_to_tell(),
             not_leading,

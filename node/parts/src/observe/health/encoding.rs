@@ -17,16 +17,8 @@ const BELIEFS_MAX: usize = 255;
 /// Most characters kept of a reason.
 const REASON_CHARS_MAX: usize = 500;
 
-/// Encodes a node's id.
-pub fn node_to_wire(id: NodeId) -> wire::ProbeNode {
-    wire::ProbeNode {
-        slot: u32::from(id.slot),
-        incarnation: id.incarnation,
-    }
-}
-
 /// Decodes a node's id; `None` if it is not valid.
-pub fn node_from_wire(node: Option<&wire::ProbeNode>) -> Option<NodeId> {
+pub fn node_from_wire(node: Option<&wire::NodeRef>) -> Option<NodeId> {
     let node = node?;
     let slot = u16::try_from(node.slot).ok().filter(|slot| *slot > 0)?;
     Some(NodeId {
@@ -39,7 +31,7 @@ pub fn node_from_wire(node: Option<&wire::ProbeNode>) -> Option<NodeId> {
 pub fn view_to_wire(observer: NodeId, aged: &AgedView) -> wire::HealthView {
     let beliefs = aged.view.beliefs.iter().take(BELIEFS_MAX);
     wire::HealthView {
-        observer: Some(node_to_wire(observer)),
+        observer: Some(observer.into()),
         age_ms: whole_ms(aged.age),
         beliefs: beliefs.map(belief_to_wire).collect(),
         clock: Some(clock_to_wire(&aged.view.clock)),
@@ -67,7 +59,7 @@ fn belief_to_wire(belief: &Belief) -> wire::HealthBelief {
         HealthState::Unhealthy => wire::HealthState::Unhealthy,
     };
     wire::HealthBelief {
-        subject: Some(node_to_wire(belief.subject)),
+        subject: Some(belief.subject.into()),
         state: state.into(),
         state_age_ms: whole_ms(belief.state_age),
         last_error: belief.last_error.clone().unwrap_or_default(),
