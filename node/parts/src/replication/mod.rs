@@ -11,6 +11,7 @@ pub mod peers;
 pub mod placement;
 pub mod recovery;
 pub mod space;
+pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;
 

@@ -6,14 +6,14 @@
 //!
 //! Invariants:
 //! - A node counts as a holder only by its own answer to the head.
-//! - If a relay fails, stalls or skips a forward, the head pushes directly, and does not use that relay for [`SUSPECT_TIME`].
+//! - If a relay fails, stalls or skips a forward, the head pushes directly, and does not use that relay for a while ([`Suspects`]).
 //! - If a holder fails or lags, another node takes a copy instead, where there is one.
 //! - No step has a deadline. Each ends after a time without progress.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_consensus::Consensus;
@@ -30,10 +30,9 @@ use crate::observe::metrics::replication::{CopyPlace, ReplicationSpan};
 use crate::replication::peers::STALL_TIME;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
+use crate::replication::suspects::Suspects;
 use crate::replication::{PeerChunks, PushError, Receipt};
 
-/// Time for which a node that failed or lagged is avoided.
-const SUSPECT_TIME: Duration = Duration::from_secs(5);
 /// Interval at which a copy that takes long is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for a relay to say whether it is still forwarding a chunk.
@@ -58,22 +57,6 @@ impl CopyError {
             self,
             CopyError::Own(ContentError::NoSpace) | CopyError::Peer(PushError::NoSpace { .. })
         )
-    }
-}
-
-/// Nodes that are avoided, each with the time of its latest fault.
-#[derive(Default)]
-struct Suspects(Mutex<HashMap<NodeId, Instant>>);
-
-impl Suspects {
-    fn add(&self, node: NodeId) {
-        self.0.lock().insert(node, Instant::now());
-    }
-
-    fn present(&self) -> BTreeSet<NodeId> {
-        let mut suspects = self.0.lock();
-        suspects.retain(|_, since| since.elapsed() < SUSPECT_TIME);
-        suspects.keys().copied().collect()
     }
 }
 

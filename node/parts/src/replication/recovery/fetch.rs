@@ -37,8 +37,6 @@ const ARRIVAL_TICK_MS: u64 = 100;
 const ARRIVALS_CHECKED_MAX: usize = 1024;
 /// Delay after a fetch for which no node answered.
 const FAILURE_PAUSE_MS: u64 = 500;
-/// Time for which a node that did not answer is asked last.
-const UNRESPONSIVE_MS: u64 = 5_000;
 
 /// The outcome of a fetch.
 enum FetchOutcome {
@@ -177,7 +175,7 @@ impl Recovery {
                         FetchError::Refused { .. } => unresponsive += 1,
                         FetchError::Unreachable { .. } => {
                             unresponsive += 1;
-                            self.unresponsive.lock().insert(member.id, Instant::now());
+                            self.unresponsive.add(member.id);
                         }
                     }
                     reasons.push(format!("node {}: {error}", member.id.slot));
@@ -220,9 +218,8 @@ impl Recovery {
     /// Returns the other members in the order in which to fetch `id` from them.
     fn fetch_order(&self, id: ChunkId) -> Vec<Member> {
         let mut others = self.placement.fetch_order(id);
-        let mut unresponsive = self.unresponsive.lock();
-        unresponsive.retain(|_, since| since.elapsed() < Duration::from_millis(UNRESPONSIVE_MS));
-        others.sort_by_key(|member| unresponsive.contains_key(&member.id));
+        let unresponsive = self.unresponsive.present();
+        others.sort_by_key(|member| unresponsive.contains(&member.id));
         others
     }
 }

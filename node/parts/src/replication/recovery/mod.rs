@@ -21,13 +21,13 @@ mod offer;
 mod status;
 mod surplus;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_proto::{Chunk, ChunkId, NodeId};
+use quorumfs_proto::{Chunk, ChunkId};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -35,6 +35,7 @@ use self::arrivals::Arrivals;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
 use self::surplus::Surplus;
 use super::names::FileNameCache;
+use super::suspects::Suspects;
 use crate::pace::{Pacer, RateMeter};
 use crate::replication::PeerChunks;
 use crate::replication::placement::{Placement, PlacementSnapshot};
@@ -69,8 +70,8 @@ pub struct Recovery {
     arrivals: Arrivals,
     pace: Mutex<Pacer>,
     rate: Mutex<RateMeter>,
-    /// Nodes that did not answer, with the time; they are asked last for a while.
-    unresponsive: Mutex<HashMap<NodeId, Instant>>,
+    /// Nodes that did not answer; they are asked last for a while.
+    unresponsive: Suspects,
     fetch_wakeup: Notify,
     pass_wakeup: Notify,
     walking: AtomicBool,
@@ -108,7 +109,7 @@ impl Recovery {
             arrivals: Arrivals::default(),
             pace: Mutex::new(Pacer::new(bytes_per_s)),
             rate: Mutex::default(),
-            unresponsive: Mutex::default(),
+            unresponsive: Suspects::default(),
             fetch_wakeup: Notify::new(),
             pass_wakeup: Notify::new(),
             walking: AtomicBool::new(false),
