@@ -111,7 +111,6 @@ impl ChunkReader {
         ChunkReader {
             cluster,
             window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
-
             readers: Mutex::new(HashMap::new()),
             files: ChunkFiles::new(),
             disk,

@@ -112,11 +112,7 @@ impl NodeAddresses {
 
     /// Takes over the members and the placement that the leader has sent.
     pub(crate) fn learn_view(&mut self, view: &ClusterView) {
-        let members = view
-            .members
-            .iter()
-            .filter_map(|member| Member::try_from(member.clone()).ok());
-        let members = Vec::from_iter(members.take(ADDRESSES_MAX));
+        let members = valid_members(&view.members);
         // A member that has left or moved is no longer where it answered.
         let known = &self.members;
         self.reached.retain(|id, at| {
@@ -166,12 +162,7 @@ impl NodeAddresses {
             .map(Member::try_from)
             .transpose()
             .map_err(|error| error.to_string())?;
-        let members: Vec<Member> = answer
-            .members
-            .into_iter()
-            .filter_map(|member| Member::try_from(member).ok())
-            .take(ADDRESSES_MAX)
-            .collect();
+        let members = valid_members(&answer.members);
 
         match self.cluster {
             None => self.cluster = Some(cluster),
@@ -199,6 +190,14 @@ impl NodeAddresses {
         }
         Ok((node.id, leader))
     }
+}
+
+/// Returns the first [`ADDRESSES_MAX`] of `members` that are valid.
+fn valid_members(members: &[quorumfs_wire::Member]) -> Vec<Member> {
+    let valid = members
+        .iter()
+        .filter_map(|member| Member::try_from(member.clone()).ok());
+    valid.take(ADDRESSES_MAX).collect()
 }
 
 #[cfg(test)]

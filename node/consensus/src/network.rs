@@ -295,7 +295,6 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             let (to, sent) = (self.target, in_flight.clone());
             let position = Arc::new(self.shared.cutoff.position());
             let sending = position.clone();
-            let slow_to_open = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let slow_to_answer = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let answers: BoxStream<'s, _> = Box::pin(async_stream::stream! {
                 let mut input = input.peekable();
@@ -314,7 +313,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                 });
                 let opened = tokio::time::timeout(APPEND_TIMEOUT, peer.append_entries(outgoing)).await;
                 let mut incoming = match opened {
-                    Err(_) => return yield Err(slow_to_open.into()),
+                    Err(_) => return yield Err(slow_to_answer.into()),
                     Ok(Err(status)) => return yield Err(rpc_error(&status)),
                     Ok(Ok(response)) => response.into_inner(),
                 };

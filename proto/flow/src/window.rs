@@ -53,9 +53,9 @@ pub struct WindowPermit {
 
 impl Window {
     /// The minimum cost of a transfer, so that the window also bounds their number.
-    pub const COST_BYTES_MIN: usize = 32 << 10;
+    const COST_BYTES_MIN: usize = 32 << 10;
     /// The maximum size of a window: more than a fast connection carries in a second.
-    pub const BYTES_MAX: usize = 256 << 20;
+    const BYTES_MAX: usize = 256 << 20;
     /// The maximum number of transfers in any window.
     pub const TRANSFERS_MAX: usize =
         Self::BYTES_MAX / BULK_BYTES_MIN + SMALL_WINDOW_BYTES_MAX / Self::COST_BYTES_MIN;
