@@ -2,8 +2,8 @@
 //!
 //! Every submitted request is sent until it is answered. When the stream breaks, the leader changes or the leader does
 //! not answer, all outstanding requests are sent again in the order of submission; a request with a single lost answer
-//! is sent again on the same stream. The leader's progress reports postpone both, so a slow link repeats nothing. Requests must therefore be idempotent (a mutation carries its request id, a chunk
-//! its id).
+//! is sent again on the same stream. The leader's progress reports postpone both, so a slow link repeats nothing. Requests
+//! must be idempotent (a mutation carries its request id, a chunk its id).
 //!
 //! The callers bound the number of outstanding requests (lanes, permits). The queue to the stream has room for twice
 //! this number; what does not fit is sent by the resend timer.

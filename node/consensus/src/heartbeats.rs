@@ -5,7 +5,8 @@
 //! answer is late, an acknowledgement of an earlier heartbeat that has just arrived stands in for it.
 //!
 //! This makes openraft's time of the last acknowledgement too recent by at most [`ROUND_TRIP_MAX`] and [`FRESH_FOR`]. No read or commit
-//! depends on that time: the read barrier counts only the answers to its own questions.
+//! depends on that time: the read barrier counts only the answers to its own questions. But `Consensus::quorum_without` does, so it
+//! may count a voter as alive that has failed within that time.
 
 use std::sync::Arc;
 use std::time::Duration;

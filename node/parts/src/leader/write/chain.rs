@@ -8,7 +8,7 @@
 //! - A node counts as a holder only by its own answer to the head.
 //! - If a relay fails, stalls or skips a forward, the head pushes directly, and does not use that relay for a while ([`Suspects`]).
 //! - If a holder fails or lags, another node takes a copy instead, where there is one.
-//! - No step has a deadline. Each ends after a time without progress.
+//! - No transfer has a deadline: each ends after a time without progress. Only questions and the head's own disk have one.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::convert::Infallible;
