@@ -104,7 +104,7 @@ class Lan:
         return host
 
     def cpu_s(self) -> float:
-        """Returns the processor time that all processes have used."""
+        """Returns the CPU time that all processes have used."""
         stats = (Path(f"/proc/{process.pid}/stat").read_text() for process in self.processes)
         ticks = sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:13])
         return ticks / os.sysconf("SC_CLK_TCK")

@@ -33,7 +33,7 @@ use crate::sources::{self, Health};
 /// Longest time without data from a node before the next is asked. With one of three nodes stopped, one read is
 /// delayed by this time.
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
-/// Longest time for an answer after the node has answered a later request.
+/// Maximum time for an answer after the node has answered a later request.
 const ATTEMPT_MS_MAX: u64 = 10_000;
 /// Longest time for a failed node to answer a probe.
 const PROBE_TIMEOUT_MS: u64 = 1_000;

@@ -54,8 +54,8 @@ pub struct ClientOptions {
     pub addresses: Vec<String>,
     /// Description for administrators: host, process, mount point.
     pub description: String,
-    /// Longest time of a call, after which it fails with [`FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
-    /// chunk it is the longest time without progress.
+    /// Maximum time of a call, after which it fails with [`FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
+    /// chunk it is the maximum time without progress.
     pub call_timeout: Option<Duration>,
     /// Longest time for [`Client::connect`] to find the leader.
     pub connect_timeout: Duration,

@@ -28,7 +28,7 @@ use crate::write_buffer::Pack;
 /// Most puts of one file that are under way. That keeps network and disks busy; more would only wait there, before the puts and
 /// commands of other programs.
 const FILE_PUTS_MAX: usize = 32;
-/// Most puts for which one command waits. A command that waited for all dirty bytes would free their room only when no put is left, and
+/// Maximum number of puts for which one command waits. A command that waited for all dirty bytes would free their room only when no put is left, and
 /// the network would be idle until the program has written more.
 const AWAITED_PUTS_MAX: usize = 8;
 

@@ -35,7 +35,7 @@ use super::wal::{Place, WalError, WalOptions};
 
 mod status;
 
-/// Most bytes of entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the timeout of an append; several
+/// Maximum size of the entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the timeout of an append; several
 /// messages are in flight at once.
 const REPLICATION_BYTES_MAX: u64 = 256 << 10;
 /// Most bytes of entries that one read of many entries holds at once.

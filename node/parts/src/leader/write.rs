@@ -46,9 +46,9 @@ use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, Crowded, LogBody, LogCommand, SessionKey, Token, TokenId, level};
 
-/// Longest time for the peers to say which chunks they hold, while those that have answered are no quorum.
+/// Maximum time for the peers to say which chunks they hold, while those that have answered are no quorum.
 const HELD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time for a holder that a stand-in has named to confirm a chunk. After that the client sends the chunk to the leader.
+/// Maximum time for a holder that a stand-in has named to confirm a chunk. After that the client sends the chunk to the leader.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The write path of a node; see the module documentation.

@@ -40,7 +40,7 @@ const RECONNECT_PAUSE_MS: u64 = 100;
 const STREAMS_MAX: u32 = 2;
 /// Time for which background work yields after a bulk transfer of a client; longer than a chunk takes at 2 Mbit/s.
 const FOREGROUND_TIME: Duration = Duration::from_secs(5);
-/// Most chunk ids in one query of held chunks: they take half a second at 2 Mbit/s.
+/// Maximum number of chunk ids in one query of held chunks: they take half a second at 2 Mbit/s.
 pub const HELD_IDS_MAX: usize = 1 << 13;
 /// Time limit of a query of held chunks, which the peer answers from memory.
 const HELD_TIMEOUT_MS: u64 = 5_000;

@@ -66,7 +66,7 @@ pub struct Reports<A> {
     seen: (u64, u64),
     /// The time of the next check; `None` while the stream is idle.
     due: Option<Instant>,
-    in_work: BTreeSet<u64>,
+    in_progress: BTreeSet<u64>,
     highest_received: u64,
 }
 
@@ -79,7 +79,7 @@ impl<A: ProgressReport> Reports<A> {
             work,
             make: A::report,
             due: None,
-            in_work: BTreeSet::new(),
+            in_progress: BTreeSet::new(),
             highest_received: 0,
         }
     }
@@ -87,24 +87,24 @@ impl<A: ProgressReport> Reports<A> {
 
 impl<A> Reports<A> {
     pub(super) fn begun(&mut self, call_id: u64) {
-        self.in_work.insert(call_id);
+        self.in_progress.insert(call_id);
         self.highest_received = self.highest_received.max(call_id);
     }
 
     pub(super) fn ended(&mut self, call_id: u64) {
-        self.in_work.remove(&call_id);
+        self.in_progress.remove(&call_id);
     }
 
     /// Returns the next report when it is due. Cancelling it loses nothing.
     pub(super) async fn next(&mut self) -> A {
         loop {
-            if self.due.is_none() && self.in_work.is_empty() {
+            if self.due.is_none() && self.in_progress.is_empty() {
                 self.arrivals.beyond(self.seen.0).await;
             }
             tokio::time::sleep_until(*self.due.get_or_insert_with(|| Instant::now() + INTERVAL)).await;
             self.due = None;
             let before = std::mem::replace(&mut self.seen, (self.arrivals.steps(), self.work.steps()));
-            let oldest = self.in_work.first().copied();
+            let oldest = self.in_progress.first().copied();
             if self.seen.0 != before.0 || (oldest.is_some() && self.seen.1 != before.1) {
                 return (self.make)(oldest.unwrap_or(self.highest_received.saturating_add(1)).max(1));
             }

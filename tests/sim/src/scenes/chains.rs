@@ -15,18 +15,18 @@ use super::lan::{Lan, MIB, link_time};
 use super::stage::{machine_of, set_cut, stage};
 
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// As in the storms: a partial partition is found one link at a time.
+/// As in the randomized runs: a partial partition is found one link at a time.
 const PARTITION_PAUSE_MAX: Duration = Duration::from_secs(10);
 const FILE_BYTES: usize = 2 * MIB;
 const WRITERS: u32 = 3;
 
-/// Keeps several writers busy, so that chunks travel along chains, and lets `strike` hit each follower in turn and `mend` undo it.
+/// Keeps several writers busy, so that chunks travel along chains, and lets `strike` hit each follower in turn and `heal` undo it.
 /// That may delay a file by `delay_max`.
 fn writes_outlast(
     name: &str,
     delay_max: Duration,
     strike: impl Fn(&Cluster, usize),
-    mend: impl Fn(&Cluster, usize),
+    heal: impl Fn(&Cluster, usize),
 ) {
     let sandbox = stage(name);
     for nodes in [3, 5] {
@@ -70,7 +70,7 @@ fn writes_outlast(
                 longest <= delay_max + link_time(100, WRITERS as usize * FILE_BYTES),
                 "{nodes} nodes, node {follower}: {longest:?}"
             );
-            mend(&cluster, follower);
+            heal(&cluster, follower);
             cluster.wait_ready();
             cluster.wait_at_rest();
             let check = lan.start(0, async move |mount| {

@@ -1,7 +1,7 @@
 //! Pushes chunks to a peer, and asks it about chunks that another node pushes to it.
 //!
 //! Invariants:
-//! - A chunk is in flight to a peer at most once: a repeated push joins the transfer under way.
+//! - A chunk is in flight to a peer at most once: a repeated push joins the running transfer.
 //! - The queue to a peer holds what its link carries in [`QUEUE_TIME`]. A push beyond that fails at once ([`PushError::QueueFull`]), so
 //!   that a slow peer delays nobody who can do without it; the peer then gets the chunk by recovery.
 
@@ -83,7 +83,7 @@ pub(super) struct Pushes {
     calls: NodeCalls<PutChunkRequest, PutChunkResponse, Queued>,
     questions: NodeCalls<AwaitChunkRequest, PutChunkResponse>,
     queue: Arc<Queue>,
-    under_way: Mutex<HashMap<ChunkId, WeakShared<Pushing>>>,
+    in_flight: Mutex<HashMap<ChunkId, WeakShared<Pushing>>>,
     pub(super) meter: LinkMeter,
 }
 
@@ -103,12 +103,12 @@ impl Drop for Queued {
     }
 }
 
-/// The entry of a push in [`Pushes::under_way`].
-struct UnderWay(Arc<Pushes>, ChunkId);
+/// The entry of a push in [`Pushes::in_flight`].
+struct InFlight(Arc<Pushes>, ChunkId);
 
-impl Drop for UnderWay {
+impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.under_way.lock().remove(&self.1);
+        self.0.in_flight.lock().remove(&self.1);
     }
 }
 
@@ -134,7 +134,7 @@ impl Pushes {
                 async move { peer.await_chunks(requests).await }
             }),
             queue: Arc::default(),
-            under_way: Mutex::default(),
+            in_flight: Mutex::default(),
             meter: LinkMeter::default(),
         })
     }
@@ -156,8 +156,8 @@ impl PeerChunks {
     /// A [`PushError`] if the push cannot begin now.
     pub fn push(&self, to: &Member, chunk: &Chunk, chain: &[NodeId]) -> Result<Shared<Pushing>, PushError> {
         let (peer, pushes) = (to.id, self.pushes(to)?);
-        let mut under_way = pushes.under_way.lock();
-        if let Some(pushing) = under_way.get(&chunk.id()).and_then(WeakShared::upgrade) {
+        let mut in_flight = pushes.in_flight.lock();
+        if let Some(pushing) = in_flight.get(&chunk.id()).and_then(WeakShared::upgrade) {
             return Ok(pushing);
         }
         if !pushes.has_room() {
@@ -171,7 +171,7 @@ impl PeerChunks {
             ..chunk.into()
         };
         let (entry, transfer) = (
-            UnderWay(Arc::clone(&pushes), chunk.id()),
+            InFlight(Arc::clone(&pushes), chunk.id()),
             pushes.meter.begin(chunk.payload().len()),
         );
         let pushing = async move {
@@ -181,7 +181,7 @@ impl PeerChunks {
             Ok(receipt)
         };
         let pushing = pushing.boxed().shared();
-        under_way.extend(pushing.downgrade().map(|weak| (chunk.id(), weak)));
+        in_flight.extend(pushing.downgrade().map(|weak| (chunk.id(), weak)));
         Ok(pushing)
     }
 
@@ -254,7 +254,7 @@ impl PeerChunks {
         let all = self.streams.lock();
         let receivers = all
             .iter()
-            .filter(|(_, streams)| streams.pushes.under_way.lock().contains_key(&id));
+            .filter(|(_, streams)| streams.pushes.in_flight.lock().contains_key(&id));
         let receivers = Vec::from_iter(receivers.map(|(node, _)| *node));
         drop(all);
         receivers.into_iter().any(|node| !self.is_lagging(node))

@@ -486,7 +486,7 @@ async fn a_cancelled_push_keeps_its_room_until_its_bytes_have_left_the_queue() {
 }
 
 #[tokio::test]
-async fn a_repeated_push_joins_the_one_under_way() {
+async fn a_repeated_push_joins_the_one_in_flight() {
     let (pair, chunk) = (Pair::new(Manner::Honest).await, chunk(1, 1 << 20));
     let (first, second) = tokio::join!(pair.push(&chunk), pair.push(&chunk));
     assert_eq!((first, second), (Ok(()), Ok(())));

@@ -15,7 +15,7 @@ use quorumfs_node_parts::replication::peers::VERIFY_IDS_MAX;
 
 /// Most concurrent chunks of one stream.
 const CHUNKS_PER_STREAM_MAX: usize = 64;
-/// Most concurrent questions of one stream: more than the pushes that a head can have under way.
+/// Maximum number of concurrent questions of one stream: more than the pushes that a head can have in flight.
 const AWAITS_PER_STREAM_MAX: usize = 16 << 10;
 /// Most chunk ids accepted in one query of held chunks.
 const HELD_IDS_MAX: usize = 100_000;
