@@ -11,14 +11,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _};
-use openraft::network::{RPCOption, RaftNetworkV2 as _};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::errors::{NetworkError, RPCError};
+use openraft::raft::StreamAppendResult;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::network::{PeerNetwork, RpcResult, unanswered};
 use super::types::{TypeConfig, Vote};
 
 /// The longest round trip of a heartbeat whose acknowledgement counts.
@@ -26,43 +24,29 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// The time after its arrival for which a late acknowledgement counts.
 const FRESH_FOR: Duration = Duration::from_millis(200);
 
-type Answer = RpcResult<StreamAppendResult<TypeConfig>>;
+type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+fn unanswered() -> Answer {
+    Err(NetworkError::from_string("the heartbeat was not answered in time").into())
+}
 
 /// The heartbeats to one peer: the vote of the latest one that was acknowledged too late, and when that happened.
 #[derive(Clone, Default)]
 pub struct Heartbeats(Arc<Mutex<Option<(Vote, Instant)>>>);
 
 impl Heartbeats {
-    /// Sends each of `requests` over `network`, and yields its answer.
-    pub fn send(
+    /// Runs `exchange`, which sends a heartbeat with `vote`, and returns its answer. openraft waits only for `patience`; after that
+    /// time a late acknowledgement of an earlier heartbeat may be returned instead.
+    pub async fn send(
         self,
-        network: PeerNetwork,
-        requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>>,
-        option: RPCOption,
-    ) -> impl Stream<Item = Answer> {
-        requests.then(move |request| self.clone().send_one(network.clone(), request, option.clone()))
-    }
-
-    async fn send_one(
-        self,
-        mut network: PeerNetwork,
-        request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        vote: Vote,
+        patience: Duration,
+        exchange: impl Future<Output = Answer> + Send + 'static,
     ) -> Answer {
-        let (vote, patience) = (request.vote, option.soft_ttl());
         let (sender, mut answer) = oneshot::channel();
         let late = Arc::clone(&self.0);
         quorumfs_tasks::spawn(async move {
             let began = Instant::now();
-            let exchange = async {
-                let mut answers = network
-                    .stream_append(futures::stream::iter([request]), option)
-                    .await?;
-                let first = answers.next().await.unwrap_or_else(unanswered);
-                // Reading to the end closes the stream without a reset.
-                answers.next().await;
-                first
-            };
             let answer = timeout(ROUND_TRIP_MAX, exchange)
                 .await
                 .unwrap_or_else(|_| unanswered());

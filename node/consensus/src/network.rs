@@ -47,7 +47,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most time for a node to answer whether it could lead.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// A message and its receiver.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -194,6 +194,21 @@ impl PeerNetwork {
         }
     }
 
+    /// Sends `request` in a stream of its own, and returns the answer.
+    async fn append_alone(
+        mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+        let mut answers = self
+            .stream_append(futures::stream::iter([request]), option)
+            .await?;
+        let first = answers.next().await.unwrap_or_else(unanswered);
+        // Reading to the end closes the stream without a reset.
+        answers.next().await;
+        first
+    }
+
     /// Sends one request and returns the answer, within `time_max`.
     async fn ask<Answer, Call>(
         &self,
@@ -286,7 +301,11 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                 heartbeats: None,
                 ..self.clone()
             };
-            let answers: BoxStream<'s, _> = Box::pin(heartbeats.send(plain, input, option));
+            let answers: BoxStream<'s, _> = Box::pin(input.then(move |request| {
+                let vote = request.vote;
+                let exchange = plain.clone().append_alone(request, option.clone());
+                heartbeats.clone().send(vote, option.soft_ttl(), exchange)
+            }));
             return Box::pin(std::future::ready(Ok(answers)));
         }
         Box::pin(async move {
@@ -422,7 +441,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
 }
 
 /// The error that a stream of answers ended too early.
-pub fn unanswered<T>() -> RpcResult<T> {
+fn unanswered<T>() -> RpcResult<T> {
     Err(NetworkError::from_string("the stream ended before all was answered").into())
 }
 
