@@ -7,12 +7,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
 use super::record::PAGE_BYTES;
+use super::segment::write_parts;
 
 /// Most records in one write: the disk works on them at once, and one with a long latency is asked less often.
 pub const RECORDS_TOGETHER_MAX: usize = 4;
@@ -42,12 +43,51 @@ impl DirectFile {
         Ok(DirectFile { file, buffer, start })
     }
 
-    /// Writes `parts`, one after the other, at `at`. They are the pages of at most [`RECORDS_TOGETHER_MAX`] records.
+    /// Writes `parts`, one after the other, at `at`. They are the pages of at most [`RECORDS_TOGETHER_MAX`] records. A part that
+    /// consists of whole pages, in memory and in the file, is written from where it is; the others are copied.
     pub fn write<'a>(&mut self, at: u64, parts: impl Iterator<Item = &'a [u8]>) -> io::Result<()> {
         self.buffer.resize(self.start, 0);
-        parts.for_each(|part| self.buffer.extend_from_slice(part));
-        let pages = &self.buffer[self.start..];
-        debug_assert!(pages.len() <= BUFFER_BYTES && pages.len().is_multiple_of(PAGE));
-        self.file.write_all_at(pages, at)
+        // Each part that is not copied, with the length of the buffer at its turn.
+        let mut in_place = Vec::new();
+        for part in parts {
+            let bounds = [part.as_ptr().addr(), part.len(), self.buffer.len() - self.start];
+            match bounds.iter().all(|bound| bound.is_multiple_of(PAGE)) {
+                true => in_place.push((self.buffer.len(), part)),
+                false => self.buffer.extend_from_slice(part),
+            }
+        }
+        let copied_bytes = self.buffer.len() - self.start;
+        debug_assert!(copied_bytes <= BUFFER_BYTES && copied_bytes.is_multiple_of(PAGE));
+        let (mut pages, mut from) = (Vec::new(), self.start);
+        for (to, part) in in_place {
+            pages.extend([&self.buffer[from..to], part]);
+            from = to;
+        }
+        pages.push(&self.buffer[from..]);
+        write_parts(&self.file, at, &mut pages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_written_in_order_whether_or_not_they_are_aligned() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let memory = Vec::from_iter((0..8 * PAGE).map(|at| (at % 251) as u8));
+        let pages = &memory[memory.as_ptr().align_offset(PAGE)..];
+        let parts = [
+            &pages[..0],
+            &pages[PAGE..3 * PAGE],
+            &pages[1..=PAGE],
+            &pages[..PAGE],
+            &pages[..100],
+            &pages[4 * PAGE..5 * PAGE],
+            &pages[100..PAGE],
+        ];
+        let mut direct = DirectFile::open(file.path()).unwrap();
+        direct.write(0, parts.into_iter()).unwrap();
+        assert_eq!(std::fs::read(file.path()).unwrap(), parts.concat());
     }
 }

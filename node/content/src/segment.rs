@@ -302,8 +302,11 @@ pub fn read_table(file: &File, footer: &Footer) -> io::Result<Table> {
 pub fn write_record(file: &File, layout: Layout, head: &[u8], payload: &[u8]) -> io::Result<()> {
     const ZEROS: [u8; 8] = [0; 8];
     let padding = (layout.record_bytes() as usize) - head.len() - payload.len();
-    let mut parts = [head, payload, &ZEROS[..padding]];
-    let mut at = layout.position;
+    write_parts(file, layout.position, &mut [head, payload, &ZEROS[..padding]])
+}
+
+/// Writes `parts`, one after the other, at `at`; with one system call, unless that writes only some of the bytes.
+pub fn write_parts(file: &File, mut at: u64, parts: &mut [&[u8]]) -> io::Result<()> {
     loop {
         let slices: Vec<IoSlice> = parts
             .iter()
@@ -320,7 +323,7 @@ pub fn write_record(file: &File, layout: Layout, head: &[u8], payload: &[u8]) ->
             Err(errno) => return Err(errno.into()),
         };
         at += written as u64;
-        for part in &mut parts {
+        for part in &mut *parts {
             let taken = written.min(part.len());
             *part = &part[taken..];
             written -= taken;
