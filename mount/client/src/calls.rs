@@ -13,10 +13,10 @@ use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope};
 use quorumfs_proto::{ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, limits};
 use quorumfs_wire::calls::with_notices;
+use quorumfs_wire::chunk_stream::Channel;
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::cluster::Cluster;

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use quorumfs_flow::{BULK_BYTES_MIN, Window};
 use quorumfs_proto::FsError;
-use quorumfs_wire::calls::with_notices;
+use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::chunk::FreshChunk;
@@ -45,7 +44,7 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<PutChunkRequest>,
     ) -> Result<Response<Streaming<PutChunkResponse>>, Status> {
-        client.put_chunks(with_notices(requests)).await
+        client.put_chunks(chunk_stream::request(requests)).await
     }
 
     fn progressed(cluster: &Cluster) {

@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 use quorumfs_flow::{Activity, LinkMeter};
 use quorumfs_proto::{ClusterId, Member, NodeId, SessionId, SessionSecret};
 use quorumfs_wire::calls::describe;
+use quorumfs_wire::chunk_stream::Channel;
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::{DiscoverRequest, DiscoverResponse, SessionHello};
 use tokio::sync::{Notify, watch};
-use tonic::transport::Channel;
 
 use crate::clock::LeaderClock;
 use crate::connector::{Backoff, Connector, Purpose};

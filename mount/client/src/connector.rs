@@ -21,9 +21,10 @@ use futures::stream::FuturesUnordered;
 use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_tls::{Certificates, demands_tls};
+use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use tokio_util::either::Either;
-use tonic::transport::{Channel, Endpoint, Error, Uri};
+use tonic::transport::{Endpoint, Error, Uri};
 
 use crate::retired::{RetiredSockets, Socket};
 
@@ -154,7 +155,7 @@ impl Connector {
             }
         };
         let channel = endpoint.connect_with_connector_lazy(tower::service_fn(connect));
-        Ok(FileSystemClient::new(channel)
+        Ok(FileSystemClient::new(chunk_stream::channel(channel))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }

@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use quorumfs_wire::calls::{
     CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, describe, next_answer,
 };
+use quorumfs_wire::chunk_stream::Channel;
 use quorumfs_wire::file_system_client::FileSystemClient;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::cluster::{Cluster, LeaderView};

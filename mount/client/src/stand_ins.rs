@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter, Window};
-use quorumfs_wire::calls::{NodeCalls, NodeLimits, with_notices};
+use quorumfs_wire::calls::{NodeCalls, NodeLimits};
+use quorumfs_wire::chunk_stream;
 use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
 use tonic::Status;
 
@@ -112,7 +113,7 @@ impl StandIns {
             let client = connector.client(&at, Purpose::Bulk);
             async move {
                 let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                client.put_chunks(with_notices(requests)).await
+                client.put_chunks(chunk_stream::request(requests)).await
             }
         });
         Arc::new(StandIn {

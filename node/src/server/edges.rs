@@ -45,6 +45,7 @@ pub async fn serve_grpc(
     mut stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let mut server = Server::builder()
+        .layer(quorumfs_wire::chunk_stream::server_layer())
         .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

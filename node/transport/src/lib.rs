@@ -16,13 +16,14 @@ use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId, Sha256};
 use quorumfs_tls::Certificates;
+use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::peer_client::PeerClient;
 use subtle::ConstantTimeEq as _;
 use tokio_util::either::Either;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 use tower::ServiceExt as _;
 
 /// The metadata key of the cluster in every request between nodes.
@@ -229,6 +230,7 @@ impl Transport {
                 }))
             }
         }));
+        let channel = chunk_stream::channel(channel);
         channels.insert(key, (channel.clone(), arrivals.clone()));
         Ok((channel, arrivals))
     }

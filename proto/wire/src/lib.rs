@@ -7,6 +7,7 @@
 
 pub mod calls;
 mod chunk;
+pub mod chunk_stream;
 mod codec;
 mod member;
 mod statistics;

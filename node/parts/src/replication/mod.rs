@@ -7,6 +7,7 @@
 
 pub mod messages;
 pub mod names;
+pub mod outbox;
 pub mod peers;
 pub mod placement;
 pub mod recovery;

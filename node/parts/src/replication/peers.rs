@@ -26,6 +26,7 @@ use quorumfs_wire::MalformedChunk;
 
 use self::pushes::Pushes;
 pub use self::pushes::{PushError, Receipt, STALL_TIME};
+use super::outbox::Outbox;
 
 /// Most bytes of fetches in flight from one peer: fills the flow-control window of the connection.
 const FETCH_BYTES_MAX: usize = 32 << 20;
@@ -123,6 +124,8 @@ pub struct PeerChunks {
     transport: Arc<Transport>,
     progress_timeout: Duration,
     push_progress: Activity,
+    /// The chunks of clients that wait for their first push.
+    pub outbox: Outbox,
     /// Bulk transfers for clients on this node, and on the peers that it fetches from.
     foreground: Activity,
     peer_foreground: Activity,
@@ -142,6 +145,7 @@ impl PeerChunks {
             transport,
             progress_timeout,
             push_progress: Activity::default(),
+            outbox: Outbox::default(),
             foreground: Activity::default(),
             peer_foreground: Activity::default(),
             streams: Mutex::new(HashMap::new()),
@@ -372,7 +376,13 @@ impl PeerChunks {
         let arrivals = self.transport.arrivals(member, Purpose::Bulk)?;
         let created = Arc::new(PeerStreams {
             address: address.clone(),
-            pushes: Pushes::new(bulk.clone(), control, limits, self.push_progress.clone()),
+            pushes: Pushes::new(
+                bulk.clone(),
+                control,
+                limits,
+                self.push_progress.clone(),
+                self.outbox.clone(),
+            ),
             fetch: NodeCalls::new(
                 limits(FETCH_BYTES_MAX / PERMIT_BYTES),
                 arrivals,

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::calls::{self, origin_of};
 use super::cluster_view;
-use super::transfer_budget::TransferBudget;
+use super::transfer_budget::{PutBudget, TransferBudget};
 use quorumfs_node_parts::call_stream::{CallStream, Notice};
 use quorumfs_node_parts::incoming::{connection_of, reports_for};
 use quorumfs_node_parts::leader::write::PutError;
@@ -140,9 +140,12 @@ impl FileSystemService {
             }
         };
         Box::pin(answer_calls_with_reports(
-            request.into_inner(),
+            wire::chunk_stream::receive(request),
             CHUNKS_PER_STREAM_MAX,
-            self.transfers.stream(put_bytes),
+            PutBudget {
+                bytes: self.transfers.stream(put_bytes),
+                node: self.node.clone(),
+            },
             reports,
             answer,
         ))

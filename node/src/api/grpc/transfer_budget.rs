@@ -8,6 +8,10 @@
 
 use std::sync::Arc;
 
+use quorumfs_flow::BULK_BYTES_MIN;
+use quorumfs_node_parts::node::NodeHandle;
+use quorumfs_node_parts::replication::outbox::OutboxPlace;
+use quorumfs_wire::PutChunkRequest;
 use quorumfs_wire::calls::Admission;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -64,6 +68,36 @@ impl<Q: Sync + 'static> Admission<Q> for StreamBudget<Q> {
             shared = Arc::clone(&self.shared).acquire_many_owned((self.bytes)(request)) => shared.ok(),
             own = Arc::clone(&self.own).acquire_owned() => own.ok(),
         }
+    }
+}
+
+/// The budget of a stream of puts, whose bulk chunks also wait for a place in the outbox of the leader.
+pub struct PutBudget {
+    /// The budget for the bytes.
+    pub bytes: StreamBudget<PutChunkRequest>,
+    /// The node that receives the stream.
+    pub node: NodeHandle,
+}
+
+impl PutBudget {
+    async fn enter_outbox(&self, request: &PutChunkRequest) -> Option<OutboxPlace> {
+        let parts = self.node.parts()?;
+        // A stand-in shares the load with the other nodes, and a node without peers sends nothing on.
+        if request.as_stand_in
+            || request.payload.len() < BULK_BYTES_MIN
+            || parts.consensus.members().len() == 1
+        {
+            return None;
+        }
+        parts.read_path.peers.outbox.enter(request.chunk?.into()).await
+    }
+}
+
+impl Admission<PutChunkRequest> for PutBudget {
+    type Held = (Option<OutboxPlace>, Option<OwnedSemaphorePermit>);
+
+    async fn admit(&self, request: &PutChunkRequest) -> Self::Held {
+        (self.enter_outbox(request).await, self.bytes.admit(request).await)
     }
 }
 

@@ -11,16 +11,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Shared, WeakShared};
-use futures::{FutureExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use quorumfs_flow::{Activity, LinkMeter};
+use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter};
 use quorumfs_proto::{Chunk, ChunkId, Member, NodeId};
 use quorumfs_transport::Peer;
-use quorumfs_wire::calls::{CallError, NodeCalls, NodeLimits, with_notices};
+use quorumfs_wire::calls::{CallError, NodeCalls, NodeLimits};
+use quorumfs_wire::chunk_stream;
 use quorumfs_wire::{AwaitChunkRequest, ChunkStatus, PutChunkRequest, PutChunkResponse};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedMutexGuard};
 
 use super::PeerChunks;
+use crate::replication::outbox::Outbox;
 
 /// The silence after which a peer on a fast link is considered stalled, so that its chunks take another way.
 pub const STALL_TIME: Duration = Duration::from_millis(500);
@@ -120,12 +122,18 @@ impl Pushes {
         control: Peer,
         limits: impl Fn(usize) -> NodeLimits,
         progress: Activity,
+        outbox: Outbox,
     ) -> Arc<Pushes> {
         Arc::new(Pushes {
             calls: NodeCalls::new(limits(CALLS_MAX), Activity::default(), move |requests| {
-                let (mut peer, progress) = (bulk.clone(), progress.clone());
+                let (mut peer, progress, outbox) = (bulk.clone(), progress.clone(), outbox.clone());
+                let requests = requests.inspect(move |request: &PutChunkRequest| {
+                    if let Some(id) = request.chunk {
+                        outbox.leave(id.into());
+                    }
+                });
                 async move {
-                    let opened = peer.push_chunks(with_notices(requests)).await?;
+                    let opened = peer.push_chunks(chunk_stream::request(requests)).await?;
                     Ok(opened.map(|answers| answers.inspect_ok(move |_| progress.advance())))
                 }
             }),

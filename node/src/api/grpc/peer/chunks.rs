@@ -38,7 +38,7 @@ pub(super) fn store(
     };
     let reports = reports_for(&request, Activity::default());
     Box::pin(answer_calls_with_reports(
-        request.into_inner(),
+        wire::chunk_stream::receive(request),
         CHUNKS_PER_STREAM_MAX,
         (),
         reports,

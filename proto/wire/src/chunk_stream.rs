@@ -1,0 +1,275 @@
+//! Streams of [`PutChunkRequest`] whose payloads are not copied when they are sent, and only once when they are received.
+//!
+//! tonic's codec copies every message into a buffer of its own, at an address that does not allow a direct write to the disk. So the
+//! body of these streams travels past the codec, in an extension of the request, and this module does gRPC's framing. The bytes on the
+//! wire are ordinary gRPC: either side may use tonic's codec instead.
+//!
+//! The sender encodes the payload as the last field, and the receiver lets a large message end on a page boundary. A payload that
+//! consists of whole pages therefore begins on one too. Only speed depends on that.
+
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt as _};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use parking_lot::Mutex;
+use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::{Code, Request, Status, Streaming};
+use tower::util::{MapRequest, MapRequestLayer};
+
+use crate::PutChunkRequest;
+use crate::calls::with_notices;
+
+/// The number of the field `PutChunkRequest.payload`.
+const PAYLOAD_FIELD: u32 = 4;
+/// gRPC's prefix of a message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+const PAGE_BYTES: usize = 4096;
+/// The methods whose requests are streams of chunks.
+const METHODS: [&str; 2] = [
+    "/quorumfs.v1.FileSystem/PutChunks",
+    "/quorumfs.v1.Peer/PushChunks",
+];
+
+type Rewrite = fn(http::Request<Body>) -> http::Request<Body>;
+
+/// A channel that can carry the result of [`request`], and every other request.
+pub type Channel = MapRequest<tonic::transport::Channel, Rewrite>;
+
+/// The body of a request while it passes tonic's codec. Extensions must be `Clone`.
+#[derive(Clone)]
+struct Detached(Arc<Mutex<Option<Body>>>);
+
+fn detach(extensions: &mut http::Extensions, body: Body) {
+    extensions.insert(Detached(Arc::new(Mutex::new(Some(body)))));
+}
+
+fn take_detached(extensions: &mut http::Extensions) -> Option<Body> {
+    extensions.remove::<Detached>()?.0.lock().take()
+}
+
+/// Makes `channel` able to carry the result of [`request`].
+pub fn channel(channel: tonic::transport::Channel) -> Channel {
+    MapRequest::new(channel, |mut request| {
+        if let Some(body) = take_detached(request.extensions_mut()) {
+            *request.body_mut() = body;
+        }
+        request
+    })
+}
+
+/// Returns a request that sends `chunks` over a [`Channel`], and that asks for progress reports.
+pub fn request(
+    chunks: impl Stream<Item = PutChunkRequest> + Send + 'static,
+) -> Request<stream::Empty<PutChunkRequest>> {
+    let mut request = with_notices(stream::empty());
+    detach(
+        request.extensions_mut(),
+        body_of(chunks.flat_map(|chunk| stream::iter(encode(chunk)))),
+    );
+    request
+}
+
+/// Returns the layer of a server whose streams of chunks are read with [`receive`].
+pub fn server_layer() -> MapRequestLayer<Rewrite> {
+    MapRequestLayer::new(|mut request| {
+        if METHODS.contains(&request.uri().path()) {
+            let body = std::mem::take(request.body_mut());
+            detach(request.extensions_mut(), body);
+        }
+        request
+    })
+}
+
+/// Returns the chunks of `request`. On a server without [`server_layer`], tonic's codec decodes them.
+pub fn receive(
+    mut request: Request<Streaming<PutChunkRequest>>,
+) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
+    match take_detached(request.extensions_mut()) {
+        Some(body) => decode(body),
+        None => request.into_inner().boxed(),
+    }
+}
+
+fn body_of(parts: impl Stream<Item = Bytes> + Send + 'static) -> Body {
+    Body::new(StreamBody::new(
+        parts.map(|part| Ok::<_, Status>(Frame::data(part))),
+    ))
+}
+
+/// Returns the bytes of the message before its payload, and the payload if there is one.
+fn encode(mut chunk: PutChunkRequest) -> impl Iterator<Item = Bytes> {
+    let length = chunk.encoded_len();
+    let payload = Some(std::mem::take(&mut chunk.payload)).filter(|payload| !payload.is_empty());
+    let mut head = Vec::with_capacity(PREFIX_BYTES + length - payload.as_ref().map_or(0, Bytes::len));
+    head.put_u8(0);
+    head.put_u32(length as u32);
+    chunk.encode(&mut head).expect("a vector grows as needed");
+    if let Some(payload) = &payload {
+        encode_key(PAYLOAD_FIELD, WireType::LengthDelimited, &mut head);
+        encode_varint(payload.len() as u64, &mut head);
+    }
+    std::iter::once(head.into()).chain(payload)
+}
+
+fn decode(body: Body) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
+    let reader = Reader {
+        body,
+        unread: Bytes::new(),
+    };
+    let next =
+        |mut reader: Reader| async move { Ok(reader.next_chunk().await?.map(|chunk| (chunk, reader))) };
+    stream::try_unfold(reader, next).fuse().boxed()
+}
+
+struct Reader {
+    body: Body,
+    /// The rest of the latest frame.
+    unread: Bytes,
+}
+
+impl Reader {
+    async fn next_chunk(&mut self) -> Result<Option<PutChunkRequest>, Status> {
+        match self.next_message().await {
+            Ok(Some(message)) => PutChunkRequest::decode(message)
+                .map(Some)
+                .map_err(|error| Status::internal(error.to_string())),
+            // As in tonic, a stream that its client has cancelled simply ends.
+            Err(status) if status.code() != Code::Cancelled => Err(status),
+            Ok(None) | Err(_) => Ok(None),
+        }
+    }
+
+    async fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
+        if !self.has_more().await? {
+            return Ok(None);
+        }
+        let mut prefix = Vec::with_capacity(PREFIX_BYTES);
+        self.append(&mut prefix, PREFIX_BYTES).await?;
+        let (is_compressed, length) = (prefix[0] != 0, (&prefix[1..]).get_u32() as usize);
+        if is_compressed {
+            return Err(Status::unimplemented("chunks must be sent without compression"));
+        }
+        if length > MESSAGE_BYTES_MAX {
+            let reason = format!("the message has {length} bytes; the maximum is {MESSAGE_BYTES_MAX}");
+            return Err(Status::out_of_range(reason));
+        }
+        let alignment = if length > PAGE_BYTES { PAGE_BYTES } else { 1 };
+        let mut buffer: Vec<u8> = Vec::with_capacity(length + alignment - 1);
+        let start = (buffer.as_ptr().addr() + length).wrapping_neg() % alignment;
+        buffer.resize(start, 0);
+        self.append(&mut buffer, length).await?;
+        Ok(Some(Bytes::from(buffer).slice(start..)))
+    }
+
+    /// Appends the next `count` bytes of the body to `buffer`.
+    async fn append(&mut self, buffer: &mut Vec<u8>, count: usize) -> Result<(), Status> {
+        let end = buffer.len() + count;
+        while buffer.len() < end {
+            if !self.has_more().await? {
+                return Err(Status::internal("the stream ended in the middle of a message"));
+            }
+            let taken = self.unread.len().min(end - buffer.len());
+            buffer.extend_from_slice(&self.unread.split_to(taken));
+        }
+        Ok(())
+    }
+
+    /// Waits until there are unread bytes, or the body has ended.
+    async fn has_more(&mut self) -> Result<bool, Status> {
+        while self.unread.is_empty() {
+            let Some(frame) = self.body.frame().await else {
+                return Ok(false);
+            };
+            self.unread = frame?.into_data().unwrap_or_default();
+        }
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::TryStreamExt as _;
+    use futures::executor::block_on;
+    use quorumfs_proto::{Chunk, ChunkId, SessionId};
+
+    use super::*;
+
+    fn chunk(length: usize) -> PutChunkRequest {
+        let id = ChunkId {
+            session: SessionId(7),
+            counter: length as u64,
+        };
+        let payload = Vec::from_iter((0..length).map(|at| (at % 251) as u8));
+        PutChunkRequest {
+            inode: 9,
+            ..(&Chunk::new(id, payload.into()).unwrap()).into()
+        }
+    }
+
+    fn chunks() -> Vec<PutChunkRequest> {
+        vec![
+            chunk(1),
+            PutChunkRequest::default(),
+            chunk(16 * PAGE_BYTES),
+            chunk(5_000),
+        ]
+    }
+
+    fn decoded(bytes: &[u8], frame_bytes: usize) -> Result<Vec<PutChunkRequest>, Code> {
+        let frames = Vec::from_iter(bytes.chunks(frame_bytes).map(Bytes::copy_from_slice));
+        block_on(decode(body_of(stream::iter(frames))).try_collect()).map_err(|status| status.code())
+    }
+
+    #[test]
+    fn chunks_arrive_whole_in_frames_of_any_size_and_whole_pages_are_aligned() {
+        let bytes = Vec::from_iter(chunks().into_iter().flat_map(encode).flatten());
+        for frame_bytes in [1, 3, 1_000, 1 << 20] {
+            let received = decoded(&bytes, frame_bytes).unwrap();
+            assert_eq!(received, chunks());
+            assert_eq!(received[2].payload.as_ptr().addr() % PAGE_BYTES, 0);
+        }
+    }
+
+    #[test]
+    fn either_side_may_use_the_ordinary_codec() {
+        let mut ordinary = Vec::new();
+        for chunk in chunks() {
+            ordinary.put_u8(0);
+            ordinary.put_u32(chunk.encoded_len() as u32);
+            ordinary.extend(chunk.encode_to_vec());
+        }
+        assert_eq!(decoded(&ordinary, 100), Ok(chunks()));
+        let body = body_of(stream::iter(chunks().into_iter().flat_map(encode)));
+        let decoder = tonic_prost::ProstDecoder::<PutChunkRequest>::default();
+        let received: Vec<_> =
+            block_on(Streaming::new_request(decoder, body, None, None).try_collect()).unwrap();
+        assert_eq!(received, chunks());
+    }
+
+    #[test]
+    fn a_payload_is_sent_without_a_copy() {
+        let chunk = chunk(PAGE_BYTES);
+        assert_eq!(
+            encode(chunk.clone()).last().unwrap().as_ptr(),
+            chunk.payload.as_ptr()
+        );
+    }
+
+    #[test]
+    fn truncated_compressed_oversized_and_malformed_messages_are_rejected() {
+        let whole = Vec::from_iter(encode(chunk(100)).flatten());
+        for length in 1..whole.len() {
+            assert_eq!(decoded(&whole[..length], 7), Err(Code::Internal));
+        }
+        assert_eq!(decoded(&[1, 0, 0, 0, 0], 7), Err(Code::Unimplemented));
+        assert_eq!(decoded(&[0, 255, 255, 255, 255], 7), Err(Code::OutOfRange));
+        assert_eq!(decoded(&[0, 0, 0, 0, 1, 255], 7), Err(Code::Internal));
+    }
+}
