@@ -20,6 +20,8 @@ use crate::connector::Purpose;
 
 /// The silence after which a stand-in on a fast link is considered stalled. It needs up to a second to get around a stalled peer.
 const STALL_TIME: Duration = Duration::from_millis(1_200);
+/// A stand-in is given up when it has answered nothing for this many times as long as a later put took on another one.
+const OVERTAKEN_FACTOR: u32 = 4;
 /// Interval at which a put that takes long is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 /// Time for which a stand-in is not used after a failure.
@@ -35,6 +37,8 @@ const LIMITS: NodeLimits = NodeLimits {
 pub(crate) struct StandIns {
     cluster: Arc<Cluster>,
     nodes: Mutex<HashMap<String, Arc<StandIn>>>,
+    /// The start and the duration of the put that was completed last.
+    latest_put: Mutex<Option<(Instant, Duration)>>,
 }
 
 /// The stream of puts to one node.
@@ -42,6 +46,7 @@ pub(crate) struct StandIn {
     address: String,
     calls: NodeCalls<PutChunkRequest, PutChunkResponse>,
     meter: LinkMeter,
+    answered_at: Mutex<Option<Instant>>,
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -50,6 +55,7 @@ impl StandIns {
         StandIns {
             cluster,
             nodes: Mutex::default(),
+            latest_put: Mutex::default(),
         }
     }
 
@@ -84,9 +90,9 @@ impl StandIns {
             as_stand_in: true,
             ..chunk.request()
         };
-        let transfer = node.meter.begin(chunk.payload().len());
+        let (transfer, began) = (node.meter.begin(chunk.payload().len()), Instant::now());
         let lag = async {
-            while !node.is_avoided(&self.nodes.lock()) {
+            while !self.is_overtaken(node, began) && !node.is_avoided(&self.nodes.lock()) {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
@@ -95,6 +101,8 @@ impl StandIns {
             answer = node.calls.call(request, ()) => match answer {
                 Ok(answer) if answer.status() == ChunkStatus::Ok && !answer.holders.is_empty() => {
                     transfer.complete();
+                    *node.answered_at.lock() = Some(Instant::now());
+                    *self.latest_put.lock() = Some((began, began.elapsed()));
                     return Some(answer.holders);
                 }
                 Ok(answer) => format!("{}: {}", answer.status().as_str_name(), answer.detail),
@@ -105,6 +113,15 @@ impl StandIns {
         tracing::debug!(chunk = %chunk.id(), node = node.address, reason, "a stand-in did not replicate a chunk; it goes to the leader");
         *node.failed_at.lock() = Some(Instant::now());
         None
+    }
+
+    /// Whether the put that was sent to `node` at `began` should have been answered long ago, judging by a later put. The meters take
+    /// longer to show this, because the time that they measure includes the whole chain.
+    fn is_overtaken(&self, node: &StandIn, began: Instant) -> bool {
+        let waits_since = node.answered_at.lock().map_or(began, |at| at.max(began));
+        self.latest_put.lock().is_some_and(|(later, took)| {
+            later > waits_since && waits_since.elapsed() > STALL_TIME.max(OVERTAKEN_FACTOR * took)
+        })
     }
 
     fn connect(&self, address: &str) -> Arc<StandIn> {
@@ -120,6 +137,7 @@ impl StandIns {
             address: address.to_string(),
             calls,
             meter: LinkMeter::default(),
+            answered_at: Mutex::default(),
             failed_at: Mutex::default(),
         })
     }

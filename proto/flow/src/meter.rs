@@ -101,12 +101,21 @@ impl LinkMeter {
 
     /// Whether this link is slow, and one of `others` is known to be much faster.
     pub fn is_outpaced<'a>(&self, others: impl IntoIterator<Item = &'a LinkMeter>) -> bool {
-        let own = self.0.lock().s_per_mib();
-        let is_much_faster = |other: &LinkMeter| {
-            let other = other.0.lock();
-            other.recent().is_some() && other.s_per_mib() * OUTPACED_FACTOR < own
-        };
-        own >= OUTPACED_S_PER_MIB && others.into_iter().any(is_much_faster)
+        let own = Duration::from_secs_f64(self.0.lock().s_per_mib());
+        others.into_iter().any(|other| other.outpaces(own))
+    }
+
+    /// Whether `time` for a MiB is slow, and this link is known to be much faster.
+    pub fn outpaces(&self, time: Duration) -> bool {
+        let (state, time_s) = (self.0.lock(), time.as_secs_f64());
+        time_s >= OUTPACED_S_PER_MIB
+            && state.recent().is_some()
+            && state.s_per_mib() * OUTPACED_FACTOR < time_s
+    }
+
+    /// Whether no bulk transfer is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.0.lock().bulk_in_flight == 0
     }
 
     /// Whether `silence` means that the peer has stalled. `patience` is the limit on a fast link.

@@ -31,7 +31,7 @@ use quorumfs_proto::{
 };
 use tracing::{debug, warn};
 
-use self::chain::{CopyError, Replicator};
+use self::chain::{CopyError, Head, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
 use super::support::{Support, support_of};
@@ -122,7 +122,7 @@ impl WritePath {
         let term = self.consensus.term();
         // A client that has lost the answer repeats the put.
         if !self.not_on_quorum(&[id]).is_empty() {
-            let holders = self.replicate(chunk).await?;
+            let holders = self.replicate(chunk, Head::Leader).await?;
             self.holders.lock().remember(id, term, holders);
         }
         work.has_succeeded = true;
@@ -138,7 +138,7 @@ impl WritePath {
         if !self.space.own().has_room || !self.space.quorum_has_room() {
             return Err(PutError::NoSpace);
         }
-        self.replicate(chunk).await
+        self.replicate(chunk, Head::StandIn).await
     }
 
     /// Admits a chunk of `length` bytes that a client has sent to a stand-in, and asks the `claimed` holders whether they have it. Returns
@@ -198,8 +198,8 @@ impl WritePath {
         Ok(())
     }
 
-    async fn replicate(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
-        let replicated = self.replicator.replicate(chunk).await;
+    async fn replicate(&self, chunk: Chunk, head: Head) -> Result<BTreeSet<NodeId>, PutError> {
+        let replicated = self.replicator.replicate(chunk, head).await;
         replicated.map_err(|refusals| self.put_error(&refusals))
     }
 
@@ -382,6 +382,9 @@ impl WritePath {
         }
         if !self.space.quorum_has_room() {
             return PutError::NoSpace;
+        }
+        if refusals.is_empty() {
+            return PutError::Unavailable(String::from("too many nodes are stalled or slow"));
         }
         let reasons: Vec<String> = refusals
             .iter()

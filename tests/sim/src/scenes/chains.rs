@@ -1,4 +1,4 @@
-//! P6: a node that dies, stalls or is cut off in the middle of a chain, or as a stand-in, costs no data and no long pause.
+//! P6: a node that dies, stalls, slows down or is cut off in the middle of a chain, or as a stand-in, costs no data and no long pause.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use super::lan::{Lan, MIB, link_time};
 use super::stage::{machine_of, set_cut, stage};
 
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// As in the randomized runs: a partial partition is found one link at a time.
-const PARTITION_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// A node that still makes progress takes longer to recognize than a silent one. Waiting for its link would take 25 s.
+const SLOWDOWN_PAUSE_MAX: Duration = Duration::from_secs(5);
 const FILE_BYTES: usize = 2 * MIB;
 const WRITERS: u32 = 3;
 
@@ -112,21 +112,15 @@ fn p6_writes_outlast_a_relay_that_cannot_reach_the_other_followers() {
             }
         }
     };
-    writes_outlast("chains-cut", PARTITION_PAUSE_MAX, cut(true), cut(false));
+    writes_outlast("chains-cut", PAUSE_MAX, cut(true), cut(false));
 }
 
 #[test]
 fn p6_writes_outlast_a_relay_whose_link_gets_slow() {
-    // A node that still makes progress takes longer to recognize than a silent one, but the writers do not wait for its link.
     let limit = |mbit: u64| {
         move |cluster: &Cluster, slot| machine_of(cluster, slot).set_bandwidth(Some(mbit * 1_000_000))
     };
-    writes_outlast(
-        "chains-slow",
-        link_time(2, WRITERS as usize * FILE_BYTES) / 2,
-        limit(2),
-        limit(100),
-    );
+    writes_outlast("chains-slow", SLOWDOWN_PAUSE_MAX, limit(2), limit(100));
 }
 
 #[test]

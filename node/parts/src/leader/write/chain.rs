@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - A node counts as a holder only by its own answer to the head.
-//! - If a relay fails, stalls or skips a forward, the head pushes directly, and does not use that relay for a while ([`Suspects`]).
+//! - If a relay fails, stalls, skips a forward or is much slower than the idle head, the head pushes directly, and does not use that
+//!   relay for a while ([`Suspects`]).
 //! - If a holder fails or lags, another node takes a copy instead, where there is one.
 //! - No transfer has a deadline: each ends after a time without progress. Only questions and the head's own disk have one.
 
@@ -22,7 +23,7 @@ use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_measure::Ending;
 use quorumfs_proto::{Chunk, ChunkId, Member, NodeId};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::observe::metrics::Metrics;
@@ -58,6 +59,13 @@ impl CopyError {
             CopyError::Own(ContentError::NoSpace) | CopyError::Peer(PushError::NoSpace { .. })
         )
     }
+}
+
+/// The role in which this node replicates a chunk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Head {
+    Leader,
+    StandIn,
 }
 
 /// Replicates the chunks of which this node is the head.
@@ -138,14 +146,18 @@ impl Replicator {
     /// Returns the holders of `chunk` as soon as they are a quorum. The other copies continue; recovery replaces those that fail.
     ///
     /// # Errors
-    /// The copies that failed, if the others are no quorum.
+    /// The copies that failed, if the others are no quorum. A stand-in does not wait for lagging copies either, because the leader may
+    /// have better links to their nodes.
     pub(super) async fn replicate(
         self: &Arc<Self>,
         chunk: Chunk,
+        head: Head,
     ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, CopyError)>> {
         let voter_sets = self.consensus.voter_sets();
         let (targets, mut substitutes) = self.copy_targets(chunk.id());
         let mut open = targets.len();
+        // The nodes that have a copy, or are expected to have one soon.
+        let mut promising = BTreeSet::from_iter(targets.iter().map(|member| member.id));
         let span = self.metrics.replication.begin(chunk.payload().len() as u64, open);
         let (events, mut received) = mpsc::unbounded_channel();
         let replication = Arc::new(Replication {
@@ -165,6 +177,7 @@ impl Replicator {
             match event {
                 Event::Ended(Ok(())) => {
                     holders.insert(node);
+                    promising.insert(node);
                     if voter_sets.is_quorum(|voter| holders.contains(voter)) {
                         replication.span.answered(Ending::Done);
                         return Ok(holders);
@@ -174,13 +187,18 @@ impl Replicator {
                 Event::Ended(Err(refusal)) => refusals.push((node, refusal)),
                 Event::Lagging => {}
             }
+            promising.remove(&node);
             if replaced.insert(node)
                 && let Some(member) = substitutes.pop_front()
             {
                 self.suspects.add(node);
                 replication.span.goes_on_to_another();
+                promising.insert(member.id);
                 replication.begin(vec![member]);
                 open += 1;
+            }
+            if head == Head::StandIn && !voter_sets.is_quorum(|voter| promising.contains(voter)) {
+                break;
             }
         }
         replication.span.answered(Ending::Failed);
@@ -344,10 +362,13 @@ impl Replica {
     async fn push(&self, rest: &[NodeId]) -> Result<Receipt, PushError> {
         let peers = &self.of.head.peers;
         let pushing = async {
+            let mut turn = None;
             loop {
-                match peers.push(&self.member, &self.of.chunk, rest) {
+                let begun = peers.push(&self.member, &self.of.chunk, rest);
+                drop(turn);
+                match begun {
                     Err(full @ PushError::QueueFull { .. }) => tokio::select! {
-                        () = peers.wait_for_room(&self.member) => {}
+                        next = peers.wait_for_room(&self.member, &self.of.chunk) => turn = next,
                         () = self.of.events.closed() => return Err(full),
                     },
                     begun => return begun?.await,
@@ -419,8 +440,14 @@ impl Replica {
     async fn chain_break(&self, relay: &mut Relay) {
         let known = relay.state.wait_for(|state| *state != Relaying::Pending);
         let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);
+        let began = Instant::now();
         while is_forwarding {
             sleep(CHECK_INTERVAL).await;
+            // A relay whose own link is slow makes progress and cannot tell that others are faster.
+            let is_awaited = !self.of.events.is_closed();
+            if is_awaited && self.of.head.peers.would_outpace_relay(began.elapsed()) {
+                return;
+            }
             let answer = self
                 .of
                 .head

@@ -93,6 +93,7 @@ pub(super) struct Pushes {
 struct Queue {
     bytes: AtomicUsize,
     shortened: Notify,
+    turns: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The bytes of one push, until it is answered or its stream ends.
@@ -193,13 +194,18 @@ impl PeerChunks {
         Ok(pushing)
     }
 
-    /// Returns when the queue to `to` takes another push.
-    pub async fn wait_for_room(&self, to: &Member) {
-        let Ok(pushes) = self.pushes(to) else { return };
+    /// Returns when the queue to `to` takes a push of `chunk`. Bulk chunks wait in order, so that every client gets its share: the
+    /// next one is not admitted before the returned turn is dropped.
+    pub async fn wait_for_room(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
+        let pushes = self.pushes(to).ok()?;
+        let turn = match chunk.payload().len() >= BULK_BYTES_MIN {
+            true => Some(Arc::clone(&pushes.queue.turns).lock_owned().await),
+            false => None,
+        };
         loop {
             let shortened = pushes.queue.shortened.notified();
             if pushes.has_room() {
-                return;
+                return turn;
             }
             shortened.await;
         }
@@ -255,6 +261,15 @@ impl PeerChunks {
             .filter_map(|(_, link)| link.bytes_per_s)
             .max();
         fastest.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
+    }
+
+    /// Whether this node would deliver a chunk much faster than a relay that has been forwarding it for `waited`, and its link has
+    /// nothing else to carry.
+    pub fn would_outpace_relay(&self, waited: Duration) -> bool {
+        let all = self.streams.lock();
+        let meters = || all.values().map(|streams| &streams.pushes.meter);
+        meters().any(|meter| meter.outpaces(waited))
+            && meters().all(|meter| meter.is_idle() || meter.is_outpaced(meters()))
     }
 
     /// Whether this node is pushing the chunk `id` to a peer that is not lagging.
