@@ -147,6 +147,8 @@ fn recovery_over_a_slow_link_ends_and_leaves_most_of_the_link_to_a_writer() {
     let away = cluster.followers()[0];
     cluster.kill(away);
     lan.write(0, "missed", 1, 24 * MIB).wait();
+    // The pushes to the node are retried for a moment. They would deliver the chunks in place of recovery.
+    std::thread::sleep(Duration::from_secs(2));
     lan.shape(10, 0);
     cluster.start_node(away);
     assert_efficient(
