@@ -43,6 +43,8 @@ struct Measured {
     at: Instant,
     s_per_mib: f64,
     queueing_s: f64,
+    /// Whether no transfer has been completed, so that the link may be any amount slower than this.
+    is_lower_bound: bool,
 }
 
 /// A transfer in flight.
@@ -108,9 +110,8 @@ impl LinkMeter {
     /// Whether `time` for a MiB is slow, and this link is known to be much faster.
     pub fn outpaces(&self, time: Duration) -> bool {
         let (state, time_s) = (self.0.lock(), time.as_secs_f64());
-        time_s >= OUTPACED_S_PER_MIB
-            && state.recent().is_some()
-            && state.s_per_mib() * OUTPACED_FACTOR < time_s
+        let is_known = state.recent().is_some_and(|measured| !measured.is_lower_bound);
+        time_s >= OUTPACED_S_PER_MIB && is_known && state.s_per_mib() * OUTPACED_FACTOR < time_s
     }
 
     /// Whether no bulk transfer is in flight.
@@ -173,11 +174,14 @@ impl Drop for Transfer {
             self.is_complete || s_per_mib > recent.map_or(OUTPACED_S_PER_MIB, |known| known.s_per_mib);
         if is_sample {
             let queueing_s = ((now - self.began).as_secs_f64() - service_s).max(0.0);
+            // The first completed transfer replaces a lower bound.
+            let recent = recent.filter(|known| !known.is_lower_bound);
             let blend = |known: f64, sample: f64| known + SAMPLE_WEIGHT * (sample - known);
             state.measured = Some(Measured {
                 at: now,
                 s_per_mib: recent.map_or(s_per_mib, |known| blend(known.s_per_mib, s_per_mib)),
                 queueing_s: recent.map_or(queueing_s, |known| blend(known.queueing_s, queueing_s)),
+                is_lower_bound: !self.is_complete && recent.is_none(),
             });
             state.serving_since = Some(now);
         }
@@ -228,6 +232,11 @@ mod tests {
         drop(transfer);
         assert!(slow.is_outpaced([&fast]), "after the transfer was abandoned");
         assert!(!slow.is_outpaced([&alike, &unknown, &slow]));
+        assert!(fast.outpaces(100 * SECOND));
+        assert!(
+            !slow.outpaces(100 * SECOND),
+            "an abandoned transfer does not show that a link is fast"
+        );
     }
 
     #[tokio::test(crate = "quorumfs_machines")]

@@ -194,7 +194,7 @@ impl PeerChunks {
         Ok(pushing)
     }
 
-    /// Returns when the queue to `to` takes a push of `chunk`. Bulk chunks wait in order, so that every client gets its share: the
+    /// Returns when the queue to `to` takes a push of `chunk`. Bulk chunks that wait do so in order, so that none of them starves: the
     /// next one is not admitted before the returned turn is dropped.
     pub async fn wait_for_room(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
         let pushes = self.pushes(to).ok()?;
