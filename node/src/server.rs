@@ -386,7 +386,14 @@ async fn run_parts(
     );
     let survey = Survey::new(consensus.clone(), transport.clone(), health.clone());
     let priority = config.leader_priority;
-    let leadership = Leadership::new(priority, &consensus, &health, &survey, &membership_changes);
+    let leadership = Leadership::new(
+        priority,
+        &consensus,
+        &health,
+        &survey,
+        &peers,
+        &membership_changes,
+    );
     tasks.supervise("leadership", leadership.clone(), Leadership::run);
     let sessions = SessionTracker::new(consensus.clone(), metadata.clone(), stamps.clone());
     let contradicted = node.clone();

@@ -27,6 +27,7 @@ use crate::config::LEADER_PRIORITY_DEFAULT;
 use crate::membership::changes::{ChangeError, MembershipChanges};
 use crate::observe::health::HealthMonitor;
 use crate::observe::survey::{NodeSummary, NodeView, Survey};
+use crate::replication::PeerChunks;
 use quorumfs_consensus::Consensus;
 use quorumfs_tasks::ToEnd;
 use quorumfs_transport::Purpose;
@@ -59,6 +60,7 @@ pub struct Leadership {
     consensus: Consensus,
     health: Arc<HealthMonitor>,
     survey: Arc<Survey>,
+    peers: Arc<PeerChunks>,
     changes: Arc<MembershipChanges>,
     distances: Mutex<Distances>,
     policy: Mutex<Policy>,
@@ -73,6 +75,7 @@ impl Leadership {
         consensus: &Consensus,
         health: &Arc<HealthMonitor>,
         survey: &Arc<Survey>,
+        peers: &Arc<PeerChunks>,
         changes: &Arc<MembershipChanges>,
     ) -> Arc<Leadership> {
         Arc::new(Leadership {
@@ -80,6 +83,7 @@ impl Leadership {
             consensus: consensus.clone(),
             health: health.clone(),
             survey: survey.clone(),
+            peers: peers.clone(),
             changes: changes.clone(),
             distances: Mutex::default(),
             policy: Mutex::default(),
@@ -105,7 +109,8 @@ impl Leadership {
             tokio::time::sleep(POLL_INTERVAL).await;
             let members = self.survey.members();
             let measured = self.health.shortest_round_trips();
-            if members.iter().filter_map(|view| view.says.as_ref()).any(is_busy) {
+            // The reports count a write when it commits. On a slow link its chunks are on their way for a minute before that.
+            if self.peers.is_busy() || members.iter().filter_map(|view| view.says.as_ref()).any(is_busy) {
                 self.distances.lock().note_load(Instant::now());
             }
             self.distances.lock().update(Instant::now(), measured);

@@ -154,6 +154,7 @@ impl WritePath {
         claimed: &[NodeId],
     ) -> Result<bool, PutError> {
         let mut work = self.leases.begin_work(id.session);
+        self.peers.note_foreground_work(length as usize);
         if claimed.is_empty() {
             work.has_succeeded = true;
             return Ok(false);
