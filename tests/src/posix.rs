@@ -160,3 +160,11 @@ pub fn open_to_lock(path: &Path) -> File {
         .open(path)
         .unwrap_or_else(|error| panic!("open {}: {error}", path.display()))
 }
+
+/// Allocates the file `path` so that `left_bytes` stay available on its filesystem.
+pub fn fill_disk(path: &Path, left_bytes: u64) {
+    let file = File::create(path).expect("create");
+    let space = nix::sys::statvfs::fstatvfs(&file).expect("statvfs");
+    let bytes = space.blocks_available() * space.fragment_size() - left_bytes;
+    nix::fcntl::posix_fallocate(&file, 0, bytes as i64).expect("fallocate");
+}

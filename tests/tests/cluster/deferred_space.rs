@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::path::Path;
 use std::time::Duration;
 
 use quorumfs_tests::environment::{HANG, wait_for};
@@ -21,14 +20,6 @@ fn start_on_small_disks(sandbox: &Sandbox) -> Cluster<'_> {
         );
     }
     builder.start()
-}
-
-/// Allocates the file `path` so that `left_bytes` stay available on its filesystem.
-fn fill(path: &Path, left_bytes: u64) {
-    let file = File::create(path).expect("create");
-    let space = nix::sys::statvfs::fstatvfs(&file).expect("statvfs");
-    let bytes = space.blocks_available() * space.fragment_size() - left_bytes;
-    nix::fcntl::posix_fallocate(&file, 0, bytes as i64).expect("fallocate");
 }
 
 fn write_sources(mount: &Mount) {
@@ -79,7 +70,7 @@ fn p1_no_source_is_removed_without_its_copy_when_another_mount_takes_the_space()
     let (mount, other) = (cluster.mount_by_default(), cluster.mount());
     fs::create_dir(other.path("images")).expect("mkdir");
     write_sources(&mount);
-    compress_until_full(&mount, || fill(&other.path("images/image"), 20 << 20));
+    compress_until_full(&mount, || posix::fill_disk(&other.path("images/image"), 20 << 20));
     fs::remove_file(other.path("images/image")).expect("unlink");
     assert_each_file_has_a_copy(&mount, &other);
 }
@@ -93,7 +84,7 @@ fn p1_no_source_is_removed_without_its_copy_when_one_node_is_full_and_another_di
     let followers = cluster.followers();
     let (full, dead) = (followers[0], followers[1]);
     let foreign = sandbox.path(format!("disk-{full}/foreign"));
-    fill(&foreign, 2 << 20);
+    posix::fill_disk(&foreign, 2 << 20);
     compress_until_full(&mount, || cluster.kill(dead));
     fs::remove_file(foreign).expect("unlink");
     cluster.start_node(dead);
@@ -112,7 +103,7 @@ fn nothing_is_deferred_without_room_for_the_queues() {
         .data_folder(1, disk.join("data"))
         .start();
     let mount = cluster.mount_by_default();
-    fill(&disk.join("foreign"), LEFT_BYTES);
+    posix::fill_disk(&disk.join("foreign"), LEFT_BYTES);
     wait_for("the node has noticed the full disk", HANG, || {
         let space = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
         space.blocks_available() * space.fragment_size() <= LEFT_BYTES

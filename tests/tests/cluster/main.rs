@@ -17,6 +17,7 @@ mod deferred_pauses;
 mod deferred_space;
 mod documents;
 mod formats;
+mod full_relay;
 mod future;
 mod held_back;
 mod like_local;
