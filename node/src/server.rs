@@ -5,6 +5,7 @@
 //! [`Node::parts`] is set.
 
 mod edges;
+mod first_log;
 mod leaving;
 mod log_only;
 mod own_client;
@@ -23,6 +24,7 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use self::edges::{serve_grpc, serve_http, service_ended};
+use self::first_log::{bootstrap, note_took_part};
 use self::leaving::leave;
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
@@ -72,9 +74,6 @@ use quorumfs_transport::Transport;
 
 /// Most batches of applied entries that wait for recovery and sweeper; those that do not fit are found by their passes.
 const EFFECTS_QUEUED_MAX: usize = 4096;
-
-/// Interval at which a node without a log checks whether it has one.
-const TOOK_PART_INTERVAL_MS: u64 = 250;
 
 /// Most time for the last refusals to reach their clients; downloads are not waited for.
 const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(250);
@@ -547,33 +546,6 @@ async fn run_parts(
         false => "start it again; if this recurs, it is a defect of the program",
     };
     anyhow::bail!("the node stops: {reason}; {advice}")
-}
-
-/// Creates the cluster if this node's log is still empty. Every founder does so; with the same members the result is
-/// the same.
-async fn bootstrap(consensus: &Consensus, founders: Vec<Member>) -> anyhow::Result<()> {
-    if !consensus.is_empty() {
-        return Ok(());
-    }
-    match consensus.initialize(founders).await {
-        // Another founder was faster, and its first entries are here.
-        Ok(()) | Err(ConsensusError::Initialize(_)) => Ok(()),
-        Err(error) => Err(error).context("cannot create the cluster"),
-    }
-}
-
-/// Records in the folder that there is a log: if it is missing later, the node knows that it has lost its promises.
-async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
-    while !node.folder().took_part() {
-        if !consensus.is_empty() {
-            let folder = node.clone();
-            let noted = quorumfs_tasks::blocking(move || folder.folder().note_took_part()).await;
-            if let Ok(Err(failed)) = noted {
-                warn!(%failed, "cannot record that this node has a log");
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(TOOK_PART_INTERVAL_MS)).await;
-    }
 }
 
 /// Passes the effects of applied entries on content to recovery and sweeper.
