@@ -9,7 +9,8 @@ use quorumfs_tests::healing::{ask, content_folder, disk_bytes};
 use quorumfs_tests::posix::{fill_disk, write_synced};
 use quorumfs_tests::{Cluster, Random, Sandbox};
 
-const FILES: u64 = 16;
+/// More than fit into the segments that a node has allocated in advance.
+const FILES: u64 = 28;
 /// Several chunks at once, so that they travel along chains.
 const FILE_BYTES: usize = 8 << 20;
 const DELAY_MAX: Duration = Duration::from_secs(10);
@@ -19,7 +20,7 @@ fn p6_writes_outlast_a_relay_whose_disk_fills_up() {
     let sandbox = Sandbox::heavy("full-relay");
     let mut builder = Cluster::builder(&sandbox).for_faults();
     for slot in 1..=3 {
-        builder = builder.data_folder(slot, sandbox.small_disk(&format!("disk-{slot}"), 1_000));
+        builder = builder.data_folder(slot, sandbox.small_disk(&format!("disk-{slot}"), 700));
     }
     let cluster = builder.start();
     let (mount, other) = (cluster.mount(), cluster.mount());
