@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use futures::StreamExt as _;
@@ -28,8 +27,6 @@ use tonic::transport::{Endpoint, Error, Uri};
 
 use crate::retired::{RetiredSockets, Socket};
 
-/// Time to establish a connection; far below the 3 s that a failover may take.
-const CONNECT_TIMEOUT_MS: u64 = 1_000;
 /// The interval of pings on an idle connection, and the silence after which a connection is closed. TCP does not notice a stopped
 /// node or a cut cable.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -140,7 +137,7 @@ impl Connector {
             async move {
                 let host = uri.host().unwrap_or_default();
                 let default_port = if tls.is_some() { 443 } else { 80 };
-                let stream = connect(host, uri.port_u16().unwrap_or(default_port)).await?;
+                let stream = quorumfs_flow::connect(host, uri.port_u16().unwrap_or(default_port)).await?;
                 if purpose == Purpose::Calls {
                     let mut local = local.lock();
                     local.push_front(stream.local_addr()?);
@@ -159,12 +156,6 @@ impl Connector {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
-}
-
-/// Opens a TCP connection.
-async fn connect(host: &str, port: u16) -> std::io::Result<TcpStream> {
-    let connecting = TcpStream::connect((host.trim_matches(['[', ']']), port));
-    tokio::time::timeout(Duration::from_millis(CONNECT_TIMEOUT_MS), connecting).await?
 }
 
 /// The delays between attempts: 10 ms, doubling, with jitter, at most 500 ms, without end (P6).

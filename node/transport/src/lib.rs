@@ -9,10 +9,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use quorumfs_flow::{Activity, Watched};
+use quorumfs_flow::{Activity, Watched, connect};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId, Sha256};
 use quorumfs_tls::Certificates;
@@ -24,7 +23,6 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Endpoint, Uri};
-use tower::ServiceExt as _;
 
 /// The metadata key of the cluster in every request between nodes.
 pub const CLUSTER_KEY: &str = "quorumfs-cluster";
@@ -33,8 +31,6 @@ pub const CLUSTER_KEY: &str = "quorumfs-cluster";
 /// another incarnation at the same address. Without it nothing is compared.
 pub const NODE_KEY: &str = "quorumfs-node";
 
-/// Most time for a connection attempt; after that the node is unreachable.
-const CONNECT_TIMEOUT_MS: u64 = 1_000;
 /// The interval of pings on an idle connection, and the silence after which a connection is closed.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(6);
@@ -204,8 +200,6 @@ impl Transport {
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(Duration::from_millis(CONNECT_TIMEOUT_MS)));
         // With `https` tonic would do the handshake itself.
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .http2_keep_alive_interval(PING_INTERVAL)
@@ -220,12 +214,13 @@ impl Transport {
         let (tls, arrivals) = (self.tls.clone(), Activity::default());
         let recorded = arrivals.clone();
         let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-            let (tcp, tls, arrivals) = (tcp.clone(), tls.clone(), recorded.clone());
+            let (tls, arrivals) = (tls.clone(), recorded.clone());
             async move {
-                let stream = tcp.oneshot(uri.clone()).await?.into_inner();
+                let host = uri.host().unwrap_or_default();
+                let stream = connect(host, uri.port_u16().unwrap_or(80)).await?;
                 let stream = Watched::new(stream, SILENCE_MAX, arrivals);
-                Ok::<_, tower::BoxError>(TokioIo::new(match tls {
-                    Some(tls) => Either::Left(tls.connect(uri.host().unwrap_or_default(), stream).await?),
+                std::io::Result::Ok(TokioIo::new(match tls {
+                    Some(tls) => Either::Left(tls.connect(host, stream).await?),
                     None => Either::Right(stream),
                 }))
             }

@@ -1,19 +1,22 @@
 //! Flow control: what lets a transfer work at any speed of the network.
 //!
 //! - [`Activity`] records when bytes last moved, so that timeouts can measure silence instead of duration.
-//! - [`Watched`] is a TCP connection that ends after a time of silence, and keeps the queues of a wired network short.
+//! - [`connect()`] opens a TCP connection although packets are lost.
+//! - [`Watched`] is a TCP connection for HTTP/2 that ends after a time of silence, and keeps the queues of a wired network short.
 //! - [`Window`] limits the bytes in flight by the measured throughput.
 //! - [`LinkMeter`] measures the speed and the queue of the link to one peer.
 //!
 //! This crate does not know messages, chunks or nodes.
 
 mod activity;
+mod connect;
 mod meter;
 mod receive_window;
 mod watched;
 mod window;
 
 pub use activity::Activity;
+pub use connect::connect;
 pub use meter::{LinkMeter, Transfer};
 pub use watched::Watched;
 pub use window::{Window, WindowPermit};
