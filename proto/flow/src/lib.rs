@@ -10,6 +10,7 @@
 
 mod activity;
 mod connect;
+mod listening;
 mod meter;
 mod receive_window;
 mod watched;

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 
 use crate::Activity;
+use crate::listening::Listening;
 use crate::receive_window::ReceiveWindow;
 
 /// The silence is counted in this many periods. A pause of this process counts as one period, however long it was.
@@ -25,14 +26,13 @@ const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// A connection whose reads fail with [`io::ErrorKind::TimedOut`] after a time without a sign of life.
 #[derive(Debug)]
 pub struct Watched<S = TcpStream> {
-    stream: S,
+    stream: Listening<S>,
     arrivals: Activity,
     window: Option<ReceiveWindow>,
     period: Duration,
     timer: Pin<Box<Sleep>>,
     silent_periods: u32,
-    has_sign_of_life: bool,
-    is_write_blocked: bool,
+    has_arrival: bool,
 }
 
 impl Watched {
@@ -66,21 +66,21 @@ impl<S> Watched<S> {
     fn any(stream: S, silence_max: Duration, arrivals: Activity) -> Watched<S> {
         let period = silence_max / PERIODS;
         Watched {
-            stream,
+            stream: Listening::new(stream),
             arrivals,
             window: None,
             period,
             timer: Box::pin(tokio::time::sleep(period)),
             silent_periods: 0,
-            has_sign_of_life: false,
-            is_write_blocked: false,
+            has_arrival: false,
         }
     }
 
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         while self.timer.as_mut().poll(context).is_ready() {
             self.timer.as_mut().reset(Instant::now() + self.period);
-            self.silent_periods = match std::mem::take(&mut self.has_sign_of_life) {
+            self.silent_periods = match std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained()
+            {
                 true => 0,
                 false => self.silent_periods + 1,
             };
@@ -90,12 +90,6 @@ impl<S> Watched<S> {
             }
         }
         Poll::Pending
-    }
-
-    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        self.has_sign_of_life |= self.is_write_blocked && written.is_ready();
-        self.is_write_blocked = written.is_pending();
-        written
     }
 }
 
@@ -110,7 +104,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         if read.is_pending() {
             return self.poll_silence(context).map(Err);
         }
-        self.has_sign_of_life = true;
+        self.has_arrival = true;
         let bytes = buffer.filled().len() - before;
         self.arrivals.add_bytes(bytes);
         if let Some(window) = &mut self.window {
@@ -126,8 +120,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.note_write(written)
+        Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -135,8 +128,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.note_write(written)
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -75,6 +75,23 @@ fn links_of_10_mbit_are_used_fully_with_more_nodes_than_replicas() {
 }
 
 #[test]
+fn links_of_2_mbit_are_used_fully_with_more_nodes_than_replicas() {
+    write_and_read_at(2, 5, 24 * MIB);
+}
+
+#[test]
+fn a_mount_that_feeds_several_stand_ins_over_a_slow_uplink_sends_each_chunk_once() {
+    let sandbox = stage("links-slow-uplink");
+    let cluster = Cluster::builder(&sandbox).nodes(5).start();
+    let lan = Lan::new(&cluster, 1);
+    let client = lan.clients[0];
+    client.set_bandwidth(Some(1_000_000));
+    lan.write(0, "file", 1, 12 * MIB).wait();
+    let bytes = client.sent_bytes() as f64 / (12 * MIB) as f64;
+    assert!((1.0..1.05).contains(&bytes), "{bytes:.3}");
+}
+
+#[test]
 fn several_mounts_write_faster_than_the_link_of_the_leader_unless_all_data_must_pass_it() {
     let sandbox = stage("links-stand-ins");
     let link_times = |name: &str, arguments: &[&str]| {

@@ -1,0 +1,157 @@
+//! Keeps an HTTP/2 connection reading while its socket is full.
+//!
+//! The `h2` crate reads no further frame until it has buffered its answer to a ping, and it cannot buffer anything while a large data
+//! frame waits for the socket. On a slow link that takes seconds, in which answers and progress reports lie unread, and the peer seems
+//! to have stalled. So a write only waits if a read is waiting too. Otherwise its bytes are kept here, and sent before any later ones.
+//!
+//! This relies on a user that reads until it has to wait, and flushes after that, as `h2` does.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Writes wait in any case when this much is kept. A peer has one ping outstanding, which costs one frame.
+const KEPT_BYTES_MAX: usize = 512 << 10;
+
+/// A stream whose writes do not keep its user from reading.
+#[derive(Debug)]
+pub(crate) struct Listening<S> {
+    stream: S,
+    /// Whether the latest read had to wait, so that arriving bytes will be read.
+    is_listening: bool,
+    /// Bytes that were accepted, and of which `sent` have been written to the stream.
+    kept: Vec<u8>,
+    sent: usize,
+    is_full: bool,
+    has_drained: bool,
+}
+
+impl<S> Listening<S> {
+    pub(crate) fn new(stream: S) -> Listening<S> {
+        Listening {
+            stream,
+            is_listening: true,
+            kept: Vec::new(),
+            sent: 0,
+            is_full: false,
+            has_drained: false,
+        }
+    }
+
+    /// Returns whether the stream has accepted bytes after it was full, since this was last asked.
+    pub(crate) fn take_has_drained(&mut self) -> bool {
+        std::mem::take(&mut self.has_drained)
+    }
+
+    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.has_drained |= self.is_full && written.is_ready();
+        self.is_full = written.is_pending();
+        written
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Listening<S> {
+    fn poll_send_kept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.sent < self.kept.len() {
+            let written = Pin::new(&mut self.stream).poll_write(context, &self.kept[self.sent..]);
+            match ready!(self.note_write(written))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.sent += written,
+            }
+        }
+        (self.kept, self.sent) = (Vec::new(), 0);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Listening<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        self.is_listening = read.is_pending();
+        read
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Listening<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = match self.poll_send_kept(context)? {
+            Poll::Ready(()) => {
+                let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+                self.note_write(written)
+            }
+            Poll::Pending => Poll::Pending,
+        };
+        if written.is_ready() || self.is_listening || self.kept.len() - self.sent >= KEPT_BYTES_MAX {
+            return written;
+        }
+        let sent = std::mem::take(&mut self.sent);
+        self.kept.drain(..sent);
+        slices.iter().for_each(|slice| self.kept.extend_from_slice(slice));
+        Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.poll_send_kept(context)? {
+            Poll::Ready(()) => Pin::new(&mut self.stream).poll_flush(context),
+            Poll::Pending if self.is_listening => Poll::Pending,
+            Poll::Pending => Poll::Ready(Ok(())),
+        }
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send_kept(context))?;
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_waits_only_beside_a_waiting_read_or_at_the_limit_and_the_bytes_stay_in_order() {
+        let (near, mut far) = tokio::io::duplex(4);
+        let mut near = Listening::new(near);
+        near.write_all(b"full").await.unwrap();
+        assert!(near.read_u8().now_or_never().is_none());
+        assert!(near.write(b"waits").now_or_never().is_none());
+
+        far.write_u8(1).await.unwrap();
+        near.read_u8().await.unwrap();
+        let frame = Vec::from_iter((0..KEPT_BYTES_MAX).map(|at| (at % 251) as u8));
+        assert!(near.write_all(&frame).now_or_never().is_some());
+        assert!(near.flush().now_or_never().is_some());
+        assert!(near.write(b"too much").now_or_never().is_none());
+
+        assert!(near.read_u8().now_or_never().is_none());
+        assert!(near.flush().now_or_never().is_none());
+        let mut received = Vec::new();
+        let finish = async {
+            near.write_all(b"last").await.unwrap();
+            near.shutdown().await.unwrap();
+        };
+        tokio::join!(finish, far.read_to_end(&mut received)).1.unwrap();
+        assert!(received == [b"full", &frame[..], b"last"].concat());
+    }
+}
