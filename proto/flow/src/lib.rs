@@ -12,6 +12,7 @@ mod activity;
 mod connect;
 mod listening;
 mod meter;
+mod path;
 mod receive_window;
 mod watched;
 mod window;

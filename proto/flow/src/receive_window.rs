@@ -4,66 +4,93 @@
 //! switch, and every Raft message and small call waits behind it, several times for each `fsync`. So the receiver admits only what
 //! arrives in two round trips and [`QUEUE_TIME`]. While there is no queue, that is more than the sender uses, and the window grows.
 //!
+//! A slow link needs a quarter of a second for the usual minimum of that window, and a few connections then delay heartbeats until the
+//! leader is replaced. So the minimum itself shrinks while round trips are very long.
+//!
 //! Longer paths and Wi-Fi need their queues, because their delay varies, and are left to the kernel. So is loopback.
 
 use std::os::fd::{AsRawFd as _, RawFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
+use crate::path::Path;
+
 /// The longest minimum round trip of a path that counts as wired.
 const WIRED_ROUND_TRIP_MAX: Duration = Duration::from_micros(500);
 /// The queueing delay that all connections over one link may cause together.
 const QUEUE_TIME: Duration = Duration::from_millis(1);
-/// The smallest window: one segment of the maximum size that network cards split and merge.
+/// The usual minimum of the window: one segment of the maximum size that network cards split and merge.
 const WINDOW_BYTES_MIN: usize = 64 << 10;
+/// The minimum on a congested link: enough packets for TCP to notice the loss of one without a timeout.
+const CONGESTED_WINDOW_BYTES_MIN: usize = 8 << 10;
+/// The round trip from which a link counts as congested. A delayed acknowledgement alone takes 40 ms.
+const CONGESTED_ROUND_TRIP: Duration = Duration::from_millis(60);
 const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The window is adjusted when this many bytes have arrived and this time has passed. A shorter sample would measure how fast the
 /// socket's buffer is read.
 const ADJUST_AFTER_BYTES: usize = 512 << 10;
 const ADJUST_AFTER: Duration = Duration::from_millis(20);
+/// The time after which a few packets are enough for that, so that a slow link is noticed soon.
+const ADJUST_SLOW_AFTER: Duration = Duration::from_millis(250);
 
 /// The limit of the receive window of one connection.
 #[derive(Debug)]
 pub(crate) struct ReceiveWindow {
     socket: RawFd,
+    path: Arc<Path>,
     bytes: usize,
     since: Instant,
     /// The recent peak of the throughput, in bytes per second. The mean would count the pauses between chunks.
     peak: f64,
+    bytes_min: usize,
 }
 
 impl ReceiveWindow {
     /// Returns the limit for `stream`, which must outlive it; `None` on loopback.
     pub(crate) fn of(stream: &TcpStream) -> Option<ReceiveWindow> {
         let (local, peer) = (stream.local_addr().ok()?.ip(), stream.peer_addr().ok()?.ip());
-        (local != peer && !peer.to_canonical().is_loopback()).then(|| ReceiveWindow {
+        let (local, peer) = (local.to_canonical(), peer.to_canonical());
+        let window = (local != peer && !peer.is_loopback()).then(|| ReceiveWindow {
+            path: Path::between(local, peer),
             socket: stream.as_raw_fd(),
             bytes: 0,
             since: Instant::now(),
             peak: 0.0,
-        })
+            bytes_min: WINDOW_BYTES_MIN,
+        })?;
+        // The handshake has measured the path, and this connection may never carry enough to be adjusted.
+        window.round_trips();
+        Some(window)
     }
 
     /// Notes that `bytes` have arrived.
     pub(crate) fn received(&mut self, bytes: usize) {
         self.bytes += bytes;
-        if self.bytes < ADJUST_AFTER_BYTES || self.since.elapsed() < ADJUST_AFTER {
+        if self.bytes < CONGESTED_WINDOW_BYTES_MIN {
             return;
         }
-        let took = std::mem::replace(&mut self.since, Instant::now()).elapsed();
+        let took = self.since.elapsed();
+        let is_large_sample = self.bytes >= ADJUST_AFTER_BYTES && took >= ADJUST_AFTER;
+        if !is_large_sample && took < ADJUST_SLOW_AFTER {
+            return;
+        }
+        self.since = Instant::now();
         let rate = std::mem::take(&mut self.bytes) as f64 / took.as_secs_f64();
         self.peak = rate.max(self.peak / 2.0);
-        if let Some(window) = self
-            .min_round_trip()
-            .and_then(|round_trip| window_for(self.peak, round_trip))
-        {
+        let Some((shortest, present)) = self.round_trips() else {
+            return;
+        };
+        self.bytes_min = next_minimum(self.bytes_min, present);
+        if let Some(window) = window_for(self.peak, shortest, self.bytes_min) {
             self.set(window);
         }
     }
 
-    fn min_round_trip(&self) -> Option<Duration> {
+    /// Returns the minimum round trip of the path, and the smoothed one of the connection.
+    fn round_trips(&self) -> Option<(Duration, Duration)> {
         // SAFETY: `tcp_info` consists of integers, for which zero is valid.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of_val(&info) as libc::socklen_t;
@@ -77,7 +104,13 @@ impl ReceiveWindow {
                 &raw mut length,
             )
         };
-        (result == 0 && info.tcpi_min_rtt > 0).then(|| Duration::from_micros(info.tcpi_min_rtt.into()))
+        let duration = |micros: u32| Duration::from_micros(micros.into());
+        (result == 0 && info.tcpi_min_rtt > 0).then(|| {
+            (
+                self.path.min_round_trip(duration(info.tcpi_min_rtt)),
+                duration(info.tcpi_rtt),
+            )
+        })
     }
 
     fn set(&self, bytes: usize) {
@@ -96,12 +129,19 @@ impl ReceiveWindow {
     }
 }
 
-fn window_for(bytes_per_s: f64, round_trip: Duration) -> Option<usize> {
+fn next_minimum(bytes_min: usize, round_trip: Duration) -> usize {
+    match round_trip >= CONGESTED_ROUND_TRIP {
+        true => (bytes_min / 2).max(CONGESTED_WINDOW_BYTES_MIN),
+        false => (bytes_min + bytes_min / 4).min(WINDOW_BYTES_MIN),
+    }
+}
+
+fn window_for(bytes_per_s: f64, round_trip: Duration, bytes_min: usize) -> Option<usize> {
     if round_trip > WIRED_ROUND_TRIP_MAX {
         return None;
     }
     let bytes = bytes_per_s * (2 * round_trip + QUEUE_TIME).as_secs_f64();
-    Some((bytes as usize).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX))
+    Some((bytes as usize).clamp(bytes_min, WINDOW_BYTES_MAX))
 }
 
 #[cfg(test)]
@@ -112,9 +152,23 @@ mod tests {
     fn a_window_that_limits_the_throughput_grows_and_long_paths_have_no_limit() {
         for round_trip in [50, 500].map(Duration::from_micros) {
             let limited_rate = WINDOW_BYTES_MIN as f64 / round_trip.as_secs_f64();
-            assert!(window_for(limited_rate, round_trip) > Some(2 * WINDOW_BYTES_MIN));
-            assert_eq!(window_for(1e6, round_trip), Some(WINDOW_BYTES_MIN));
+            assert!(window_for(limited_rate, round_trip, WINDOW_BYTES_MIN) > Some(2 * WINDOW_BYTES_MIN));
+            assert_eq!(
+                window_for(1e6, round_trip, WINDOW_BYTES_MIN),
+                Some(WINDOW_BYTES_MIN)
+            );
         }
-        assert_eq!(window_for(1e6, Duration::from_millis(2)), None);
+        assert_eq!(window_for(1e6, Duration::from_millis(2), WINDOW_BYTES_MIN), None);
+    }
+
+    #[test]
+    fn the_minimum_keeps_the_queue_of_a_slow_link_short_and_returns_on_a_fast_one() {
+        let settled = |bytes_per_s: f64, from: usize| {
+            let round_trip = |window: usize| Duration::from_secs_f64(window as f64 / bytes_per_s);
+            (0..20).fold(from, |window, _| next_minimum(window, round_trip(window)))
+        };
+        assert!(settled(250e3, WINDOW_BYTES_MIN) < 20 << 10);
+        assert_eq!(settled(50e3, WINDOW_BYTES_MIN), CONGESTED_WINDOW_BYTES_MIN);
+        assert_eq!(settled(12e6, CONGESTED_WINDOW_BYTES_MIN), WINDOW_BYTES_MIN);
     }
 }
