@@ -222,6 +222,8 @@ impl FreshContent for FreshChunk {
     }
 }
 
+/// The futures are boxed. Each has several kilobytes, which every request of the kernel would otherwise copy, even one that is answered
+/// from a cache.
 impl Cluster for Client {
     type Chunk = FreshChunk;
 
@@ -230,11 +232,11 @@ impl Cluster for Client {
         command: Command,
         stored: &[FreshChunk],
     ) -> Covered<Result<Outcome, FsError>> {
-        Client::mutate_covered(self, command, stored).await
+        Box::pin(Client::mutate_covered(self, command, stored)).await
     }
 
     async fn query_covered(&self, query: Query) -> Covered<Result<Answer, FsError>> {
-        Client::query_covered(self, query).await
+        Box::pin(Client::query_covered(self, query)).await
     }
 
     fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
@@ -242,11 +244,11 @@ impl Cluster for Client {
     }
 
     async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        Client::put_chunk(self, chunk).await
+        Box::pin(Client::put_chunk(self, chunk)).await
     }
 
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        Client::get_chunk(self, id, offset, length).await
+        Box::pin(Client::get_chunk(self, id, offset, length)).await
     }
 
     fn lease(&self) -> Option<(Duration, u64)> {

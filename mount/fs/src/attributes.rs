@@ -81,7 +81,7 @@ impl<C: Cluster> Filesystem<C> {
             (mode & (SET_GROUP_ID | GROUP_EXECUTE) == SET_GROUP_ID).then_some(file.node.inode)
         };
         match inode {
-            Some(inode) => self.changed_by(inode, is_in).await,
+            Some(inode) => Box::pin(self.changed_by(inode, is_in)).await,
             None => Ok(()),
         }
     }

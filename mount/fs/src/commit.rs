@@ -46,7 +46,7 @@ impl<C: Cluster> Filesystem<C> {
             .upgrade()
             .filter(|_| self.keeps_bytes() && self.options.call_timeout.is_some())
         {
-            None => self.commit_directly(node, scope).await,
+            None => Box::pin(self.commit_directly(node, scope)).await,
             Some(filesystem) => {
                 let node = Arc::clone(node);
                 let committed = spawn_commit(async move { filesystem.commit_directly(&node, scope).await });

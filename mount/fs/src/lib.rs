@@ -367,7 +367,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         let mut command = Command::single(operation);
         command.operations.extend_from_slice(then);
-        self.mutate_all(command, &[]).await
+        Box::pin(self.mutate_all(command, &[])).await
     }
 
     /// Sends `command`, whose chunks `stored` were put before, and updates the attributes of open files.

@@ -165,7 +165,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(), FsError> {
         let inode = self.open.get(handle)?.node.inode;
         match self.locks.find(inode) {
-            Some(file) => self.release_lock(&file, owner, range).await,
+            Some(file) => Box::pin(self.release_lock(&file, owner, range)).await,
             None => Ok(()),
         }
     }
@@ -209,12 +209,12 @@ impl<C: Cluster> Filesystem<C> {
         if let Some(file) = self.locks.find(inode) {
             for owner in [LockOwner::OpenFile(handle), LockOwner::Flock(handle)] {
                 // The cluster is told as soon as it can be.
-                let _ = self.release_lock(&file, owner, LockRange::WHOLE).await;
+                let _ = Box::pin(self.release_lock(&file, owner, LockRange::WHOLE)).await;
             }
         }
         if self.locks.has_lost(handle, || self.cluster.session()) {
             // What was written is given up as long as it is known that the lock was lost.
-            let _still_fenced = self.commit_for_others(inode).await;
+            let _still_fenced = Box::pin(self.commit_for_others(inode)).await;
         }
         self.locks.closed(handle);
     }

@@ -154,7 +154,7 @@ impl<C: Cluster> Filesystem<C> {
     /// waits for.
     pub(super) async fn prepare_size(&self, node: &OpenInode<C>, size: u64) {
         if !node.state.lock().tail.try_report(size) {
-            self.drop_and_report(node, size, PageTail::try_report).await;
+            Box::pin(self.drop_and_report(node, size, PageTail::try_report)).await;
         }
     }
 

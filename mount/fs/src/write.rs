@@ -115,7 +115,7 @@ impl<C: Cluster> Filesystem<C> {
     async fn prepare_answer(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
         if file.flags.append {
             // The write bypassed the page cache, so the kernel holds no page lock until the answer.
-            return Box::pin(self.prepare_size(&file.node, end)).await;
+            return self.prepare_size(&file.node, end).await;
         }
         match position {
             WritePosition::At(_) => Box::pin(self.prepare_write_answer(&file.node, end)).await,

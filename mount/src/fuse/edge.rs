@@ -386,6 +386,26 @@ mod tests {
     use quorumfs_tests::environment::HANG;
 
     #[test]
+    fn frequent_requests_have_small_futures_because_each_request_copies_its_future() {
+        use quorumfs_fs::WritePosition;
+        use quorumfs_proto::command::Privileges;
+
+        type Mounted = &'static Arc<Filesystem<quorumfs_client::Client>>;
+        fn size<Work: Future>(_: impl FnOnce(Mounted) -> Work) -> usize {
+            size_of::<Work>()
+        }
+        let (at, order) = (WritePosition::At(0), quorumfs_fs::Order(0));
+        let sizes = [
+            size(|fs| fs.write(1, at, Bytes::new(), Privileges::Keep, order)),
+            size(|fs| fs.written_by(1, |_| true)),
+            size(|fs| fs.flush(1)),
+            size(|fs| fs.release(1)),
+            size(|fs| fs.unlink(quorumfs_proto::InodeNumber::ROOT, b"")),
+        ];
+        assert!(sizes.iter().all(|size| *size <= 2 << 10), "{sizes:?}");
+    }
+
+    #[test]
     fn ready_work_runs_at_once_and_waiting_work_later() {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
