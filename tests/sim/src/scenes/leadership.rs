@@ -9,6 +9,7 @@ use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::http::Reply;
 use serde_json::{Value, json};
 
+use super::lan::{Lan, MIB};
 use super::mount::Mount;
 use super::stage::{machine_of, stage};
 
@@ -83,6 +84,19 @@ fn a_leader_whose_probes_are_delayed_only_under_load_stays() {
             set_distance(&cluster, cluster.leader(), 20);
             sleep(Duration::from_secs(2));
         }
+    });
+}
+
+#[test]
+fn a_leader_stays_while_a_slow_write_has_not_committed_anything() {
+    let sandbox = stage("leader-slow-write");
+    let cluster = Cluster::builder(&sandbox).arguments(&FAST_PROBES).start();
+    let lan = Lan::new(&cluster, 1);
+    lan.clients[0].set_bandwidth(Some(2_000_000));
+    assert_no_election(&cluster, || {
+        let writing = lan.write(0, "file", 1, 16 * MIB);
+        set_distance(&cluster, cluster.leader(), 20);
+        assert!(writing.wait() > DECISION_TIME);
     });
 }
 
