@@ -263,7 +263,7 @@ impl Cluster {
         }
     }
 
-    /// Reports that no call waits for the leader of `version` any more. The reason for the suspicion is kept until the
+    /// Reports that the leader of `version` makes progress, or that no call waits for it any more. The reason for the suspicion is kept until the
     /// leader answers a call.
     pub(crate) fn clear_suspicion(&self, version: u64) {
         let mut state = self.state.lock();

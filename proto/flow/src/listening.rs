@@ -1,26 +1,30 @@
 //! Keeps an HTTP/2 connection reading while its socket is full.
 //!
-//! The `h2` crate reads no further frame until it has buffered its answer to a ping, and it cannot buffer anything while a large data
+//! The `h2` crate reads no further frame until it has buffered a ping or the answer to one, and it cannot buffer anything while a large data
 //! frame waits for the socket. On a slow link that takes seconds, in which answers and progress reports lie unread, and the peer seems
-//! to have stalled. So a write only waits if a read is waiting too. Otherwise its bytes are kept here, and sent before any later ones.
+//! to have stalled. So a write only waits if a read was tried just before it. Otherwise its bytes are kept here, and sent before any later ones.
 //!
 //! This relies on a user that reads until it has to wait, and flushes after that, as `h2` does.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 /// Writes wait in any case when this much is kept. A peer has one ping outstanding, which costs one frame.
 const KEPT_BYTES_MAX: usize = 512 << 10;
+/// The time within which a read and a write belong to the same poll of the user. A mistake costs a copy.
+const SAME_POLL: Duration = Duration::from_millis(5);
 
 /// A stream whose writes do not keep its user from reading.
 #[derive(Debug)]
 pub(crate) struct Listening<S> {
     stream: S,
-    /// Whether the latest read had to wait, so that arriving bytes will be read.
-    is_listening: bool,
+    /// The time of the latest read, if it had to wait.
+    listened_at: Option<Instant>,
     /// Bytes that were accepted, and of which `sent` have been written to the stream.
     kept: Vec<u8>,
     sent: usize,
@@ -32,7 +36,7 @@ impl<S> Listening<S> {
     pub(crate) fn new(stream: S) -> Listening<S> {
         Listening {
             stream,
-            is_listening: true,
+            listened_at: Some(Instant::now()),
             kept: Vec::new(),
             sent: 0,
             is_full: false,
@@ -43,6 +47,10 @@ impl<S> Listening<S> {
     /// Returns whether the stream has accepted bytes after it was full, since this was last asked.
     pub(crate) fn take_has_drained(&mut self) -> bool {
         std::mem::take(&mut self.has_drained)
+    }
+
+    fn is_listening(&self) -> bool {
+        self.listened_at.is_some_and(|at| at.elapsed() < SAME_POLL)
     }
 
     fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
@@ -73,7 +81,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Listening<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.is_listening = read.is_pending();
+        self.listened_at = read.is_pending().then(Instant::now);
         read
     }
 }
@@ -95,7 +103,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Listening<S> {
             }
             Poll::Pending => Poll::Pending,
         };
-        if written.is_ready() || self.is_listening || self.kept.len() - self.sent >= KEPT_BYTES_MAX {
+        if written.is_ready() || self.is_listening() || self.kept.len() - self.sent >= KEPT_BYTES_MAX {
             return written;
         }
         let sent = std::mem::take(&mut self.sent);
@@ -111,7 +119,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Listening<S> {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.poll_send_kept(context)? {
             Poll::Ready(()) => Pin::new(&mut self.stream).poll_flush(context),
-            Poll::Pending if self.is_listening => Poll::Pending,
+            Poll::Pending if self.is_listening() => Poll::Pending,
             Poll::Pending => Poll::Ready(Ok(())),
         }
     }
@@ -129,13 +137,16 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(crate = "quorumfs_machines")]
     async fn a_write_waits_only_beside_a_waiting_read_or_at_the_limit_and_the_bytes_stay_in_order() {
         let (near, mut far) = tokio::io::duplex(4);
         let mut near = Listening::new(near);
         near.write_all(b"full").await.unwrap();
         assert!(near.read_u8().now_or_never().is_none());
         assert!(near.write(b"waits").now_or_never().is_none());
+
+        tokio::time::sleep(SAME_POLL).await;
+        assert!(near.write(b"ping").now_or_never().is_some());
 
         far.write_u8(1).await.unwrap();
         near.read_u8().await.unwrap();
@@ -152,6 +163,6 @@ mod tests {
             near.shutdown().await.unwrap();
         };
         tokio::join!(finish, far.read_to_end(&mut received)).1.unwrap();
-        assert!(received == [b"full", &frame[..], b"last"].concat());
+        assert!(received == [b"fullping", &frame[..], b"last"].concat());
     }
 }

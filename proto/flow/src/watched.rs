@@ -23,7 +23,7 @@ const PERIODS: u32 = 4;
 /// hide the progress from this module.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
-/// A connection whose reads fail with [`io::ErrorKind::TimedOut`] after a time without a sign of life.
+/// A connection whose operations fail with [`io::ErrorKind::TimedOut`] after a time without a sign of life.
 #[derive(Debug)]
 pub struct Watched<S = TcpStream> {
     stream: Listening<S>,
@@ -91,6 +91,18 @@ impl<S> Watched<S> {
         }
         Poll::Pending
     }
+
+    /// Ends an operation that has to wait when the peer has been silent for too long.
+    fn or_silence<T>(
+        &mut self,
+        polled: Poll<io::Result<T>>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<T>> {
+        match polled {
+            Poll::Pending => self.poll_silence(context).map(Err),
+            ready => ready,
+        }
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
@@ -120,7 +132,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.or_silence(polled, context)
     }
 
     fn poll_write_vectored(
@@ -128,7 +141,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+        let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.or_silence(polled, context)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -136,11 +150,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        let polled = Pin::new(&mut self.stream).poll_flush(context);
+        self.or_silence(polled, context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        let polled = Pin::new(&mut self.stream).poll_shutdown(context);
+        self.or_silence(polled, context)
     }
 }
 
@@ -151,6 +167,18 @@ mod tests {
     use super::*;
 
     const SILENCE: Duration = Duration::from_secs(4);
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn a_connection_that_only_writes_ends_in_silence_too() {
+        let (near, _far) = tokio::io::duplex(1);
+        let mut near = Watched::any(near, SILENCE, Activity::default());
+        let error = loop {
+            if let Err(error) = near.write_all(&vec![0; 1 << 20]).await {
+                break error;
+            }
+        };
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
 
     #[tokio::test(crate = "quorumfs_machines")]
     async fn a_connection_lives_while_bytes_trickle_in_either_direction_and_ends_in_silence() {
