@@ -5,7 +5,7 @@
 //! arrives in two round trips and [`QUEUE_TIME`]. While there is no queue, that is more than the sender uses, and the window grows.
 //!
 //! A slow link needs a quarter of a second for the usual minimum of that window, and a few connections then delay heartbeats until the
-//! leader is replaced. So the minimum itself shrinks while round trips are very long.
+//! leader is replaced. So the minimum itself shrinks while round trips are very long, unless that does not shorten them ([`Minimum`]).
 //!
 //! Longer paths and Wi-Fi need their queues, because their delay varies, and are left to the kernel. So is loopback.
 
@@ -26,8 +26,12 @@ const QUEUE_TIME: Duration = Duration::from_millis(1);
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 /// The minimum on a congested link: enough packets for TCP to notice the loss of one without a timeout.
 const CONGESTED_WINDOW_BYTES_MIN: usize = 8 << 10;
-/// The round trip from which a link counts as congested. A delayed acknowledgement alone takes 40 ms.
-const CONGESTED_ROUND_TRIP: Duration = Duration::from_millis(60);
+/// The round trip from which a link counts as congested: a fifth of the time that a heartbeat may take.
+const CONGESTED_ROUND_TRIP: Duration = Duration::from_millis(200);
+/// If the link is still congested this long after the minimum began to shrink, the queue belongs to other programs.
+const SHRINKING_TIME_MAX: Duration = Duration::from_secs(5);
+/// The time for which the minimum then stays at its usual size, so that those programs do not get the whole link.
+const HOLD_TIME: Duration = Duration::from_secs(60);
 const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The window is adjusted when this many bytes have arrived and this time has passed. A shorter sample would measure how fast the
 /// socket's buffer is read.
@@ -45,7 +49,38 @@ pub(crate) struct ReceiveWindow {
     since: Instant,
     /// The recent peak of the throughput, in bytes per second. The mean would count the pauses between chunks.
     peak: f64,
-    bytes_min: usize,
+    minimum: Minimum,
+    is_limited: bool,
+}
+
+/// The minimum of a window.
+#[derive(Debug)]
+struct Minimum {
+    bytes: usize,
+    congested_since: Option<Instant>,
+    held_until: Option<Instant>,
+}
+
+impl Minimum {
+    const USUAL: Minimum = Minimum {
+        bytes: WINDOW_BYTES_MIN,
+        congested_since: None,
+        held_until: None,
+    };
+
+    fn adjust(&mut self, round_trip: Duration, now: Instant) {
+        if round_trip < CONGESTED_ROUND_TRIP || self.held_until.is_some_and(|end| now < end) {
+            self.congested_since = None;
+            self.bytes = (self.bytes + self.bytes / 4).min(WINDOW_BYTES_MIN);
+        } else if now - *self.congested_since.get_or_insert(now) < SHRINKING_TIME_MAX {
+            self.bytes = (self.bytes / 2).max(CONGESTED_WINDOW_BYTES_MIN);
+        } else {
+            *self = Minimum {
+                held_until: Some(now + HOLD_TIME),
+                ..Minimum::USUAL
+            };
+        }
+    }
 }
 
 impl ReceiveWindow {
@@ -59,7 +94,8 @@ impl ReceiveWindow {
             bytes: 0,
             since: Instant::now(),
             peak: 0.0,
-            bytes_min: WINDOW_BYTES_MIN,
+            minimum: Minimum::USUAL,
+            is_limited: false,
         })?;
         // The handshake has measured the path, and this connection may never carry enough to be adjusted.
         window.round_trips();
@@ -83,9 +119,11 @@ impl ReceiveWindow {
         let Some((shortest, present)) = self.round_trips() else {
             return;
         };
-        self.bytes_min = next_minimum(self.bytes_min, present);
-        if let Some(window) = window_for(self.peak, shortest, self.bytes_min) {
-            self.set(window);
+        self.minimum.adjust(present, self.since);
+        let window = window_for(self.peak, shortest, self.minimum.bytes);
+        // A path that has become long gets its limit lifted.
+        if std::mem::replace(&mut self.is_limited, window.is_some()) || self.is_limited {
+            self.set(window.unwrap_or(WINDOW_BYTES_MAX));
         }
     }
 
@@ -129,13 +167,6 @@ impl ReceiveWindow {
     }
 }
 
-fn next_minimum(bytes_min: usize, round_trip: Duration) -> usize {
-    match round_trip >= CONGESTED_ROUND_TRIP {
-        true => (bytes_min / 2).max(CONGESTED_WINDOW_BYTES_MIN),
-        false => (bytes_min + bytes_min / 4).min(WINDOW_BYTES_MIN),
-    }
-}
-
 fn window_for(bytes_per_s: f64, round_trip: Duration, bytes_min: usize) -> Option<usize> {
     if round_trip > WIRED_ROUND_TRIP_MAX {
         return None;
@@ -162,13 +193,19 @@ mod tests {
     }
 
     #[test]
-    fn the_minimum_keeps_the_queue_of_a_slow_link_short_and_returns_on_a_fast_one() {
-        let settled = |bytes_per_s: f64, from: usize| {
-            let round_trip = |window: usize| Duration::from_secs_f64(window as f64 / bytes_per_s);
-            (0..20).fold(from, |window, _| next_minimum(window, round_trip(window)))
+    fn the_minimum_shortens_our_own_queue_and_does_not_yield_to_that_of_others() {
+        let (mut minimum, mut now) = (Minimum::USUAL, Instant::now());
+        let mut mean_bytes = |round_trip_s: fn(f64) -> f64| {
+            let step = |_| {
+                now += ADJUST_SLOW_AFTER;
+                minimum.adjust(Duration::from_secs_f64(round_trip_s(minimum.bytes as f64)), now);
+                minimum.bytes
+            };
+            (0..1_000).map(step).sum::<usize>() / 1_000
         };
-        assert!(settled(250e3, WINDOW_BYTES_MIN) < 20 << 10);
-        assert_eq!(settled(50e3, WINDOW_BYTES_MIN), CONGESTED_WINDOW_BYTES_MIN);
-        assert_eq!(settled(12e6, CONGESTED_WINDOW_BYTES_MIN), WINDOW_BYTES_MIN);
+        // Four connections share 2 Mbit/s.
+        assert!(mean_bytes(|window| 4.0 * window / 250e3) < 16 << 10);
+        assert!(mean_bytes(|window| window / 12e6) > 63 << 10);
+        assert!(mean_bytes(|_| 0.3) > 56 << 10);
     }
 }
