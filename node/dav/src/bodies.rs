@@ -1,8 +1,8 @@
 //! The bodies of requests: PROPFIND, PROPPATCH and LOCK.
 
-use roxmltree::{Document, Node};
+use roxmltree::Node;
 
-use super::xml::{BadXml, XmlName, children, parse, push_copy, text};
+use super::xml::{BadXml, XmlName, children, document, parse, push_copy, text};
 
 /// The properties that a PROPFIND asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub fn wanted_properties(body: &[u8]) -> Result<WantedProperties, BadXml> {
     if text.trim().is_empty() {
         return Ok(WantedProperties::All(Vec::new()));
     }
-    let document = parse(text, "propfind")?;
+    let document = parse(&text, "propfind")?;
     let top = document.root_element();
     let names = |of: Node<'_, '_>| of.children().filter(Node::is_element).map(XmlName::of).collect();
     if let Some(these) = children(top, "prop").next() {
@@ -68,7 +68,8 @@ pub fn wanted_properties(body: &[u8]) -> Result<WantedProperties, BadXml> {
 
 /// Reads the body of a PROPPATCH: the changes in the order in which they count.
 pub fn property_changes(body: &[u8]) -> Result<Vec<PropertyChange>, BadXml> {
-    let document = parse(text(body)?, "propertyupdate")?;
+    let text = text(body)?;
+    let document = parse(&text, "propertyupdate")?;
     let mut changes = Vec::new();
     for action in document.root_element().children().filter(Node::is_element) {
         let kind = XmlName::of(action);
@@ -106,7 +107,7 @@ pub fn wanted_lock(body: &[u8]) -> Result<Option<WantedLock>, BadXml> {
     if text.trim().is_empty() {
         return Ok(None);
     }
-    let document = parse(text, "lockinfo")?;
+    let document = parse(&text, "lockinfo")?;
     let top = document.root_element();
     let scope = children(top, "lockscope")
         .next()
@@ -128,7 +129,7 @@ pub fn wanted_lock(body: &[u8]) -> Result<Option<WantedLock>, BadXml> {
 
 /// Returns what the element `owner` says, as text.
 pub fn owner_text(element: &str) -> String {
-    let Ok(document) = Document::parse(element) else {
+    let Ok(document) = document(element) else {
         return String::new();
     };
     let texts = document

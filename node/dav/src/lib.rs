@@ -6,4 +6,5 @@ pub mod answers;
 pub mod bodies;
 pub mod conditions;
 pub mod headers;
+mod limits;
 pub mod xml;

@@ -2,7 +2,11 @@
 //!
 //! Bodies are read by `roxmltree`, which knows namespaces and refuses document types, so no entity can grow.
 
+use std::borrow::Cow;
+
 use roxmltree::{Document, Node, NodeType};
+
+use crate::limits::{self, Rejected};
 
 /// The namespace of WebDAV itself.
 pub const DAV: &str = "DAV:";
@@ -44,9 +48,12 @@ impl XmlName {
 /// Why a body is no valid XML.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadXml {
-    /// It is not UTF-8.
-    #[error("the XML is not UTF-8")]
+    /// It is neither UTF-8 nor UTF-16.
+    #[error("the XML is neither UTF-8 nor UTF-16")]
     Encoding,
+    /// It has more than this number of these things.
+    #[error("the XML has more than {0} {1}")]
+    Exceeds(usize, &'static str),
     /// It breaks a rule of XML.
     #[error("the XML cannot be read: {0}")]
     Syntax(String),
@@ -59,14 +66,36 @@ pub enum BadXml {
 }
 
 /// Returns the text of a body, without a byte order mark.
-pub(crate) fn text(body: &[u8]) -> Result<&str, BadXml> {
-    let text = std::str::from_utf8(body).map_err(|_| BadXml::Encoding)?;
-    Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
+pub(crate) fn text(body: &[u8]) -> Result<Cow<'_, str>, BadXml> {
+    let (units, unit): (_, fn(_) -> _) = match body {
+        [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
+        [b'<', 0, ..] => (body, u16::from_le_bytes),
+        [0, b'<', ..] => (body, u16::from_be_bytes),
+        _ => {
+            let text = std::str::from_utf8(body).map_err(|_| BadXml::Encoding)?;
+            return Ok(text.strip_prefix('\u{feff}').unwrap_or(text).into());
+        }
+    };
+    let (units, []) = units.as_chunks() else {
+        return Err(BadXml::Encoding);
+    };
+    let characters = char::decode_utf16(units.iter().copied().map(unit));
+    characters.collect::<Result<_, _>>().map_err(|_| BadXml::Encoding)
+}
+
+/// Parses `text` if it is within the limits.
+pub(crate) fn document(text: &str) -> Result<Document<'_>, BadXml> {
+    limits::check(text).map_err(|rejected| match rejected {
+        Rejected::Syntax(error) => BadXml::Syntax(error.to_string()),
+        Rejected::Exceeds(maximum, what) => BadXml::Exceeds(maximum, what),
+    })?;
+    Document::parse(text).map_err(|error| BadXml::Syntax(error.to_string()))
 }
 
 /// Parses a body whose outermost element is `top`.
 pub(crate) fn parse<'a>(text: &'a str, top: &'static str) -> Result<Document<'a>, BadXml> {
-    let document = Document::parse(text).map_err(|error| BadXml::Syntax(error.to_string()))?;
+    let document = document(text)?;
     let declared = document.descendants().flat_map(|node| node.namespaces());
     for namespace in declared {
         if namespace.name().is_some() && namespace.uri().is_empty() {
@@ -204,7 +233,26 @@ mod tests {
         );
         let unbound = r#"<D:propfind xmlns:D="DAV:"><x:y xmlns:x=""/></D:propfind>"#;
         assert!(matches!(parse(unbound, "propfind"), Err(BadXml::Syntax(_))));
-        assert_eq!(text(b"\xff\xfe<\0").unwrap_err(), BadXml::Encoding);
-        assert_eq!(text("\u{feff}<x/>".as_bytes()), Ok("<x/>"));
+        let deep = format!("{}{}", "<a>".repeat(36_000), "</a>".repeat(36_000));
+        assert!(matches!(parse(&deep, "propfind"), Err(BadXml::Exceeds(..))));
+    }
+
+    #[test]
+    fn utf_8_and_utf_16_are_read_with_or_without_a_byte_order_mark() {
+        let plain = r#"<?xml version="1.0" encoding="UTF-16"?><x>é😀</x>"#;
+        for sent in [plain.to_string(), format!("\u{feff}{plain}")] {
+            let utf_16 = |unit: fn(u16) -> [u8; 2]| Vec::from_iter(sent.encode_utf16().flat_map(unit));
+            for body in [
+                sent.clone().into_bytes(),
+                utf_16(u16::to_le_bytes),
+                utf_16(u16::to_be_bytes),
+            ] {
+                assert_eq!(text(&body).unwrap(), plain);
+            }
+        }
+        document(plain).unwrap();
+        for broken in [&b"\xff\xfe<"[..], b"\xff\xfe\0\xd8", b"<\xe9>"] {
+            assert_eq!(text(broken), Err(BadXml::Encoding));
+        }
     }
 }
