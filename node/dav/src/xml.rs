@@ -158,6 +158,26 @@ pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
     }
 }
 
+/// Returns the element of the property `name` for its `stored` value, which a program on a mount may have set to anything. A value that is
+/// not that element becomes its text. `None` if XML cannot have the name.
+pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
+    let copy = |text: &str| {
+        let parsed = document(text)
+            .ok()
+            .filter(|parsed| XmlName::of(parsed.root_element()) == *name)?;
+        let mut out = String::new();
+        push_copy(&mut out, parsed.root_element());
+        Some(out)
+    };
+    copy(stored).or_else(|| {
+        let mut element = format!("<{} xmlns=\"", name.local);
+        push_text(&mut element, &name.namespace);
+        element.push_str("\">");
+        push_text(&mut element, stored);
+        copy(&format!("{element}</{}>", name.local))
+    })
+}
+
 /// Adds a copy of an element that means the same wherever it stands: each element names its own namespace.
 pub(crate) fn push_copy(out: &mut String, node: Node<'_, '_>) {
     match node.node_type() {
@@ -209,6 +229,27 @@ mod tests {
         let expected = r#"<x xmlns="one" xml:lang="en" xmlns:a1="two" a1:c="&lt;&quot;"><y xmlns="two"/>1 &amp; 2<z xmlns=""/></x>"#;
         assert_eq!(copied, expected);
         Document::parse(&copied).unwrap();
+    }
+
+    #[test]
+    fn a_stored_value_is_one_element_of_its_own_name_whatever_it_is() {
+        let stored = |local: &str, value: &str| stored_element(&XmlName::new("urn:x", local), value);
+        let own = r#"<a xmlns="urn:x">1<b xmlns=""/></a>"#;
+        assert_eq!(stored("a", own).unwrap(), own);
+        assert_eq!(
+            stored("a", &format!(r#"<?xml version="1.0"?>{own}"#)).unwrap(),
+            own
+        );
+        for value in ["Smith & Sons", "</D:prop><D:prop>", r#"<href xmlns="DAV:"/>"#] {
+            let element = stored("a", value).unwrap();
+            assert_eq!(
+                Document::parse(&element).unwrap().root_element().text(),
+                Some(value)
+            );
+        }
+        for local in ["", "a b", "a/><b", "D:href", "a c='d'"] {
+            assert_eq!(stored(local, "text"), None, "{local}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorumfs_fs::Room;
 use quorumfs_node_dav::answers::{BEGIN, END, Properties};
 use quorumfs_node_dav::bodies::{PropertyChange, WantedProperties, property_changes};
-use quorumfs_node_dav::xml::{DAV, XmlName, push_text};
+use quorumfs_node_dav::xml::{DAV, XmlName, push_text, stored_element};
 use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp, XattrName};
@@ -199,7 +199,7 @@ async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(X
     };
     let property = |(name, value): (XattrName, Bytes)| {
         let name = property_name(&name)?;
-        let element = String::from_utf8(value.to_vec()).ok()?;
+        let element = stored_element(&name, std::str::from_utf8(&value).ok()?)?;
         Some((name, element))
     };
     Ok(all.into_iter().filter_map(property).collect())
