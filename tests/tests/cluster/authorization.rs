@@ -138,6 +138,7 @@ fn each_token_and_certificate_permits_what_it_should() {
 
     // A browser keeps a token in a cookie that scripts cannot read.
     let stranger = own.clone().without_token();
+    stranger.get("/files?glob=%7B").expect(&[401]);
     stranger
         .ask("POST", "/login", r#"{"token": "qfs_wrong"}"#)
         .expect(&[401]);

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
-use globset::{GlobBuilder, GlobMatcher};
+use globset::{GlobBuilder, GlobMatcher, GlobSetBuilder};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use quorumfs_proto::FileKind;
 
@@ -16,6 +16,7 @@ use crate::files::walk::Depth;
 
 const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 10_000;
+const PATTERN_BYTES_MAX: usize = 1_024;
 
 /// A pattern for names or paths. It is matched in a time that does not depend on its wildcards, because anybody may send one.
 #[derive(Clone, Debug)]
@@ -32,6 +33,8 @@ impl Pattern {
             .backslash_escape(true)
             .case_insensitive(ignores_case)
             .build()?;
+        // A matcher panics if its regular expression is too complex; a set reports that.
+        GlobSetBuilder::new().add(glob.clone()).build()?;
         Ok(Pattern {
             text: text.to_string(),
             matcher: glob.compile_matcher(),
@@ -135,6 +138,9 @@ impl ListParameters {
             given.push(name);
         }
         if let Some(text) = glob {
+            if text.len() > PATTERN_BYTES_MAX {
+                return Err(invalid(format!("glob has more than {PATTERN_BYTES_MAX} bytes")));
+            }
             let pattern = Pattern::new(&text, parameters.ignores_case);
             let wrong = |error| invalid(format!("glob '{text}' is not a pattern: {error}"));
             parameters.glob = Some(pattern.map_err(wrong)?);

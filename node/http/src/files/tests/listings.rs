@@ -107,3 +107,12 @@ async fn a_page_begins_after_the_path_that_the_last_one_gave() {
     }
     assert_eq!(rest.get("/files?prefix=nothing").await.json(), json!([]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pattern_that_is_too_long_or_too_deeply_nested_is_rejected() {
+    let rest = Rest::start().await;
+    for levels in [250, 5_000] {
+        let pattern = format!("{}{}", "%7Ba,".repeat(levels), "%7D".repeat(levels));
+        assert_eq!(rest.get(&format!("/files?glob={pattern}")).await.status, 400);
+    }
+}

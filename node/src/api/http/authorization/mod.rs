@@ -31,7 +31,7 @@ use quorumfs_proto::{Name, Timestamp};
 use tracing::{error, warn};
 
 use self::own_token::OwnToken;
-use self::requirement::{Requirement, requirement_of};
+use self::requirement::{Requirement, endpoint_of, is_free, requirement_of};
 use self::token_text::TokenText;
 use quorumfs_node_http::files::Unprivileged;
 use quorumfs_node_http::files::dav::{PermittedDirectory, is_same_name};
@@ -173,12 +173,14 @@ async fn check(
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let requirement = requirement_of(request.method(), request.uri(), request.headers())?;
-    if requirement == Requirement::Nothing || authority.is_open() {
+    if is_free(endpoint_of(request.uri())) || authority.is_open() {
         return Ok(next.run(request).await);
     }
-    let by_certificate = request.extensions().get::<Role>().copied().map(permission_of);
-    if by_certificate.is_some_and(|permission| permission.covers(&requirement)) {
+    // Paths and queries are parsed only for a client that has shown who it is.
+    let required = |request: &Request| requirement_of(request.method(), request.uri(), request.headers());
+    if let Some(role) = request.extensions().get::<Role>().copied()
+        && permission_of(role).covers(&required(&request)?)
+    {
         return Ok(next.run(request).await);
     }
     let Some(token) = shown_token(request.headers())? else {
@@ -196,6 +198,7 @@ async fn check(
         .hint(WAY_TO_A_TOKEN));
     };
     let permission = authority.permission(&token)?;
+    let requirement = required(&request)?;
     if !permission.covers(&requirement) {
         return Err(not_permitted(&permission, &requirement));
     }

@@ -39,6 +39,12 @@ pub(in crate::api) fn is_free(endpoint: &str) -> bool {
     )
 }
 
+/// Returns the first segment of the path.
+pub(super) fn endpoint_of(uri: &Uri) -> &str {
+    let path = uri.path().trim_start_matches('/');
+    path.split('/').next().unwrap_or_default()
+}
+
 /// Returns what `method` on `uri` requires. `headers` name the destination of a copy by WebDAV.
 ///
 /// # Errors
@@ -49,10 +55,8 @@ pub(super) fn requirement_of(
     headers: &HeaderMap,
 ) -> Result<Requirement, ApiError> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
-    let path = uri.path().trim_start_matches('/');
-    let endpoint = path.split('/').next().unwrap_or_default();
     let scope = |to_change| if is_read { TokenScope::Read } else { to_change };
-    Ok(match endpoint {
+    Ok(match endpoint_of(uri) {
         free if is_free(free) => Requirement::Nothing,
         "upload" | "download" | "restore" => Requirement::Files(scope(TokenScope::Write), names_of(uri)?),
         "dav" => match method.as_str() {
