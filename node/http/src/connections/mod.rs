@@ -5,12 +5,14 @@
 //! - A connection without a request in progress is closed after [`ClientTimeouts::close_after`], even if part of a
 //!   request head has arrived; so is one whose client reads nothing of a response for this time. While the node
 //!   processes a request, the connection stays open.
+//! - A request fails if nothing of its body arrives for this time ([`request_body`]).
 //! - On HTTP/2 the same applies to each response separately ([`progress`]).
 //!
 //! Does not know what is served.
 
 mod activity;
 mod progress;
+mod request_body;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -18,6 +20,7 @@ mod tls;
 
 pub use activity::{Activity, ClientAddress};
 pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
+pub use request_body::BodyTimeout;
 pub use tls::{Introduce, Tls};
 
 use std::convert::Infallible;
@@ -194,7 +197,8 @@ async fn serve_stream(
     let service = {
         let activity = Arc::clone(activity);
         service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-            let mut request = request.map(Body::new);
+            let mut request =
+                request.map(|body| request_body::with_timeout(Body::new(body), timeouts.close_after));
             request.extensions_mut().extend(introduced.clone());
             answer(request, router.clone(), Arc::clone(&activity), timeouts)
         })

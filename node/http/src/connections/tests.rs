@@ -67,6 +67,10 @@ async fn serve_with(limits: Limits) -> TestServer {
     let router = Router::new()
         .route(SMALL, get(|| async { "hello" }))
         .route(
+            "/json",
+            post(|body| async { crate::files::json_body::json_body::<u8>(body, "1").map(drop) }),
+        )
+        .route(
             SLOW,
             post(|| async {
                 tokio::time::sleep(TIMEOUTS.close_after * 3).await;
@@ -145,6 +149,18 @@ async fn a_client_that_sends_nothing_or_half_a_head_is_closed() {
         .await;
     assert!(answer.ends_with("hello"), "{answer}");
     assert!(took >= TIMEOUTS.close_after / 2, "{took:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_body_that_stops_arriving_ends_its_request_and_its_connection() {
+    let server = serve_with(limits(100)).await;
+    let asked = "POST /json HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n1";
+    let (answer, took) = server.all_that_comes(asked).await;
+    assert!(
+        answer.starts_with("HTTP/1.1 408") && answer.contains("body_timeout"),
+        "{answer}"
+    );
+    assert!(took < LIMIT, "{took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

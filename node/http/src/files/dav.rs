@@ -43,7 +43,7 @@ use super::locate;
 use super::path::FilePath;
 use super::store::Parents;
 use super::upload;
-use crate::connections::ClientProgress;
+use crate::connections::{BodyTimeout, ClientProgress};
 
 /// Most bytes of a request with XML.
 const XML_BYTES_MAX: usize = 256 << 10;
@@ -214,6 +214,9 @@ fn bad_xml(error: &quorumfs_node_dav::xml::BadXml) -> ApiError {
 async fn body_of(request: Request) -> Result<Bytes, ApiError> {
     let body = Limited::new(request.into_body(), XML_BYTES_MAX).collect().await;
     let body = body.map_err(|error| {
+        if BodyTimeout::is_cause_of(&*error) {
+            return ApiError::body_timeout();
+        }
         let message = format!("the body ended early, or is longer than {XML_BYTES_MAX} bytes: {error}");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
     });

@@ -11,6 +11,8 @@ use quorumfs_proto::FsError;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::connections::BodyTimeout;
+
 /// Value of `Retry-After` of a 503, in seconds: an election and its calls are complete by then.
 const RETRY_AFTER_S: u64 = 2;
 
@@ -28,6 +30,16 @@ pub struct ApiError {
 }
 
 impl ApiError {
+    /// Creates the 408 of a body that the client has stopped sending.
+    pub fn body_timeout() -> ApiError {
+        ApiError::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "body_timeout",
+            BodyTimeout.to_string(),
+        )
+        .hint("nothing was stored")
+    }
+
     /// Creates an error with this message for people.
     pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> ApiError {
         ApiError {

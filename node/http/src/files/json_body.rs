@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
+use crate::connections::BodyTimeout;
 
 /// Decodes a JSON body, whatever its `Content-Type`, because curl labels every body a form.
 pub fn json_body<T: DeserializeOwned>(
@@ -12,6 +13,9 @@ pub fn json_body<T: DeserializeOwned>(
     example: &str,
 ) -> Result<T, ApiError> {
     let body = body.map_err(|rejected| {
+        if BodyTimeout::is_cause_of(&rejected) {
+            return ApiError::body_timeout();
+        }
         ApiError::new(rejected.status(), "body_refused", rejected.body_text()).hint(format!("send {example}"))
     })?;
     serde_json::from_slice(&body).map_err(|error| {

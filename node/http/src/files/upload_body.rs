@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream};
-use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 
 use super::error::ApiError;
-use crate::connections::ClientProgress;
+use crate::connections::{BodyTimeout, ClientProgress};
 
 /// The received and the remaining bytes of an upload.
 pub(super) struct UploadBody {
@@ -72,6 +71,9 @@ impl UploadBody {
         while self.buffered.is_empty() && !self.is_ended {
             match self.progress.wait_for_client(self.stream.next()).await {
                 Some(Some(Ok(bytes))) => self.receive(bytes)?,
+                Some(Some(Err(error))) if BodyTimeout::is_cause_of(&error) => {
+                    return Err(ApiError::body_timeout());
+                }
                 Some(Some(Err(error))) => {
                     return Err(ApiError::bad_request(
                         "incomplete_body",
@@ -80,14 +82,7 @@ impl UploadBody {
                     .hint("nothing was stored"));
                 }
                 Some(None) => self.finish()?,
-                None => {
-                    return Err(ApiError::new(
-                        StatusCode::REQUEST_TIMEOUT,
-                        "body_timeout",
-                        "no byte of the body arrived in time",
-                    )
-                    .hint("nothing was stored"));
-                }
+                None => return Err(ApiError::body_timeout()),
             }
         }
         Ok(!self.buffered.is_empty())
@@ -188,6 +183,6 @@ mod tests {
         let silent = Body::from_stream(stream::pending::<Result<Bytes, std::io::Error>>());
         let mut body = UploadBody::new(silent, None, short);
         let error = body.next_chunk().await.unwrap_err();
-        assert_eq!(error.status, StatusCode::REQUEST_TIMEOUT);
+        assert_eq!(error.status, axum::http::StatusCode::REQUEST_TIMEOUT);
     }
 }
