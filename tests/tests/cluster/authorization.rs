@@ -160,3 +160,29 @@ fn each_token_and_certificate_permits_what_it_should() {
     let plain = Http::new(own.address()).get("/status").expect(&[400]);
     assert!(plain.text().contains("begin with https://"));
 }
+
+#[test]
+fn a_token_for_a_directory_cannot_remove_it_or_release_a_lock_above_it() {
+    let sandbox = Sandbox::light("token-directory");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let http = cluster.http(1);
+    http.ask("PUT", "/upload/home/anna/letter", "text").expect(&[201]);
+    let wanted = r#"{"name": "anna", "scope": "write", "directory": "home/anna"}"#;
+    let made: serde_json::Value = http.post("/tokens", wanted).expect(&[201]).json();
+    let bearer = format!("Bearer {}", made["token"].as_str().expect("a token"));
+    let ask = |method: &str, path: &str, header: (&str, &str)| {
+        let headers = [("Authorization", bearer.as_str()), header];
+        http.clone().without_token().ask_with(method, path, &headers, "")
+    };
+    ask("DELETE", "/dav/home/anna/", ("Accept", "*/*")).expect(&[403]);
+    ask("DELETE", "/upload/home/anna/letter", ("Accept", "*/*")).expect(&[204]);
+    ask("DELETE", "/upload/home/anna", ("Accept", "*/*")).expect(&[403]);
+
+    let lock = r#"<lockinfo xmlns="DAV:"><lockscope><exclusive/></lockscope><locktype><write/></locktype></lockinfo>"#;
+    let locked = http.ask("LOCK", "/dav/home/", lock).expect(&[200]);
+    let token = locked.header("lock-token").expect("a lock token");
+    ask("UNLOCK", "/dav/home/anna/", ("Lock-Token", token)).expect(&[403]);
+    ask("LOCK", "/dav/home/anna/", ("If", &format!("({token})"))).expect(&[403]);
+    http.ask_with("UNLOCK", "/dav/home/", &[("Lock-Token", token)], "")
+        .expect(&[204]);
+}

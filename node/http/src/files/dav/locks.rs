@@ -301,6 +301,11 @@ impl Call {
     }
 
     async fn change_lock(&self, path: Vec<Name>, action: PathLockAction) -> Result<(), ApiError> {
+        // A lock on a directory further up covers the permitted one, and its token is shown there.
+        if path.len() < self.permitted.len() {
+            let message = "the lock is on a directory above the one that the token is for";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "not_permitted", message));
+        }
         let operations = vec![Operation::LockPath { path, action }];
         match verdict(self.access.together(operations).await)? {
             Ok(_) => Ok(()),

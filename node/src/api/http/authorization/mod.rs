@@ -233,7 +233,7 @@ fn not_permitted(permission: &Permission, requirement: &Requirement) -> ApiError
         false => {
             let directory = display(&joined(&permission.directory));
             error.hint(format!(
-                "the token is for /{directory}/ only: paths and listings must begin with it"
+                "the token is for /{directory}/ only: paths and listings must begin with it, and the directory itself cannot be removed"
             ))
         }
     }

@@ -58,11 +58,13 @@ pub(super) fn requirement_of(
     let scope = |to_change| if is_read { TokenScope::Read } else { to_change };
     Ok(match endpoint_of(uri) {
         free if is_free(free) => Requirement::Nothing,
+        "upload" if method == Method::DELETE => Requirement::Files(TokenScope::Write, parent_of(uri)?),
         "upload" | "download" | "restore" => Requirement::Files(scope(TokenScope::Write), names_of(uri)?),
         "dav" => match method.as_str() {
             "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => {
                 Requirement::FilesInAnyForm(TokenScope::Read, names_of(uri)?)
             }
+            "DELETE" => Requirement::FilesInAnyForm(TokenScope::Write, parent_of(uri)?),
             "COPY" | "MOVE" => {
                 let to = destination(headers)?.unwrap_or_default();
                 Requirement::FilesInAnyForm(TokenScope::Write, common(&names_of(uri)?, &to))
@@ -78,6 +80,13 @@ pub(super) fn requirement_of(
         "tokens" => Requirement::Cluster(TokenScope::Admin),
         _ => Requirement::Cluster(scope(TokenScope::Admin)),
     })
+}
+
+/// Returns the directory that a removal changes. A token that could remove its own directory would shed its quota and its owner.
+fn parent_of(uri: &Uri) -> Result<Vec<Name>, ApiError> {
+    let mut names = names_of(uri)?;
+    names.pop();
+    Ok(names)
 }
 
 /// Returns the directory that has both paths below it.
@@ -111,7 +120,7 @@ mod tests {
             Requirement::Files(Read, names(&["a b", "c"]))
         );
         assert_eq!(
-            of(Method::DELETE, "/upload/a"),
+            of(Method::DELETE, "/upload/a/b"),
             Requirement::Files(Write, names(&["a"]))
         );
         assert_eq!(of(Method::PUT, "/quota"), Requirement::Files(Admin, Vec::new()));
