@@ -59,6 +59,9 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 .send_json(&Method::POST, "/tokens", Some(&wanted))?
                 .json()
                 .context("the new token")?;
+            if let Some(warning) = made["warning"].as_str() {
+                eprintln!("quorumfs: {warning}");
+            }
             match json {
                 true => say!("{made}"),
                 false => say!("{}", serde_json::from_value::<NewToken>(made)?.token),

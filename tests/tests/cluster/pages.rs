@@ -173,7 +173,8 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
     let (mount, http) = (cluster.mount(), cluster.http(1));
     let wanted = r#"{"name": "anna", "scope": "write", "directory": "home/anna b"}"#;
-    http.post("/tokens", wanted).expect(&[404]);
+    let early = http.post("/tokens", wanted).expect(&[201]).text();
+    assert!(early.contains("/home/anna b does not exist yet"), "{early}");
     let home = mount.path("home/anna b");
     fs::create_dir_all(home.join("old")).expect("mkdir");
     let token: serde_json::Value = http.post("/tokens", wanted).expect(&[201]).json();

@@ -149,7 +149,7 @@ pub(super) async fn store(
     Ok((stored, false))
 }
 
-fn created(path: &FilePath, stored: &Stored) -> Response {
+pub(super) fn created(path: &FilePath, stored: &Stored) -> Response {
     let bytes = path.to_bytes();
     let tag = conditional::etag(&stored.attributes);
     let body = StoredFile {

@@ -288,3 +288,15 @@ async fn a_listing_is_as_deep_as_asked_and_fails_as_a_whole() {
     let page = rest.dav("GET", "a/", &[], "").await;
     assert!(String::from_utf8_lossy(&page.body).contains("<a href=\"/dav/a/b/\">b/</a>"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_file_is_described_as_after_an_upload() {
+    let rest = Rest::start().await;
+    let reply = rest.dav("PUT", "new", &[], "1").await;
+    assert_eq!((reply.status, reply.header("location")), (201, "/download/new"));
+    assert_eq!(
+        (&reply.json()["path"], &reply.json()["size"]),
+        (&json!("new"), &json!(1))
+    );
+    assert_eq!(rest.dav("PUT", "new", &[], "2").await.status, 204);
+}

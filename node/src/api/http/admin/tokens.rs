@@ -91,6 +91,9 @@ pub(super) struct TokenView {
 pub(super) struct NewToken {
     /// The token. It is shown only now.
     token: String,
+    /// Present if the directory does not exist yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
     /// What is kept of it.
     #[serde(flatten)]
     view: TokenView,
@@ -146,7 +149,6 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
     responses(
         (status = 201, description = "The token is valid on every node", body = NewToken),
         (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 404, description = "The directory does not exist", body = ErrorBody),
         (status = 409, description = "There are too many tokens", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
@@ -180,14 +182,18 @@ pub(super) async fn create(
             .days
             .map(|days| now.plus(Duration::from_secs(u64::from(days) * 86_400))),
     };
+    let mut warning = None;
     if !token.directory.is_empty() {
-        let found = existing_directory(parts(&node)?, &token.directory).await;
-        found.map_err(|refused| match refused.status {
-            StatusCode::NOT_FOUND => refused.hint(
-                "make the directory first; its path begins at the root of the filesystem, not of a machine",
-            ),
-            _ => refused,
-        })?;
+        match existing_directory(parts(&node)?, &token.directory).await {
+            Ok(_) => {}
+            Err(missing) if missing.status == StatusCode::NOT_FOUND => {
+                warning = Some(format!(
+                    "the directory /{} does not exist yet; its path begins at the root of the filesystem, not of a machine",
+                    display(&joined(&token.directory))
+                ));
+            }
+            Err(other) => return Err(other),
+        }
     }
     set(&node, text.id, Some(&token)).await?;
     let view = TokenView::new(text.id, &token);
@@ -195,6 +201,7 @@ pub(super) async fn create(
         StatusCode::CREATED,
         Json(NewToken {
             token: text.to_string(),
+            warning,
             view,
         }),
     ))
