@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{
-    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderValue,
-    LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
+    HeaderValue, LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
@@ -183,6 +183,8 @@ fn may_have_scripts(media_type: &mime_guess::Mime) -> bool {
 }
 
 fn validators(headers: &mut HeaderMap, attributes: &Attributes) {
+    // Otherwise a browser shows an old file for days without asking, also after it was replaced or the user has logged out.
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
     headers.insert(ETAG, ascii(conditional::etag(attributes)));
     if let Some(date) = times::http_date(attributes.mtime) {
         headers.insert(LAST_MODIFIED, ascii(date));

@@ -195,3 +195,12 @@ async fn a_client_that_disconnects_leaves_no_open_file() {
         })
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_must_ask_before_it_shows_a_file_again() {
+    let rest = Rest::start().await;
+    rest.put("a", "1").await;
+    for uri in ["/download/a", "/dav/a"] {
+        assert_eq!(rest.get(uri).await.header("cache-control"), "private, no-cache");
+    }
+}
