@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::output::say;
+use crate::output::{complain, say};
 use anyhow::Context as _;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _};
@@ -33,7 +33,7 @@ struct Scratch(PathBuf);
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            eprintln!("quorumfs: cannot remove {}: {error}", self.0.display());
+            complain!("cannot remove {}: {error}", self.0.display());
         }
     }
 }

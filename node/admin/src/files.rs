@@ -12,6 +12,7 @@ use reqwest::Method;
 use reqwest::blocking::{Body, Response};
 
 use crate::node::{Node, encoded, is_refusal};
+use crate::output::complain;
 use crate::progress;
 
 /// Uploads at once: each small file waits for a commit, and several share one.
@@ -132,7 +133,7 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
                     files.push(pair);
                 }
                 _ => {
-                    bar.suspend(|| eprintln!("quorumfs: {} is left out", pair.0.display()));
+                    bar.suspend(|| complain!("{} is left out", pair.0.display()));
                     left_out += 1;
                 }
             }
@@ -196,7 +197,7 @@ pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<
         };
         if let Err(error) = done {
             if removed.is_err() {
-                eprintln!("quorumfs: {error:#}");
+                complain!("{error:#}");
             } else {
                 removed = Err(error);
             }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::arguments::Listing;
 use crate::node::{Node, encoded, is_refusal};
-use crate::output::{columns, printable};
+use crate::output::{columns, for_stdout, printable};
 use crate::status::size;
 
 /// The header with the beginning of the next page.
@@ -54,7 +54,7 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
     let all_below = format!("prefix={}", encoded(&wanted.prefix));
     if json {
         let all = entries(node, all_below).collect::<anyhow::Result<Vec<Value>>>()?;
-        return Ok(writeln!(output, "{}", Value::from(all))?);
+        return Ok(writeln!(output, "{}", for_stdout(&Value::from(all).to_string()))?);
     }
     if wanted.columns || (output.is_terminal() && !wanted.recursive) {
         let width = if wanted.long {
@@ -70,7 +70,7 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
     }
     for entry in entries(node, all_below) {
         let entry = Entry::deserialize(entry?)?;
-        writeln!(output, "{}", entry.line(&entry.path, wanted.long))?;
+        writeln!(output, "{}", for_stdout(&entry.line(&entry.path, wanted.long)))?;
     }
     Ok(())
 }
@@ -141,7 +141,7 @@ pub fn usage(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::R
     );
     let (report, mut output): (Value, _) = (asked?.json()?, io::stdout().lock());
     if json {
-        return Ok(writeln!(output, "{report}")?);
+        return Ok(writeln!(output, "{}", for_stdout(&report.to_string()))?);
     }
     writeln!(output, "{:>10} {:>10}  DIRECTORY", "SIZE", "FILES")?;
     let mut row =

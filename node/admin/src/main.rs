@@ -3,7 +3,7 @@
 //! `arguments` has the command line, `node` the calls, the other files one subject each. This program must not know how a
 //! node works: it knows what `GET /openapi.json` says.
 
-#![deny(clippy::print_stdout, reason = "it panics at a closed pipe: see `output`")]
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "see `output`")]
 
 mod arguments;
 mod audit;
@@ -38,6 +38,7 @@ use clap::{CommandFactory as _, Parser as _};
 
 use arguments::{Arguments, Command, DebugAction};
 use node::Node;
+use output::complain;
 
 /// Exit code if the cluster works but something needs attention.
 const ATTENTION: u8 = 1;
@@ -50,7 +51,7 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("quorumfs: {error:#}");
+            complain!("{error:#}");
             ExitCode::from(FAILED)
         }
     }

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::arguments::{Arguments, Identity};
+use crate::output::complain;
 use crate::settings::{DEFAULT_FILE, Settings};
 
 /// Time for a connection. Calls themselves may take long: a file is copied, or a node fetches what it will have to hold.
@@ -94,9 +95,7 @@ impl Node {
             Ok(None) if file == DEFAULT_FILE => Settings::default(),
             Ok(None) => bail!("--config: there is no {}", file.display()),
             Err(error) => {
-                eprintln!(
-                    "quorumfs: {error:#}; {DEFAULT_ADDRESS} is asked (run as root, or give --node and a token)"
-                );
+                complain!("{error:#}; {DEFAULT_ADDRESS} is asked (run as root, or give --node and a token)");
                 Settings::default()
             }
         };

@@ -1,6 +1,8 @@
-//! Standard output, whose reader may have gone: `println!` would panic then.
+//! Standard output and standard error. Their reader may have gone, which makes `println!` panic, or be a terminal, to which names chosen by
+//! users must not send commands.
 
-use std::io::{ErrorKind, Write as _};
+use std::borrow::Cow;
+use std::io::{ErrorKind, IsTerminal as _, Write as _};
 
 use crate::FAILED;
 
@@ -10,12 +12,40 @@ macro_rules! say {
 }
 pub(crate) use say;
 
+/// Prints a line to standard error, after the name of the program.
+macro_rules! complain {
+    ($($words:tt)*) => { $crate::output::print_error(&format!($($words)*)) };
+}
+pub(crate) use complain;
+
+pub fn print_error(text: &str) {
+    // There is no other place to report a failure.
+    let _ = writeln!(std::io::stderr(), "quorumfs: {}", printable_lines(text));
+}
+
+/// Returns `text` for standard output: unchanged for a program, and without control characters for a terminal.
+pub fn for_stdout(text: &str) -> Cow<'_, str> {
+    static IS_TERMINAL: std::sync::LazyLock<bool> =
+        std::sync::LazyLock::new(|| std::io::stdout().is_terminal());
+    match *IS_TERMINAL {
+        true => printable_lines(text).into(),
+        false => text.into(),
+    }
+}
+
+fn printable_lines(text: &str) -> String {
+    text.replace(
+        |character: char| character.is_control() && !matches!(character, '\n' | '\t'),
+        "?",
+    )
+}
+
 /// Prints `text`. If nobody reads any more, as after `| head -1`, the command goes on to its exit code.
 pub fn print(text: &str) {
-    if let Err(error) = std::io::stdout().write_all(text.as_bytes())
+    if let Err(error) = std::io::stdout().write_all(for_stdout(text).as_bytes())
         && error.kind() != ErrorKind::BrokenPipe
     {
-        eprintln!("quorumfs: cannot write the output: {error}");
+        complain!("cannot write the output: {error}");
         std::process::exit(FAILED.into());
     }
 }

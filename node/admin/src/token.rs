@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::TokenAction;
 use crate::node::{Node, encoded};
-use crate::output::say;
+use crate::output::{complain, say};
 
 #[derive(Deserialize)]
 struct Token {
@@ -60,7 +60,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 .json()
                 .context("the new token")?;
             if let Some(warning) = made["warning"].as_str() {
-                eprintln!("quorumfs: {warning}");
+                complain!("{warning}");
             }
             match json {
                 true => say!("{made}"),

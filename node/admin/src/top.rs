@@ -47,7 +47,7 @@ pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
         write!(
             output,
             "{TOP_LEFT}{}{CLEAR_REST}",
-            shown.replace('\n', CLEAR_LINE)
+            crate::output::for_stdout(&shown).replace('\n', CLEAR_LINE)
         )?;
         output.flush()?;
         std::thread::sleep(interval);

@@ -118,6 +118,14 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
         );
     }
     run(r#"echo q | timeout 60 script -qec "$q top" /dev/null"#);
+    let shown = run(
+        r#"name=$(printf 'x\033]0;title\007'); ln -s "$name" "$mnt/backup/$name"; $q token create "$name" --scope read >/dev/null
+        export q name; timeout 60 script -qc '$q ls -R; $q token list; $q get "backup/$name"' /dev/null </dev/null; $q ls | grep -qF "$name""#,
+    );
+    assert!(
+        shown.matches("x?]0;title?").count() >= 3 && !shown.contains("\x1b]"),
+        "{shown:?}"
+    );
     for (wrong, words) in [
         ("rm backup", "rm -r"),
         ("rm -r backup/tree/..", "has no `..`"),

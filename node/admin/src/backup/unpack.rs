@@ -16,6 +16,8 @@ use quorumfs_proto::limits::XATTR_LIST_BYTES_MAX;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use tar::{Entry, EntryType};
 
+use crate::output::complain;
+
 /// Zeros of this length, at a multiple of it, become a hole.
 const BLOCK_BYTES: usize = 64 << 10;
 /// What a directory permits while it is changed.
@@ -91,8 +93,8 @@ impl Tree {
                 .with_context(|| format!("writing {}", path.display()))?;
         }
         if self.left_out > 0 {
-            eprintln!(
-                "quorumfs: {} devices, extended attributes or paths of over 4,095 bytes are left out: this user or filesystem cannot have them",
+            complain!(
+                "{} devices, extended attributes or paths of over 4,095 bytes are left out: this user or filesystem cannot have them",
                 self.left_out
             );
         }
