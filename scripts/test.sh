@@ -95,7 +95,7 @@ install_tools() {
   fi
   local tool
   for tool in pjdfstest fsx; do
-    PATH=$PATH:/tmp/peers/cargo/bin command -v "$tool" >/dev/null && continue
+    command -v "$tool" >/dev/null && continue
     step "installing $tool"
     # No package has them. Not optimized: they wait for the filesystem, and take a fraction of the time to build.
     CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --root "$target/tools" "$tool"

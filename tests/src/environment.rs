@@ -135,10 +135,7 @@ pub fn wait_for(what: &str, limit: Duration, mut look: impl FnMut() -> bool) {
 /// there.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut folders = vec![
-        target_folder().join("tools/bin"),
-        PathBuf::from("/tmp/peers/cargo/bin"),
-    ];
+    let mut folders = vec![target_folder().join("tools/bin")];
     folders.extend(std::env::split_paths(&path));
     let found = folders
         .into_iter()

@@ -121,11 +121,16 @@ impl Node {
             let token = token.filter(|file| identity.tls_cert.is_none() && std::fs::File::open(file).is_ok());
             identity.token_file = identity.token_file.or(token);
         }
-        Node::new(&addresses, &identity)
+        // A proxy would see the token, and cannot reach this machine's own addresses.
+        let is_local = is_own || addresses.iter().any(|address| is_loopback(address));
+        Node::new(&addresses, &identity, is_local)
     }
 
-    fn new(addresses: &[String], identity: &Identity) -> anyhow::Result<Node> {
+    fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
         let mut client = Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(None);
+        if is_local {
+            client = client.no_proxy();
+        }
         if let Some(file) = &identity.tls_ca {
             let authority = Certificate::from_pem(&read(file)?);
             let authority = authority.with_context(|| format!("{} is not a certificate", file.display()))?;
@@ -305,6 +310,12 @@ fn innermost(error: &dyn std::error::Error) -> String {
         cause = inner;
     }
     cause.to_string()
+}
+
+fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified())
 }
 
 /// Returns a path of the filesystem as part of a URL; a leading slash is left out.

@@ -107,6 +107,11 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
         run("$q du backup | tr -s ' '"),
         " SIZE FILES DIRECTORY\n 1.5 MiB 4 tree/\n 3.0 MiB 5 in all\n"
     );
+    let proxy = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+    let through = format!("http://{}", proxy.local_addr().expect("an address"));
+    run(&format!(
+        "no_proxy= NO_PROXY= http_proxy={through} HTTP_PROXY={through} timeout 60 $q members"
+    ));
     // The reader is gone before anything is written.
     let closed =
         "import os, subprocess, sys; r, w = os.pipe(); os.close(r); subprocess.run(sys.argv[1:], stdout=w)";
