@@ -169,7 +169,7 @@ pub enum Command {
     },
     /// Bring a file or a directory back as it was. What it replaces is kept in a snapshot.
     Restore {
-        /// Path from the root of the filesystem; it need not exist any more.
+        /// Path from the root of the filesystem; it need not exist any more. The root itself is `/`, for which a terminal asks first.
         path: String,
         /// The name of a snapshot, or a local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A day alone means
         /// its beginning. By default the last version that differs from the present one.

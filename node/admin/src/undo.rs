@@ -1,6 +1,8 @@
 //! `quorumfs history` and `quorumfs restore`.
 
-use anyhow::Context as _;
+use std::io::IsTerminal as _;
+
+use anyhow::{Context as _, ensure};
 use jiff::Zoned;
 use reqwest::Method;
 use serde::Deserialize;
@@ -8,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::local_time::{parse, shown};
 use crate::node::{Node, Unanswered, encoded, is_refusal};
-use crate::output::{printable, say};
+use crate::output::{complain, printable, say};
 use crate::snapshot::Snapshot;
 use crate::status::size;
 
@@ -118,6 +120,21 @@ fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
     Some((names.join("/"), (snapshot, depth)))
 }
 
+/// On a terminal, asks whether the whole filesystem is really to go back to `version`.
+fn confirm_root(version: Option<&str>) -> anyhow::Result<()> {
+    // Without a version the node refuses.
+    let Some(version) = version.filter(|_| std::io::stdin().is_terminal()) else {
+        return Ok(());
+    };
+    complain!(
+        "this makes every file of every user as it was at '{version}', and removes all that was added since. Type yes to continue."
+    );
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    ensure!(answer.trim().eq_ignore_ascii_case("yes"), "nothing was restored");
+    Ok(())
+}
+
 /// Restores `path`, and says what was done.
 pub fn restore(
     node: &Node,
@@ -125,10 +142,18 @@ pub fn restore(
     (at, to): (Option<&str>, Option<&str>),
     json: bool,
 ) -> anyhow::Result<()> {
+    let is_absolute = path.starts_with('/');
     let (path, seen) = without_snapshot(path)
         .filter(|_| at.is_none())
         .map_or((path.to_string(), None), |(path, seen)| (path, Some(seen)));
     let (path, (named, depth)) = (path.as_str(), seen.unzip());
+    if to.is_none() && path.split('/').all(|name| matches!(name, "" | ".")) {
+        ensure!(
+            is_absolute,
+            "paths begin at the root of the filesystem, not at the current directory: name the directory, or `/` to restore everything"
+        );
+        confirm_root(at.or(named))?;
+    }
     let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let to = to.map(|to| format!("{to}{}", if to.ends_with('/') { name } else { "" }));
     let ask =

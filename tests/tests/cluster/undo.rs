@@ -62,6 +62,11 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
         said.split(' ').next_back().expect("the way to undo it")
     ));
     tree::assert_equal(&sandbox.path("changed"), &mount.path("tree"));
+    run(
+        r#"touch newer; for path in . ./ '' .snapshots/first; do (cd a; fails 'current directory' quorumfs restore "$path"); done
+        (cd a; fails 'current directory' quorumfs restore . --at first)
+        echo no | timeout 60 script -qc 'quorumfs restore / --at first' /dev/null | grep -q 'nothing was restored'; test -e newer"#,
+    );
     run("quorumfs rm -r tree; quorumfs restore / --at first");
     tree::assert_equal(&original, &mount.path("tree"));
     assert_eq!(stored(), stored_before, "content is shared");
