@@ -64,7 +64,7 @@ install_runner() {
 
 # What only some of the whole clusters need: programs that use a mount, clients, conformance suites.
 install_tools() {
-  install_missing tar:tar cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
+  install_missing tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
     /usr/libexec/gvfsd-dav:gvfs-backends \
     chromium:chromium chromedriver:chromium-driver

@@ -99,6 +99,25 @@ struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 
+/// The text form of acl(5), with commas and numeric ids.
+impl std::fmt::Display for Acl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let text = |entry: &Entry| {
+            let tag = match entry.tag {
+                Tag::Owner => "user:".to_string(),
+                Tag::User(id) => format!("user:{id}"),
+                Tag::OwningGroup => "group:".to_string(),
+                Tag::Group(id) => format!("group:{id}"),
+                Tag::Mask => "mask:".to_string(),
+                Tag::Other => "other:".to_string(),
+            };
+            let letter = |bit: u16, letter| if entry.permissions & bit != 0 { letter } else { '-' };
+            format!("{tag}:{}{}{}", letter(4, 'r'), letter(2, 'w'), letter(1, 'x'))
+        };
+        f.write_str(&Vec::from_iter(self.0.iter().map(text)).join(","))
+    }
+}
+
 impl Acl {
     /// Decodes the value of an extended attribute. `None` is a list without entries, which means no list.
     ///

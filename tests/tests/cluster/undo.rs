@@ -135,6 +135,25 @@ fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
 }
 
 #[test]
+fn both_kinds_of_tar_unpack_a_stream_with_long_links_and_access_control_lists() {
+    let sandbox = Sandbox::light("backup-tar");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run(
+        "long=$(seq -s- 50); mkdir $long; echo text >$long/one; ln $long/one $long/two; ln -s $long//one link
+        install -m 600 /dev/null private; setfacl -m u:1002:rw private; setfacl -dm g:7:rx $long
+        quorumfs snapshot create night; quorumfs snapshot send night >../night.tar",
+    );
+    let look = "stat -c '%N %F %a' *; stat -c '%n %h %s' */*; getfacl -n *";
+    for tar in ["tar", "bsdtar"] {
+        let unpack =
+            format!("mkdir ../{tar}; cd ../{tar}; {tar} --xattrs --acls -xpf ../night.tar 2>/dev/null");
+        assert_eq!(run(&format!("{unpack}; cd files; {look}")), run(look), "{tar}");
+    }
+}
+
+#[test]
 fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
     let sandbox = Sandbox::light("browser-undo");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();

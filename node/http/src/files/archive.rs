@@ -4,9 +4,7 @@
 //! that no client takes a part for the whole. Pipes, sockets and devices are left out.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -27,6 +25,7 @@ use super::limiter::RequestPermit;
 use super::list::{find_directory, no_directory};
 use super::locate::find_entry;
 use super::path::{FilePath, encode_path, query_value};
+use super::tar_head::push_head;
 use super::walk::{Depth, Step, Walk, WalkEntry};
 use super::{Service, names_of};
 use crate::connections::{ClientProgress, monitored_body};
@@ -165,17 +164,17 @@ fn member(
     try_stream! {
         let WalkEntry { path, attributes } = entry;
         match attributes.kind {
-            FileKind::Directory => yield header(&path, &attributes, None)?,
+            FileKind::Directory => yield header(&path, &attributes, None),
             FileKind::Symlink => {
                 let target = verdict(access.read_link(attributes.inode).await).map_err(io::Error::other)?;
                 if let Ok(target) = target {
-                    yield header(&path, &attributes, Some(target.as_bytes()))?;
+                    yield header(&path, &attributes, Some(target.as_bytes()));
                 }
             }
             FileKind::File => {
                 let opened = open(access, directory, &path, attributes.inode).await.map_err(io::Error::other)?;
                 if let Some((file, attributes)) = opened {
-                    yield header(&path, &attributes, None)?;
+                    yield header(&path, &attributes, None);
                     let (size, version) = (attributes.size, attributes.content_version);
                     let (access, permit) = (access.clone(), permit.clone());
                     let content = Content { access, file, version, range: 0..size, permit };
@@ -220,7 +219,7 @@ pub(super) fn padding(size: u64) -> Bytes {
 }
 
 /// Returns what precedes the content of an entry: its header, after those that carry a long path or target.
-fn header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> io::Result<Bytes> {
+fn header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> Bytes {
     let (kind, size) = match attributes.kind {
         FileKind::Directory => (EntryType::Directory, 0),
         FileKind::Symlink => (EntryType::Symlink, 0),
@@ -238,10 +237,7 @@ fn header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> io::Re
             .unwrap_or_default()
             .as_secs(),
     );
-    let (mut archive, path) = (tar::Builder::new(Vec::new()), OsStr::from_bytes(path));
-    match target {
-        Some(target) => archive.append_link(&mut header, path, OsStr::from_bytes(target))?,
-        None => archive.append_data(&mut header, path, io::empty())?,
-    }
-    Ok(std::mem::take(archive.get_mut()).into())
+    let mut out = Vec::new();
+    push_head(&mut out, header, path, target);
+    out.into()
 }

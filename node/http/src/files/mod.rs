@@ -57,6 +57,7 @@ mod quota;
 mod range;
 mod snapshots;
 mod store;
+mod tar_head;
 pub mod times;
 mod upload;
 mod upload_body;

@@ -5,9 +5,7 @@
 //! directory keeps its content. Sockets are left out. What cannot be completed aborts the connection.
 
 use std::collections::HashMap;
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 
 use async_stream::try_stream;
@@ -19,7 +17,7 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use quorumfs_proto::snapshot::Snapshot;
-use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
+use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Timestamp};
 use serde_json::json;
 use tar::{Builder, EntryType, Header};
 
@@ -34,6 +32,7 @@ use crate::files::download::open_inode;
 use crate::files::error::{ApiError, ErrorBody};
 use crate::files::limiter::RequestPermit;
 use crate::files::path::query_value;
+use crate::files::tar_head::push_head;
 
 /// Bytes after which a list of removed paths is sent.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
@@ -228,6 +227,17 @@ impl Sender {
         let mut records = vec![("mtime".to_string(), decimal(of.mtime))];
         if of.xattr_count > 0 {
             for (name, value) in self.access.xattrs(of.inode).await.map_err(io::Error::other)? {
+                if let Some(kind) = AclKind::of(&name)
+                    && let Ok(Some(acl)) = Acl::decode(&value)
+                {
+                    // Without this record, tar would give the owning group the permissions of the mask.
+                    let kind = if kind == AclKind::Access {
+                        "access"
+                    } else {
+                        "default"
+                    };
+                    records.push((format!("SCHILY.acl.{kind}"), acl.to_string()));
+                }
                 // In libarchive's form, which is text: readers take a line feed in GNU tar's for the end of the record.
                 let key = format!("LIBARCHIVE.xattr.{}", percent_encode(name.as_bytes(), IN_RECORD));
                 records.push((key, BASE64_STANDARD.encode(value)));
@@ -266,15 +276,9 @@ impl Sender {
                 .iter()
                 .map(|(key, value)| (key.as_str(), value.as_bytes())),
         )?;
-        // To the byte: `append_link` would tidy the target up.
-        if let Some(long) = target.filter(|target| header.set_link_name_literal(target).is_err()) {
-            let mut before = Header::new_gnu();
-            before.set_entry_type(EntryType::GNULongLink);
-            before.set_size(long.len() as u64);
-            archive.append_data(&mut before, "@LongLink", &long[..])?;
-        }
-        archive.append_data(&mut header, OsStr::from_bytes(path), io::empty())?;
-        Ok(std::mem::take(archive.get_mut()).into())
+        let mut out = std::mem::take(archive.get_mut());
+        push_head(&mut out, header, path, target.as_deref());
+        Ok(out.into())
     }
 }
 

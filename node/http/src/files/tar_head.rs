@@ -1,0 +1,59 @@
+//! Writes what precedes the content of a tar member, with its path and link target exactly as they are.
+//!
+//! The `tar` crate normalizes link targets, and fails on a long path that does not begin with UTF-8.
+
+use tar::{EntryType, Header};
+
+const BLOCK_BYTES: usize = 512;
+
+/// Appends `header` to `out`, after the GNU members that carry a long `path` or `target`.
+pub(super) fn push_head(out: &mut Vec<u8>, mut header: Header, path: &[u8], target: Option<&[u8]>) {
+    let fields = header.as_old_mut();
+    set_text(
+        out,
+        &mut fields.linkname,
+        EntryType::GNULongLink,
+        target.unwrap_or_default(),
+    );
+    set_text(out, &mut fields.name, EntryType::GNULongName, path);
+    header.set_cksum();
+    out.extend_from_slice(header.as_bytes());
+}
+
+fn set_text(out: &mut Vec<u8>, field: &mut [u8; 100], kind: EntryType, text: &[u8]) {
+    // Also the beginning of a long text: bsdtar takes a link with an empty field for a file.
+    let fitting = text.len().min(field.len());
+    field[..fitting].copy_from_slice(&text[..fitting]);
+    if text.len() > field.len() {
+        let mut long = Header::new_gnu();
+        long.set_entry_type(kind);
+        long.set_mode(0o644);
+        long.set_size(text.len() as u64 + 1);
+        push_head(out, long, b"././@LongLink", None);
+        out.extend_from_slice(text);
+        out.resize((out.len() + 1).next_multiple_of(BLOCK_BYTES), 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_and_targets_of_any_length_are_read_back_byte_for_byte() {
+        for length in [1, 99, 100, 101, 511, 512, 4_000] {
+            let path = vec![0xe9; length];
+            let target = Vec::from_iter(b"/./x//".iter().copied().cycle().take(length));
+            let (mut out, mut header) = (Vec::new(), Header::new_gnu());
+            header.set_entry_type(EntryType::Symlink);
+            header.set_size(0);
+            push_head(&mut out, header, &path, Some(&target));
+            let mut archive = tar::Archive::new(&out[..]);
+            let entry = archive.entries().unwrap().next().unwrap().unwrap();
+            assert_eq!(
+                (&*entry.path_bytes(), &*entry.link_name_bytes().unwrap()),
+                (&path[..], &target[..])
+            );
+        }
+    }
+}
