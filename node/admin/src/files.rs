@@ -1,5 +1,7 @@
 //! Files and directories: copy, remove.
 
+mod unpack;
+
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -30,7 +32,16 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
     };
     let to = match to {
         None => return print(response),
-        Some(folder) if folder.is_dir() => folder.join(path.rsplit('/').next().unwrap_or_default()),
+        Some(folder) if folder.is_dir() => {
+            let file = folder.join(path.rsplit('/').next().unwrap_or_default());
+            // An earlier copy of the directory may have left it, with a target that somebody else chose.
+            ensure!(
+                !file.is_symlink(),
+                "{} is a symbolic link; name its target, or remove it",
+                file.display()
+            );
+            file
+        }
         Some(file) => file.to_path_buf(),
     };
     let cannot_write = || format!("cannot write {}", to.display());
@@ -58,22 +69,7 @@ fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<(
         return print(response);
     };
     let bar = progress::of_bytes(None);
-    // The archive has one directory with everything in it. The crate lets nothing out of the folder that it unpacks into.
-    let mut archive = tar::Archive::new(bar.wrap_read(response));
-    let mut unpack = || -> io::Result<()> {
-        if to.exists() {
-            return archive.unpack(to);
-        }
-        let beside = tempfile::tempdir_in(std::path::absolute(to)?.parent().unwrap_or(to))?;
-        archive.unpack(&beside)?;
-        let top = beside
-            .path()
-            .read_dir()?
-            .next()
-            .ok_or(io::ErrorKind::UnexpectedEof)??;
-        std::fs::rename(top.path(), to)
-    };
-    let unpacked = unpack();
+    let unpacked = unpack::unpack(bar.wrap_read(response), to);
     bar.finish_and_clear();
     unpacked.with_context(|| format!("copying to {}", to.display()))
 }

@@ -162,3 +162,25 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
         "{said}"
     );
 }
+
+#[test]
+fn get_writes_through_no_link_and_copies_odd_directories_for_any_user() {
+    let sandbox = Sandbox::light("admin-get");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run("mkdir -p ../home/private project; echo mine >../home/private/notes
+        ln -s ../private project/docs; ln -s ../private/notes project/file; quorumfs get project ../home
+        rm project/*; mkdir project/docs; echo theirs | tee project/file >project/docs/notes
+        fails 'symbolic link' quorumfs get project/file ../home/project; fails 'symbolic link' quorumfs get project/docs ../home/project
+        quorumfs get project ../home; diff -r --no-dereference project ../home/project");
+    assert_eq!(run("cat ../home/private/notes"), "mine\n");
+
+    // Root without its capabilities is bound by permissions like any owner.
+    let modes = run(
+        r#"mkdir -p "fixed/below/$(printf '\351')$(seq -s- 50)"; ln -s x//./y/. fixed/link; touch fixed/below/file; chmod -R a=rx fixed
+        get() { setpriv --bounding-set=-all quorumfs get fixed "$1"; }
+        get ../copy; get ../home; get ../home; diff -r --no-dereference fixed ../copy; stat -c %a ../copy ../home/fixed/below"#,
+    );
+    assert_eq!(modes, "555\n555\n");
+}
