@@ -135,6 +135,26 @@ fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
 }
 
 #[test]
+fn a_backup_that_is_interrupted_anywhere_has_every_file_in_its_old_or_new_version() {
+    let sandbox = Sandbox::light("backup-interrupted");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run("mkdir moved other-kind; echo one >moved/one; echo two >other-kind/two; seq 2000 >changed; cp changed ../old
+        quorumfs snapshot create old; quorumfs snapshot send old --to ../first
+        mv moved a; mv other-kind b; echo file >other-kind; seq 3000 >changed
+        quorumfs snapshot create new; quorumfs snapshot send new --since old >../changes");
+    run(
+        r#"cd ..; for length in $(seq 1100 1500 $(($(stat -c %s changes) - 2000))); do
+            rm -rf backup; cp -a first backup; head -c $length changes >part; fails 'not whole' quorumfs snapshot receive backup <part
+            grep -rqx one backup; grep -rqx two backup; cmp -s old backup/files/changed || seq 3000 | cmp - backup/files/changed
+            quorumfs snapshot receive backup <changes; test "$(ls backup | xargs)" = 'files snapshot.json'
+        done"#,
+    );
+    tree::assert_equal(&mount.path(".snapshots/new"), &sandbox.path("backup/files"));
+}
+
+#[test]
 fn both_kinds_of_tar_unpack_a_stream_with_long_links_and_access_control_lists() {
     let sandbox = Sandbox::light("backup-tar");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

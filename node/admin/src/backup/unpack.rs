@@ -1,7 +1,10 @@
 //! Writes the members of a snapshot's stream into a folder. Taking one twice does no harm.
 //!
 //! The crate `tar` unpacks too, but not devices, nanoseconds, holes, or an entry in the place of one of another kind. Nothing
-//! outside `files` is touched, whatever paths and links the stream has.
+//! outside `files`, [`INCOMING`] and [`REPLACED`] is touched, whatever paths and links the stream has.
+//!
+//! Invariant: an interrupted backup has every file that it had before, in its old or its new version. An entry is complete before it
+//! replaces another, and nothing is removed before the end of the stream, because it may have been renamed.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -20,6 +23,10 @@ use crate::output::complain;
 
 /// Zeros of this length, at a multiple of it, become a hole.
 const BLOCK_BYTES: usize = 64 << 10;
+/// The entry that is being received.
+const INCOMING: &str = "incoming";
+/// The directory for what had to make way for an entry of another kind.
+const REPLACED: &str = "replaced";
 /// What a directory permits while it is changed.
 const OWNER_ALL: u32 = 0o700;
 
@@ -38,6 +45,8 @@ pub struct Tree {
     is_root: bool,
     /// They get their times and permissions when nothing is put into them any more.
     directories: Vec<(PathBuf, Metadata)>,
+    /// The paths of the stream that are removed at its end.
+    removed: Vec<Vec<u8>>,
     /// Devices, extended attributes and long paths that this user, or this filesystem, cannot have.
     left_out: u64,
 }
@@ -48,6 +57,7 @@ impl Tree {
             folder: folder.canonicalize()?,
             is_root: nix::unistd::geteuid().is_root(),
             directories: Vec::new(),
+            removed: Vec::new(),
             left_out: 0,
         })
     }
@@ -74,8 +84,7 @@ impl Tree {
             // The beginning of a path may be the path of something that stays.
             let path = line.strip_suffix(&[0]).context("the stream ends too early")?;
             if !self.is_too_long(path) {
-                let path = self.inside(path)?;
-                remove(&path).with_context(|| format!("removing {}", path.display()))?;
+                self.removed.push(path.to_vec());
             }
             line.clear();
         }
@@ -83,6 +92,13 @@ impl Tree {
     }
 
     pub fn finish(mut self) -> anyhow::Result<()> {
+        // A power failure must not keep the removal of an old name and lose the content under the new one.
+        rustix::fs::syncfs(File::open(&self.folder)?)?;
+        let removed = self.removed.iter().map(|path| self.inside(path));
+        for path in removed.chain([Ok(self.folder.join(REPLACED))]) {
+            let path = path?;
+            remove(&path).with_context(|| format!("removing {}", path.display()))?;
+        }
         while let Some((path, metadata)) = self.directories.pop() {
             ensure!(
                 path.canonicalize()? == path,
@@ -120,32 +136,69 @@ impl Tree {
 
     fn write(&mut self, path: &Path, member: &mut Entry<'_, impl Read>) -> anyhow::Result<()> {
         let (metadata, kind) = (Metadata::of(member)?, member.header().entry_type());
-        let stays = kind.is_dir() && path.symlink_metadata().is_ok_and(|found| found.is_dir());
-        if !stays {
-            remove(path)?;
+        let found = path.symlink_metadata().ok();
+        let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
+        if was_directory {
+            fs::set_permissions(path, Permissions::from_mode(OWNER_ALL))?;
         }
-        let target = member.link_name_bytes().unwrap_or_default().into_owned();
-        match kind {
-            EntryType::Directory => {
-                match stays {
-                    true => fs::set_permissions(path, Permissions::from_mode(OWNER_ALL))?,
-                    false => fs::DirBuilder::new().mode(OWNER_ALL).create(path)?,
-                }
-                self.directories.push((path.to_path_buf(), metadata));
-                return Ok(());
+        if found.is_some() && was_directory != kind.is_dir() {
+            self.set_aside(path)?;
+        }
+        if kind.is_dir() {
+            if !was_directory {
+                fs::DirBuilder::new().mode(OWNER_ALL).create(path)?;
             }
+            self.directories.push((path.to_path_buf(), metadata));
+            return Ok(());
+        }
+        let incoming = self.folder.join(INCOMING);
+        remove(&incoming)?;
+        if !self.create(&incoming, member, &metadata, found.is_some())? {
+            self.left_out += 1;
+            return Ok(remove(path)?);
+        }
+        fs::rename(&incoming, path)?;
+        // A rename does nothing if both names are links to one file.
+        Ok(remove(&incoming)?)
+    }
+
+    /// Moves the entry at `path` to where it stays until the end of the stream.
+    fn set_aside(&self, path: &Path) -> io::Result<()> {
+        let replaced = self.folder.join(REPLACED);
+        fs::create_dir_all(&replaced)?;
+        let own = tempfile::Builder::new().prefix("").tempdir_in(replaced)?.keep();
+        fs::rename(path, own.join(path.file_name().unwrap_or_default()))
+    }
+
+    /// Creates `member`, which is not a directory, at `path`. Returns `false` if this user cannot have it.
+    fn create(
+        &mut self,
+        path: &Path,
+        member: &mut Entry<'_, impl Read>,
+        metadata: &Metadata,
+        replaces: bool,
+    ) -> anyhow::Result<bool> {
+        let (kind, target) = (
+            member.header().entry_type(),
+            member.link_name_bytes().unwrap_or_default().into_owned(),
+        );
+        match kind {
             // Another name of a device.
             EntryType::Link if !self.is_root && self.inside(&target)?.symlink_metadata().is_err() => {
-                self.left_out += 1;
-                return Ok(());
+                return Ok(false);
             }
-            EntryType::Link => return Ok(fs::hard_link(self.inside(&target)?, path)?),
+            EntryType::Link => {
+                fs::hard_link(self.inside(&target)?, path)?;
+                return Ok(true);
+            }
             EntryType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&target), path)?,
-            EntryType::Regular => write_file(path, member.size(), member)?,
-            EntryType::Char | EntryType::Block if !self.is_root => {
-                self.left_out += 1;
-                return Ok(());
+            EntryType::Regular => {
+                let file = write_file(path, member.size(), member)?;
+                if replaces {
+                    file.sync_data()?;
+                }
             }
+            EntryType::Char | EntryType::Block if !self.is_root => return Ok(false),
             EntryType::Fifo => rustix::fs::mknodat(CWD, path, FileType::Fifo, Mode::empty(), 0)?,
             EntryType::Char | EntryType::Block => {
                 let kind = if kind == EntryType::Char {
@@ -159,7 +212,8 @@ impl Tree {
             }
             other => bail!("no snapshot has an entry of the kind {other:?}"),
         }
-        Ok(self.set(path, &metadata)?)
+        self.set(path, metadata)?;
+        Ok(true)
     }
 
     fn set(&mut self, path: &Path, metadata: &Metadata) -> io::Result<()> {
@@ -237,7 +291,7 @@ impl Metadata {
     }
 }
 
-fn write_file(path: &Path, size: u64, content: &mut impl Read) -> anyhow::Result<()> {
+fn write_file(path: &Path, size: u64, content: &mut impl Read) -> anyhow::Result<File> {
     static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let file = File::options()
         .write(true)
@@ -254,7 +308,8 @@ fn write_file(path: &Path, size: u64, content: &mut impl Read) -> anyhow::Result
             file.write_all_at(&block, offset)?;
         }
     }
-    Ok(file.set_len(size)?)
+    file.set_len(size)?;
+    Ok(file)
 }
 
 /// Removes whatever is at `path`, also directories that their owner may not write to.
