@@ -44,7 +44,8 @@ fn main() -> ExitCode {
     let request = match MountRequest::from_arguments(arguments) {
         Ok(request) => request,
         Err(Usage::Information(text)) => {
-            print!("{text}");
+            // Fails if the reader has gone, as after `| head -1`.
+            let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
             return ExitCode::SUCCESS;
         }
         Err(Usage::Invalid(text)) => return fail(EXIT_USAGE, &text),

@@ -133,7 +133,8 @@ fn recover_by_hand(settings: RecoverSettings) -> ExitCode {
         .and_then(|runtime| runtime.block_on(recover(&config, consent)));
     match done {
         Ok(report) => {
-            print!("{report}");
+            // Fails if the reader has gone, which does not undo the recovery.
+            let _ = std::io::Write::write_all(&mut std::io::stdout(), report.to_string().as_bytes());
             ExitCode::SUCCESS
         }
         Err(refused) => {

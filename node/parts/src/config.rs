@@ -53,6 +53,7 @@ pub struct Settings {
         value_name = "HOST:PORT,…",
         value_delimiter = ','
     )]
+    #[serde(default, deserialize_with = "list_or_text")]
     members: Option<Vec<String>>,
     /// Join the running cluster to which a node at any of these gRPC addresses belongs (instead of --members)
     #[arg(
@@ -61,6 +62,7 @@ pub struct Settings {
         value_name = "HOST:PORT,…",
         value_delimiter = ','
     )]
+    #[serde(default, deserialize_with = "list_or_text")]
     join: Option<Vec<String>>,
     /// gRPC address of this node, as other nodes reach it (with --join; else its entry in --members)
     #[arg(long, env = "QUORUMFS_GRPC", value_name = "HOST:PORT")]
@@ -129,6 +131,7 @@ pub struct Settings {
         value_name = "HOST[:PORT],…",
         value_delimiter = ','
     )]
+    #[serde(default, deserialize_with = "list_or_text")]
     ntp: Option<Vec<String>>,
     /// Interval of the NTP queries, in milliseconds (default: 64000)
     #[arg(long, env = "QUORUMFS_NTP_INTERVAL_MS", value_name = "MS", hide = true)]
@@ -456,6 +459,14 @@ fn founding(members: Vec<String>, slot: u16) -> Result<(Vec<String>, String), Co
         return invalid("slot", reason);
     };
     Ok((members, own))
+}
+
+/// Reads a list of a settings file, which may also be written like its flag: as one text with commas.
+fn list_or_text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<Vec<String>>, D::Error> {
+    match <toml::Value as serde::Deserialize>::deserialize(value)? {
+        toml::Value::String(text) => Ok(Some(text.split(',').map(String::from).collect())),
+        list => list.try_into().map(Some).map_err(serde::de::Error::custom),
+    }
 }
 
 /// Returns the servers as `HOST:PORT`; none for `none`.

@@ -122,6 +122,11 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
             "{command}"
         );
     }
+    let help = format!(
+        "python3 -c '{closed}' '{}' --help 2>&1",
+        binary("quorumfs-mount").display()
+    );
+    assert_eq!(run(&help), "");
     run(r#"echo q | timeout 60 script -qec "$q top" /dev/null"#);
     let shown = run(
         r#"name=$(printf 'x\033]0;title\007'); ln -s "$name" "$mnt/backup/$name"; $q token create "$name" --scope read >/dev/null

@@ -167,3 +167,11 @@ fn a_log_filter_for_the_daemon_covers_its_parts() {
     assert!(logs_debug("info,quorumfs_node=debug"));
     assert!(!logs_debug("debug,quorumfs_node=info"));
 }
+
+#[test]
+fn a_list_in_a_file_may_be_written_like_its_flag() {
+    let ntp = |line: &str| toml::from_str::<Settings>(line).map(|settings| settings.ntp.unwrap());
+    assert_eq!(ntp("ntp = 'none'").unwrap(), ["none"]);
+    assert_eq!(ntp("ntp = 'a,b'").unwrap(), ntp("ntp = ['a', 'b']").unwrap());
+    assert!(ntp("ntp = 1").is_err());
+}
