@@ -4,7 +4,7 @@
 //! frame waits for the socket. On a slow link that takes seconds, in which answers and progress reports lie unread, and the peer seems
 //! to have stalled. So a write only waits if a read was tried just before it. Otherwise its bytes are kept here, and sent before any later ones.
 //!
-//! This relies on a user that reads until it has to wait, and flushes after that, as `h2` does.
+//! Kept bytes are sent by every operation that waits, reads included, so one task must do both the reading and the writing, as in `h2`.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -74,7 +74,7 @@ impl<S: AsyncWrite + Unpin> Listening<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Listening<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Listening<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -82,6 +82,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Listening<S> {
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         self.listened_at = read.is_pending().then(Instant::now);
+        if read.is_pending() {
+            // The peer may need the kept bytes before it can answer.
+            let _sent = self.poll_send_kept(context)?;
+        }
         read
     }
 }
