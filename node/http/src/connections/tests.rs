@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
+use axum::extract::rejection::BytesRejection;
 use axum::routing::{get, post};
 use futures::stream;
 use http_body_util::{BodyExt as _, Empty};
@@ -19,6 +20,7 @@ const TIMEOUTS: ClientTimeouts = ClientTimeouts {
 const SMALL: &str = "/small";
 const LARGE: &str = "/large";
 const SLOW: &str = "/slow";
+const BODY: &str = "/body";
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Counts existing requests.
@@ -67,8 +69,13 @@ async fn serve_with(limits: Limits) -> TestServer {
     let router = Router::new()
         .route(SMALL, get(|| async { "hello" }))
         .route(
-            "/json",
-            post(|body| async { crate::files::json_body::json_body::<u8>(body, "1").map(drop) }),
+            BODY,
+            post(|body: Result<Bytes, BytesRejection>| async move {
+                match body {
+                    Err(rejected) if BodyTimeout::is_cause_of(&rejected) => "timed out",
+                    _ => "another result",
+                }
+            }),
         )
         .route(
             SLOW,
@@ -154,12 +161,9 @@ async fn a_client_that_sends_nothing_or_half_a_head_is_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_body_that_stops_arriving_ends_its_request_and_its_connection() {
     let server = serve_with(limits(100)).await;
-    let asked = "POST /json HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n1";
+    let asked = "POST /body HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n1";
     let (answer, took) = server.all_that_comes(asked).await;
-    assert!(
-        answer.starts_with("HTTP/1.1 408") && answer.contains("body_timeout"),
-        "{answer}"
-    );
+    assert!(answer.ends_with("timed out"), "{answer}");
     assert!(took < LIMIT, "{took:?}");
 }
 

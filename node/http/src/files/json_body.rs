@@ -40,3 +40,22 @@ pub fn json_body_or_none<T: DeserializeOwned>(
         example,
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::body::{Body, to_bytes};
+    use axum::extract::{FromRequest as _, Request};
+    use axum::response::IntoResponse as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_body_that_timed_out_is_answered_with_408() {
+        let body = Body::from_stream(futures::stream::iter([Err::<Bytes, _>(BodyTimeout)]));
+        let received = Bytes::from_request(Request::new(body), &()).await;
+        let response = json_body::<u8>(received, "1").unwrap_err().into_response();
+        assert_eq!(response.status(), 408);
+        let text = to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        assert!(String::from_utf8_lossy(&text).contains("body_timeout"));
+    }
+}
