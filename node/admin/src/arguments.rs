@@ -273,11 +273,17 @@ pub enum SnapshotAction {
         /// Bring the backup in this folder of this machine up to date instead, as `receive` does.
         #[arg(long, value_name = "FOLDER")]
         to: Option<PathBuf>,
+        /// As for `receive`.
+        #[arg(long, requires = "to")]
+        remove_first: bool,
     },
     /// Take a stream of `send` from standard input: FOLDER/files is like the snapshot afterwards. Needs no cluster.
     Receive {
         /// The folder of the backup; new or empty for the first stream.
         folder: PathBuf,
+        /// Delete removed and replaced files at once, to save space. After an interruption, renamed files may then be missing.
+        #[arg(long)]
+        remove_first: bool,
     },
 }
 

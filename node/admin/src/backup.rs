@@ -9,10 +9,12 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 
+pub use unpack::Removal;
 use unpack::Tree;
 
 const COMPLETE: &str = "snapshot.json";
@@ -21,11 +23,14 @@ const FORMAT: u32 = 1;
 const NO_STREAM: &str = "this is no stream of `quorumfs snapshot send`";
 
 /// The first member of a stream.
-#[derive(PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Deserialize, Serialize)]
 struct About {
     format: u32,
     snapshot: Identity,
     since: Option<Identity>,
+    /// The number in the name of the staging directory. The receiver chooses it after the snapshot was made, so that no file has that name.
+    #[serde(default)]
+    staging: Option<u64>,
 }
 
 /// A name can be given again, so the time belongs to it.
@@ -60,23 +65,24 @@ pub fn interrupted(folder: &Path) -> anyhow::Result<Option<String>> {
 }
 
 /// Makes the backup in `folder` like the snapshot of `stream`. It is on the disk when this returns.
-pub fn receive(stream: impl Read, folder: &Path) -> anyhow::Result<()> {
+pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Result<()> {
     let mut archive = tar::Archive::new(io::BufReader::new(stream));
     let mut members = archive.entries()?;
     let first = members
         .next()
         .and_then(Result::ok)
         .filter(|first| *first.path_bytes() == *COMPLETE.as_bytes());
-    let about: About = serde_json::from_reader(first.context(NO_STREAM)?).context(NO_STREAM)?;
+    let mut about: About = serde_json::from_reader(first.context(NO_STREAM)?).context(NO_STREAM)?;
     ensure!(
         about.format == FORMAT,
         "the stream has format {}; a newer `quorumfs` takes it",
         about.format
     );
     let locked =
-        begin(&about, folder).with_context(|| format!("{} cannot take the stream", folder.display()))?;
+        begin(&mut about, folder).with_context(|| format!("{} cannot take the stream", folder.display()))?;
     let unpack = || {
-        let mut tree = Tree::new(folder)?;
+        let staging = format!(".quorumfs-receiving-{}", about.staging.unwrap_or_default());
+        let mut tree = Tree::new(folder, &staging, removal)?;
         for member in members {
             let member = member?;
             if *member.path_bytes() == *b"end" {
@@ -86,13 +92,18 @@ pub fn receive(stream: impl Read, folder: &Path) -> anyhow::Result<()> {
         }
         bail!("the stream ends too early")
     };
-    unpack().with_context(|| {
-        format!(
-            "the backup in {} is not whole until the same is sent again",
-            folder.display()
-        )
+    unpack().map_err(|error| {
+        let cause = error.root_cause().downcast_ref().map(io::Error::kind);
+        let is_full = matches!(cause, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
+        let remedy = match is_full && removal == Removal::Last {
+            true => " (with more free space, or with --remove-first)",
+            false => "",
+        };
+        let folder = folder.display();
+        error.context(format!(
+            "the backup in {folder} is not whole until the same is sent again{remedy}"
+        ))
     })?;
-    rustix::fs::syncfs(&locked)?;
     fs::rename(folder.join(UNDER_WAY), folder.join(COMPLETE))?;
     // So that the sender does not find its pipe closed.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
@@ -100,7 +111,7 @@ pub fn receive(stream: impl Read, folder: &Path) -> anyhow::Result<()> {
 }
 
 /// Checks that the stream fits, and notes that it is being taken. Returns the folder, locked.
-fn begin(about: &About, folder: &Path) -> anyhow::Result<File> {
+fn begin(about: &mut About, folder: &Path) -> anyhow::Result<File> {
     // It has the set-id programs and the devices of other machines.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let locked = File::open(folder)?;
@@ -108,14 +119,29 @@ fn begin(about: &About, folder: &Path) -> anyhow::Result<File> {
         .try_lock()
         .ok()
         .context("another one is being received there")?;
-    if let Some(interrupted) = read_about(&folder.join(UNDER_WAY))? {
-        ensure!(
-            interrupted == *about,
+    let interrupted = read_about(&folder.join(UNDER_WAY))?;
+    match &interrupted {
+        Some(interrupted) => ensure!(
+            (&interrupted.snapshot, &interrupted.since) == (&about.snapshot, &about.since),
             "the snapshot {} was received in part; send the same again first, or begin in a new folder",
             interrupted.snapshot
-        );
-        return Ok(locked);
+        ),
+        None => check_fit(about, folder)?,
     }
+    about.staging = interrupted.and_then(|interrupted| interrupted.staging);
+    if about.staging.is_none() {
+        about.staging = Some(UNIX_EPOCH.elapsed()?.as_micros().try_into()?);
+        let mut note = tempfile::NamedTempFile::new_in(folder)?;
+        note.write_all(&serde_json::to_vec(about)?)?;
+        note.as_file().sync_all()?;
+        note.persist(folder.join(UNDER_WAY))?;
+        locked.sync_all()?;
+    }
+    Ok(locked)
+}
+
+/// Checks that the stream builds on what `folder` has.
+fn check_fit(about: &About, folder: &Path) -> anyhow::Result<()> {
     match (
         read_about(&folder.join(COMPLETE))?.map(|has| has.snapshot),
         &about.since,
@@ -132,10 +158,5 @@ fn begin(about: &About, folder: &Path) -> anyhow::Result<File> {
             "it has the snapshot {has}; send --since that one, or without --since into a new folder"
         ),
     }
-    let mut note = tempfile::NamedTempFile::new_in(folder)?;
-    note.write_all(&serde_json::to_vec(about)?)?;
-    note.as_file().sync_all()?;
-    note.persist(folder.join(UNDER_WAY))?;
-    locked.sync_all()?;
-    Ok(locked)
+    Ok(())
 }

@@ -89,13 +89,24 @@ pub fn run(
                 .try_for_each(|name| node.send(&Method::DELETE, &url_of(name)).map(drop))?;
         }
         SnapshotAction::Schedule(changes) => schedule(&node()?, changes, json)?,
-        SnapshotAction::Send { name, since, to } => send(&node()?, name, since.clone(), to.as_deref())?,
-        SnapshotAction::Receive { folder } => {
+        SnapshotAction::Send {
+            name,
+            since,
+            to,
+            remove_first,
+        } => send(
+            &node()?,
+            name,
+            since.clone(),
+            to.as_deref(),
+            removal(*remove_first),
+        )?,
+        SnapshotAction::Receive { folder, remove_first } => {
             ensure!(
                 !io::stdin().is_terminal(),
                 "pipe the output of `quorumfs snapshot send` into this command"
             );
-            backup::receive(io::stdin().lock(), folder)?;
+            backup::receive(io::stdin().lock(), folder, removal(*remove_first))?;
         }
     }
     Ok(())
@@ -139,13 +150,26 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
     Ok(())
 }
 
-fn send(node: &Node, name: &str, mut since: Option<String>, to: Option<&Path>) -> anyhow::Result<()> {
+fn removal(is_first: bool) -> backup::Removal {
+    match is_first {
+        true => backup::Removal::First,
+        false => backup::Removal::Last,
+    }
+}
+
+fn send(
+    node: &Node,
+    name: &str,
+    mut since: Option<String>,
+    to: Option<&Path>,
+    removal: backup::Removal,
+) -> anyhow::Result<()> {
     match to {
         Some(folder) => {
             if let Some(earlier) =
                 backup::interrupted(folder)?.filter(|earlier| earlier != name && since.is_none())
             {
-                send(node, &earlier, None, to).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot is gone, begin in a new folder"))?;
+                send(node, &earlier, None, to, removal).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot is gone, begin in a new folder"))?;
             }
             since = since.or(backup::last_received(folder)?);
         }
@@ -170,7 +194,7 @@ fn send(node: &Node, name: &str, mut since: Option<String>, to: Option<&Path>) -
     let bar = progress::of_bytes(None);
     let mut stream = bar.wrap_read(response);
     let sent = match to {
-        Some(folder) => backup::receive(stream, folder),
+        Some(folder) => backup::receive(stream, folder, removal),
         // As text: a receiver that has gone is a failure here.
         None => io::copy(&mut stream, &mut io::stdout().lock())
             .map(drop)

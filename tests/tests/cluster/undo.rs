@@ -141,17 +141,33 @@ fn a_backup_that_is_interrupted_anywhere_has_every_file_in_its_old_or_new_versio
     let mount = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
     run("mkdir moved other-kind; echo one >moved/one; echo two >other-kind/two; seq 2000 >changed; cp changed ../old
+        echo rotated >log; mkdir -p ../first/incoming; echo mine >../first/incoming/file
         quorumfs snapshot create old; quorumfs snapshot send old --to ../first
-        mv moved a; mv other-kind b; echo file >other-kind; seq 3000 >changed
+        mv moved a; mv other-kind b; echo file >other-kind; seq 3000 >changed; mv log log.1; seq 2000 >log
         quorumfs snapshot create new; quorumfs snapshot send new --since old >../changes");
     run(
         r#"cd ..; for length in $(seq 1100 1500 $(($(stat -c %s changes) - 2000))); do
             rm -rf backup; cp -a first backup; head -c $length changes >part; fails 'not whole' quorumfs snapshot receive backup <part
-            grep -rqx one backup; grep -rqx two backup; cmp -s old backup/files/changed || seq 3000 | cmp - backup/files/changed
-            quorumfs snapshot receive backup <changes; test "$(ls backup | xargs)" = 'files snapshot.json'
+            grep -rqx one backup; grep -rqx two backup; grep -rqx rotated backup
+            cmp -s old backup/files/changed || seq 3000 | cmp - backup/files/changed
+            quorumfs snapshot receive backup <changes; test "$(ls backup | xargs)" = 'files incoming snapshot.json'
         done"#,
     );
     tree::assert_equal(&mount.path(".snapshots/new"), &sandbox.path("backup/files"));
+}
+
+#[test]
+fn a_backup_on_a_small_filesystem_of_its_own_follows_a_rename_if_it_may_remove_first() {
+    let sandbox = Sandbox::light("backup-small");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let script = "mkdir old; head -c 3M /dev/urandom >old/file; quorumfs snapshot create old; quorumfs snapshot send old --to ../backup
+        mv old new; quorumfs snapshot create new
+        mv ../backup/files ../files; mkdir ../backup/files; mount -t tmpfs -o size=4m none ../backup/files; trap 'umount ../backup/files' EXIT
+        cp -a ../files/. ../backup/files
+        fails 'with --remove-first' quorumfs snapshot send new --to ../backup; cmp new/file ../backup/files/old/file
+        quorumfs snapshot send new --to ../backup --remove-first; diff -r .snapshots/new ../backup/files";
+    shell(&cluster.script_in(mount.directory(), script));
 }
 
 #[test]

@@ -1,13 +1,14 @@
 //! Writes the members of a snapshot's stream into a folder. Taking one twice does no harm.
 //!
 //! The crate `tar` unpacks too, but not devices, nanoseconds, holes, or an entry in the place of one of another kind. Nothing
-//! outside `files`, [`INCOMING`] and [`REPLACED`] is touched, whatever paths and links the stream has.
+//! outside `files` is touched, whatever paths and links the stream has.
 //!
-//! Invariant: an interrupted backup has every file that it had before, in its old or its new version. An entry is complete before it
-//! replaces another, and nothing is removed before the end of the stream, because it may have been renamed.
+//! Invariant: an interrupted backup has every file that it had before. An entry is complete before it replaces another, and nothing
+//! is removed before the end of the stream, because it may have been renamed. Only [`Removal::First`] gives that up.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead as _, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
@@ -23,12 +24,19 @@ use crate::output::complain;
 
 /// Zeros of this length, at a multiple of it, become a hole.
 const BLOCK_BYTES: usize = 64 << 10;
-/// The entry that is being received.
+/// The name of the entry that is being received, in the staging directory.
 const INCOMING: &str = "incoming";
-/// The directory for what had to make way for an entry of another kind.
-const REPLACED: &str = "replaced";
 /// What a directory permits while it is changed.
 const OWNER_ALL: u32 = 0o700;
+
+/// When the files that a stream removes or replaces are deleted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Removal {
+    /// At the end of the stream.
+    Last,
+    /// As early as possible, for a disk that cannot hold both versions.
+    First,
+}
 
 /// What an entry has besides its content.
 struct Metadata {
@@ -42,6 +50,9 @@ struct Metadata {
 /// The folder of a backup while it is changed.
 pub struct Tree {
     folder: PathBuf,
+    /// Holds the entry that is being received and those that were replaced. It is in `files`, which may be a filesystem of its own.
+    staging: PathBuf,
+    removal: Removal,
     is_root: bool,
     /// They get their times and permissions when nothing is put into them any more.
     directories: Vec<(PathBuf, Metadata)>,
@@ -52,9 +63,17 @@ pub struct Tree {
 }
 
 impl Tree {
-    pub fn new(folder: &Path) -> io::Result<Tree> {
+    /// `staging` is a name that the snapshot does not contain.
+    pub fn new(folder: &Path, staging: &str, removal: Removal) -> io::Result<Tree> {
+        let folder = folder.canonicalize()?;
+        let staging = folder.join("files").join(staging);
+        if removal == Removal::First {
+            remove(&staging)?;
+        }
         Ok(Tree {
-            folder: folder.canonicalize()?,
+            folder,
+            staging,
+            removal,
             is_root: nix::unistd::geteuid().is_root(),
             directories: Vec::new(),
             removed: Vec::new(),
@@ -88,17 +107,26 @@ impl Tree {
             }
             line.clear();
         }
+        match self.removal {
+            Removal::First => self.remove_listed(),
+            Removal::Last => Ok(()),
+        }
+    }
+
+    fn remove_listed(&mut self) -> anyhow::Result<()> {
+        for path in std::mem::take(&mut self.removed) {
+            let path = self.inside(&path)?;
+            remove(&path).with_context(|| format!("removing {}", path.display()))?;
+        }
         Ok(())
     }
 
     pub fn finish(mut self) -> anyhow::Result<()> {
         // A power failure must not keep the removal of an old name and lose the content under the new one.
-        rustix::fs::syncfs(File::open(&self.folder)?)?;
-        let removed = self.removed.iter().map(|path| self.inside(path));
-        for path in removed.chain([Ok(self.folder.join(REPLACED))]) {
-            let path = path?;
-            remove(&path).with_context(|| format!("removing {}", path.display()))?;
-        }
+        let disk = File::open(self.folder.join("files")).or_else(|_| File::open(&self.folder))?;
+        rustix::fs::syncfs(&disk)?;
+        self.remove_listed()?;
+        remove(&self.staging).with_context(|| format!("removing {}", self.staging.display()))?;
         while let Some((path, metadata)) = self.directories.pop() {
             ensure!(
                 path.canonicalize()? == path,
@@ -114,7 +142,7 @@ impl Tree {
                 self.left_out
             );
         }
-        Ok(())
+        Ok(rustix::fs::syncfs(&disk)?)
     }
 
     fn is_too_long(&self, path: &[u8]) -> bool {
@@ -142,7 +170,8 @@ impl Tree {
             fs::set_permissions(path, Permissions::from_mode(OWNER_ALL))?;
         }
         if found.is_some() && was_directory != kind.is_dir() {
-            self.set_aside(path)?;
+            self.keep(path, |from, to| fs::rename(from, to))?;
+            remove(path)?;
         }
         if kind.is_dir() {
             if !was_directory {
@@ -151,9 +180,18 @@ impl Tree {
             self.directories.push((path.to_path_buf(), metadata));
             return Ok(());
         }
-        let incoming = self.folder.join(INCOMING);
+        let incoming = self.staged(INCOMING)?;
         remove(&incoming)?;
-        if !self.create(&incoming, member, &metadata, found.is_some())? {
+        let created = self.create(&incoming, member, &metadata, found.is_some());
+        // A part of a file is of no use, and may have filled the disk.
+        let is_created = created.inspect_err(|_| drop(remove(&incoming)))?;
+        if found.is_some() && !was_directory {
+            // The old content may belong to a name that comes later, as after the rotation of logs. Not every filesystem has links.
+            self.keep(path, |from, to| {
+                fs::hard_link(from, to).or_else(|_| fs::rename(from, to))
+            })?;
+        }
+        if !is_created {
             self.left_out += 1;
             return Ok(remove(path)?);
         }
@@ -162,12 +200,29 @@ impl Tree {
         Ok(remove(&incoming)?)
     }
 
-    /// Moves the entry at `path` to where it stays until the end of the stream.
-    fn set_aside(&self, path: &Path) -> io::Result<()> {
-        let replaced = self.folder.join(REPLACED);
-        fs::create_dir_all(&replaced)?;
-        let own = tempfile::Builder::new().prefix("").tempdir_in(replaced)?.keep();
-        fs::rename(path, own.join(path.file_name().unwrap_or_default()))
+    /// Returns the path of `name` in the staging directory, which exists afterwards.
+    fn staged(&self, name: &str) -> io::Result<PathBuf> {
+        let mut directories = fs::DirBuilder::new();
+        directories
+            .recursive(true)
+            .mode(OWNER_ALL)
+            .create(&self.staging)?;
+        Ok(self.staging.join(name))
+    }
+
+    /// Keeps the entry at `path` until the end of the stream, unless an earlier attempt has kept what was there.
+    fn keep(&self, path: &Path, transfer: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+        if self.removal == Removal::First {
+            return Ok(());
+        }
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(path);
+        let own = self.staged(&format!("{hash:016x}"))?;
+        fs::create_dir_all(&own)?;
+        let kept = own.join(path.file_name().unwrap_or_default());
+        match kept.symlink_metadata() {
+            Ok(_) => Ok(()),
+            Err(_) => transfer(path, &kept),
+        }
     }
 
     /// Creates `member`, which is not a directory, at `path`. Returns `false` if this user cannot have it.
@@ -336,7 +391,7 @@ mod tests {
     #[test]
     fn no_path_of_a_stream_leads_out_of_the_backup() {
         let folder = tempfile::tempdir().unwrap();
-        let tree = Tree::new(folder.path()).unwrap();
+        let tree = Tree::new(folder.path(), "staging", Removal::Last).unwrap();
         fs::create_dir(tree.inside(b"files").unwrap()).unwrap();
         std::os::unix::fs::symlink("..", tree.inside(b"files/up").unwrap()).unwrap();
         for path in [
