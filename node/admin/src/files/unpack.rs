@@ -1,44 +1,69 @@
 //! Unpacks the archive of a directory, possibly over an earlier copy.
 //!
 //! Invariant: nothing is written through a symbolic link. An earlier copy may have one where the directory now has something else, and
-//! whoever can write to the directory chose its target.
+//! whoever can write to the directory chose its target. A file of an earlier copy stays until its replacement is complete.
 
-use std::fs::{self, Permissions};
-use std::io::Read;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 
+const SET_GROUP_ID: u32 = 0o2000;
+const OWNER_ALL: u32 = 0o700;
+
+/// A directory of the archive, with the attributes that it gets when it is complete.
+struct Directory {
+    path: PathBuf,
+    mode: u32,
+    mtime: Option<SystemTime>,
+}
+
+impl Directory {
+    fn finish(&self, place: &Path) -> io::Result<()> {
+        let timed = self
+            .mtime
+            .map_or(Ok(()), |mtime| File::open(place)?.set_modified(mtime));
+        let inherited = place.metadata()?.permissions().mode() & SET_GROUP_ID;
+        match timed.and_then(|()| fs::set_permissions(place, Permissions::from_mode(self.mode | inherited))) {
+            // The directory was there, and belongs to another user.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+            done => done,
+        }
+    }
+}
+
 /// Like `cp -r`: `to` is the copy of the one directory in `stream`, or if it exists, contains it afterwards.
 pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
-    let mut modes;
+    let mut directories;
     let top = if to.exists() {
-        modes = unpack_into(stream, to)?;
-        to.join(&modes.first().context("the archive is empty")?.0)
+        directories = unpack_into(stream, to)?;
+        to.join(&directories.first().context("the archive is empty")?.path)
     } else {
         // The copy appears whole or not at all.
         let beside = tempfile::tempdir_in(std::path::absolute(to)?.parent().unwrap_or(to))?;
-        modes = unpack_into(stream, beside.path())?;
+        directories = unpack_into(stream, beside.path())?;
         fs::rename(
             beside
                 .path()
-                .join(&modes.first().context("the archive is empty")?.0),
+                .join(&directories.first().context("the archive is empty")?.path),
             to,
         )?;
         to.to_path_buf()
     };
     // Last, and children first: a directory may forbid its owner to change it.
-    while let Some((path, mode)) = modes.pop() {
-        let below_top: PathBuf = path.components().skip(1).collect();
-        fs::set_permissions(top.join(below_top), Permissions::from_mode(mode))?;
+    while let Some(directory) = directories.pop() {
+        let below_top: PathBuf = directory.path.components().skip(1).collect();
+        directory.finish(&top.join(below_top))?;
     }
     Ok(())
 }
 
-/// Returns the directories, parents first, with the modes that they are still to get.
-fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<(PathBuf, u32)>> {
-    let (folder, mut modes) = (folder.canonicalize()?, Vec::new());
+/// Returns the directories, parents first.
+fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory>> {
+    let (folder, mut directories) = (folder.canonicalize()?, Vec::new());
     for member in tar::Archive::new(stream).entries()? {
         let mut member = member?;
         let path = member.path()?.into_owned();
@@ -53,6 +78,12 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<(PathBuf,
             "{} is below a symbolic link",
             path.display()
         );
+        if member.header().entry_type().is_file() && place.is_file() {
+            let beside = tempfile::NamedTempFile::new_in(parent)?.into_temp_path();
+            member.unpack(&beside)?;
+            beside.persist(&place)?;
+            continue;
+        }
         if !member.header().entry_type().is_dir() {
             member.unpack_in(&folder)?;
             continue;
@@ -65,10 +96,56 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<(PathBuf,
             );
             fs::remove_file(&place)?;
         }
+        let is_new = !place.exists();
         fs::create_dir_all(&place).with_context(|| format!("cannot create {}", place.display()))?;
-        let mode = member.header().mode()? & 0o777;
-        fs::set_permissions(&place, Permissions::from_mode(mode | 0o700))?;
-        modes.push((path, mode));
+        let found = place.metadata()?.permissions().mode();
+        if found & OWNER_ALL != OWNER_ALL {
+            fs::set_permissions(&place, Permissions::from_mode(found | OWNER_ALL))?;
+        }
+        let (mode, mtime) = (member.header().mode()? & 0o777, member.header().mtime()?);
+        if is_new {
+            // A private directory must not be open to others while it is filled.
+            fs::set_permissions(
+                &place,
+                Permissions::from_mode(mode | OWNER_ALL | (found & SET_GROUP_ID)),
+            )?;
+        }
+        let mtime = UNIX_EPOCH.checked_add(Duration::from_secs(mtime));
+        directories.push(Directory { path, mode, mtime });
     }
-    Ok(modes)
+    Ok(directories)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_get_their_times_and_keep_an_inherited_group_and_a_broken_stream_leaves_the_earlier_file() {
+        let mut archive = tar::Builder::new(Vec::new());
+        for (path, kind, size) in [
+            ("top", tar::EntryType::Directory, 0),
+            ("top/file", tar::EntryType::Regular, 5_000),
+        ] {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_mode(0o750);
+            header.set_mtime(1_000);
+            header.set_size(size);
+            archive
+                .append_data(&mut header, path, io::repeat(7).take(size))
+                .unwrap();
+        }
+        let (stream, to) = (archive.into_inner().unwrap(), tempfile::tempdir().unwrap());
+        fs::set_permissions(to.path(), Permissions::from_mode(0o2770)).unwrap();
+        unpack(&stream[..], to.path()).unwrap();
+        let top = to.path().join("top");
+        let found = top.metadata().unwrap();
+        assert_eq!(found.modified().unwrap(), UNIX_EPOCH + Duration::from_secs(1_000));
+        assert_eq!(found.permissions().mode() & 0o7777, 0o2750);
+
+        unpack(&stream[..3_000], to.path()).unwrap_err();
+        assert_eq!(fs::read(top.join("file")).unwrap(), [7; 5_000]);
+        assert_eq!(top.read_dir().unwrap().count(), 1);
+    }
 }
