@@ -56,7 +56,8 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
         let all = entries(node, all_below).collect::<anyhow::Result<Vec<Value>>>()?;
         return Ok(writeln!(output, "{}", for_stdout(&Value::from(all).to_string()))?);
     }
-    if wanted.columns || (output.is_terminal() && !wanted.recursive) {
+    let is_terminal = output.is_terminal();
+    if wanted.columns || (is_terminal && !wanted.recursive) {
         let width = if wanted.long {
             0
         } else {
@@ -70,7 +71,9 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
     }
     for entry in entries(node, all_below) {
         let entry = Entry::deserialize(entry?)?;
-        writeln!(output, "{}", for_stdout(&entry.line(&entry.path, wanted.long)))?;
+        let line = entry.line(&entry.path, wanted.long);
+        // A line break in a name would look like another file.
+        writeln!(output, "{}", if is_terminal { printable(&line) } else { line })?;
     }
     Ok(())
 }

@@ -313,9 +313,12 @@ fn innermost(error: &dyn std::error::Error) -> String {
 }
 
 fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    // The parser of URLs knows other spellings of an address, such as `127.1`.
+    let url = reqwest::Url::parse(&format!("http://{address}")).ok();
+    let host = url.as_ref().and_then(reqwest::Url::host_str).unwrap_or_default();
     let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-    host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified())
+    host.trim_end_matches('.') == "localhost"
+        || ip.is_ok_and(|ip| ip.to_canonical().is_loopback() || ip.is_unspecified())
 }
 
 /// Returns a path of the filesystem as part of a URL; a leading slash is left out.
