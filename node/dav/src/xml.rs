@@ -90,18 +90,19 @@ pub(crate) fn document(text: &str) -> Result<Document<'_>, BadXml> {
         Rejected::Syntax(error) => BadXml::Syntax(error.to_string()),
         Rejected::Exceeds(maximum, what) => BadXml::Exceeds(maximum, what),
     })?;
-    Document::parse(text).map_err(|error| BadXml::Syntax(error.to_string()))
-}
-
-/// Parses a body whose outermost element is `top`.
-pub(crate) fn parse<'a>(text: &'a str, top: &'static str) -> Result<Document<'a>, BadXml> {
-    let document = document(text)?;
+    let document = Document::parse(text).map_err(|error| BadXml::Syntax(error.to_string()))?;
     let declared = document.descendants().flat_map(|node| node.namespaces());
     for namespace in declared {
         if namespace.name().is_some() && namespace.uri().is_empty() {
             return Err(BadXml::Syntax("a prefix has no namespace".to_string()));
         }
     }
+    Ok(document)
+}
+
+/// Parses a body whose outermost element is `top`.
+pub(crate) fn parse<'a>(text: &'a str, top: &'static str) -> Result<Document<'a>, BadXml> {
+    let document = document(text)?;
     match XmlName::of(document.root_element()).is_dav(top) {
         true => Ok(document),
         false => Err(BadXml::OtherElement(top)),
@@ -164,7 +165,7 @@ pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
     let copy = |text: &str| {
         let parsed = document(text)
             .ok()
-            .filter(|parsed| XmlName::of(parsed.root_element()) == *name)?;
+            .filter(|parsed| XmlName::of(parsed.root_element()) == *name && is_safe_to_copy(parsed))?;
         let mut out = String::new();
         push_copy(&mut out, parsed.root_element());
         Some(out)
@@ -176,6 +177,25 @@ pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
         push_text(&mut element, stored);
         copy(&format!("{element}</{}>", name.local))
     })
+}
+
+/// Whether a copy of `document` has about its size, and only names that every client can parse.
+fn is_safe_to_copy(document: &Document<'_>) -> bool {
+    let names = document.descendants().flat_map(|node| {
+        let attributes = node
+            .attributes()
+            .map(|attribute| (attribute.namespace(), attribute.name()));
+        attributes.chain([(node.tag_name().namespace(), node.tag_name().name())])
+    });
+    // The copy repeats the namespace with each name.
+    let mut namespace_bytes = 0;
+    for (namespace, local) in names {
+        namespace_bytes += namespace.map_or(0, str::len);
+        if local.chars().any(|character| character > '\u{ffff}') {
+            return false;
+        }
+    }
+    namespace_bytes <= 4 * document.input_text().len()
 }
 
 /// Adds a copy of an element that means the same wherever it stands: each element names its own namespace.
@@ -240,7 +260,19 @@ mod tests {
             stored("a", &format!(r#"<?xml version="1.0"?>{own}"#)).unwrap(),
             own
         );
-        for value in ["Smith & Sons", "</D:prop><D:prop>", r#"<href xmlns="DAV:"/>"#] {
+        let growing = format!(
+            r#"<a xmlns="urn:x" xmlns:n="{}">{}</a>"#,
+            "n".repeat(500),
+            "<n:b/>".repeat(100)
+        );
+        for value in [
+            "Smith & Sons",
+            "</D:prop><D:prop>",
+            r#"<href xmlns="DAV:"/>"#,
+            r#"<a xmlns="urn:x" xmlns:n="" n:b=""/>"#,
+            r#"<a xmlns="urn:x"><😀/></a>"#,
+            &growing,
+        ] {
             let element = stored("a", value).unwrap();
             assert_eq!(
                 Document::parse(&element).unwrap().root_element().text(),

@@ -198,11 +198,16 @@ async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(X
         Err(other) => return Err(other),
     };
     let property = |(name, value): (XattrName, Bytes)| {
-        let name = property_name(&name)?;
+        // A program on a mount can set any attribute, and must not forge what the file has by itself.
+        let name = property_name(&name).filter(|name| !is_live(name))?;
         let element = stored_element(&name, std::str::from_utf8(&value).ok()?)?;
         Some((name, element))
     };
     Ok(all.into_iter().filter_map(property).collect())
+}
+
+fn is_live(name: &XmlName) -> bool {
+    ALWAYS.iter().chain(&ROOM).any(|local| name.is_dav(local))
 }
 
 /// Returns the name of the property that an extended attribute keeps; `None` if it keeps none.
@@ -258,7 +263,7 @@ fn effect_of(change: &PropertyChange) -> Effect {
             ..AttributeChanges::default()
         });
     }
-    if ALWAYS.iter().chain(&ROOM).any(|local| name.is_dav(local)) {
+    if is_live(name) {
         return Effect::Refused(403);
     }
     match (xattr_name(name), &change.value) {
