@@ -4,7 +4,8 @@
 //! requests arrive and their answers do not.
 //!
 //! A machine's uplink and downlink may have a limited bandwidth. The queue of each then holds one segment of each connection, so connections share the
-//! bandwidth fairly, and a small message waits behind the earlier bytes of its own connection.
+//! bandwidth fairly, and a small message waits behind the earlier bytes of its own connection. Small packets that wait together share
+//! a segment; otherwise a connection would get one of them through for each full segment of the others.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -73,6 +74,25 @@ impl Wire {
             .map_or(0, |bits_per_s| 8 * bytes * 1_000_000_000 / bits_per_s);
         self.free_at = self.free_at.max(now) + Duration::from_nanos(nanoseconds);
         self.free_at
+    }
+}
+
+impl Flight {
+    /// Appends to the first packet the data that follows it, fits into its segment and can arrive by `time`. Returns how many packets that were.
+    fn join_waiting(&mut self, time: Duration) -> usize {
+        let mut joined = 0;
+        while let Some((arrival, _, Packet::Data(next))) = self.packets.get(1)
+            && matches!(&self.packets[0].2, Packet::Data(first) if first.len() + next.len() <= SEGMENT_BYTES)
+            && *arrival <= time
+        {
+            if let (Some((.., Packet::Data(next))), (.., Packet::Data(first))) =
+                (self.packets.remove(1), &mut self.packets[0])
+            {
+                first.extend(next);
+            }
+            joined += 1;
+        }
+        joined
     }
 }
 
@@ -203,12 +223,16 @@ impl World {
 
     /// Queues the first packet of a socket on the links of both machines, and schedules its arrival for `earliest` or later.
     fn transmit(&mut self, from: c_int, earliest: Duration) {
-        let flight = &self.flights[&from];
-        let (arrival, _, packet) = &flight.packets[0];
-        let ((sender, receiver), mut time) = (flight.hosts, earliest.max(*arrival));
+        let flight = self.flights.get_mut(&from).expect("a packet waits");
+        let ((sender, receiver), mut time) = (flight.hosts, earliest.max(flight.packets[0].0));
         if sender != receiver {
-            let bytes = HEADER_BYTES
-                + match packet {
+            let wires = [self.hosts[sender].uplink, self.hosts[receiver].downlink];
+            let limited = wires.iter().filter(|wire| wire.bits_per_s.is_some());
+            let turn = limited.map(|wire| wire.free_at.max(time)).max();
+            // Each keeps its headers, so that joining saves no bytes.
+            let joined = turn.map_or(0, |turn| flight.join_waiting(turn));
+            let bytes = (1 + joined) * HEADER_BYTES
+                + match &flight.packets[0].2 {
                     Packet::Data(bytes) => bytes.len(),
                     _ => 0,
                 };
