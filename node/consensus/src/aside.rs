@@ -177,6 +177,7 @@ impl Consensus {
         if let Some(trouble) = self.trouble() {
             return Err(format!("the leader cannot check this: {trouble}"));
         }
+        self.0.network.doubt.raise();
         let asked = Instant::now();
         let _ = self.0.raft.trigger().heartbeat().await;
         let mut must_hold = None;

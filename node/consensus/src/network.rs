@@ -23,6 +23,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftTypeConfig};
+use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, Member, codec};
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
@@ -33,7 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::commit_only;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
-use super::heartbeats::Heartbeats;
+use super::heartbeats::{Doubt, Heartbeats};
 use super::revocable::revocable;
 use super::runtime::VOTE_TIMEOUT;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
@@ -89,6 +90,7 @@ pub struct NetworkFactory {
     fatal: FatalSignal,
     /// Whether the sender's state is unreliable: its log is sent to others, its state is not.
     stood_down: Arc<AtomicBool>,
+    pub(super) doubt: Doubt,
 }
 
 impl NetworkFactory {
@@ -108,6 +110,7 @@ impl NetworkFactory {
             cutoff,
             fatal,
             stood_down,
+            doubt: Doubt::default(),
         }
     }
 }
@@ -142,15 +145,13 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             shared: self.clone(),
             target,
             addresses: node.clone(),
-            purpose: Purpose::Log,
             heartbeats: None,
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: VoterId, node: &Addresses) -> PeerNetwork {
         PeerNetwork {
-            purpose: Purpose::Raft,
-            heartbeats: Some(Heartbeats::default()),
+            heartbeats: Some((Heartbeats::new(self.doubt.clone()), Arc::default())),
             ..self.new_client(target, node).await
         }
     }
@@ -162,10 +163,8 @@ pub struct PeerNetwork {
     shared: NetworkFactory,
     target: VoterId,
     addresses: Addresses,
-    /// The connection of its appends.
-    purpose: Purpose,
-    /// Set if its appends are heartbeats.
-    heartbeats: Option<Heartbeats>,
+    /// Set if its appends are heartbeats, with the dialogues in which none is in flight.
+    heartbeats: Option<(Heartbeats, Arc<Mutex<Vec<Dialogue>>>)>,
 }
 
 impl PeerNetwork {
@@ -194,19 +193,22 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends `request` in a stream of its own, and returns the answer.
-    async fn append_alone(
-        mut self,
+    /// Sends a heartbeat in one of the `idle` dialogues, or in a new one. A stream for each heartbeat would take three times the bytes,
+    /// which matters on a slow link.
+    async fn heartbeat(
+        self,
+        idle: Arc<Mutex<Vec<Dialogue>>>,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        let mut answers = self
-            .stream_append(futures::stream::iter([request]), option)
-            .await?;
-        let first = answers.next().await.unwrap_or_else(unanswered);
-        // Reading to the end closes the stream without a reset.
-        answers.next().await;
-        first
+        let dialogue = idle.lock().pop();
+        let Some((answer, dialogue)) = self.append_in(dialogue, request).await else {
+            // The others have most likely lost their connection too.
+            idle.lock().clear();
+            return unanswered();
+        };
+        // The peer ends the stream after a refusal.
+        idle.lock().extend(answer.is_ok().then_some(dialogue));
+        Ok(answer)
     }
 
     /// Sends one request and returns the answer, within `time_max`.
@@ -296,20 +298,17 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if let Some(heartbeats) = self.heartbeats.clone() {
-            let plain = PeerNetwork {
-                heartbeats: None,
-                ..self.clone()
-            };
+        if let Some((heartbeats, idle)) = self.heartbeats.clone() {
+            let peer = self.clone();
             let answers: BoxStream<'s, _> = Box::pin(input.then(move |request| {
                 let vote = request.vote;
-                let exchange = plain.clone().append_alone(request, option.clone());
+                let exchange = peer.clone().heartbeat(Arc::clone(&idle), request);
                 heartbeats.clone().send(vote, option.soft_ttl(), exchange)
             }));
             return Box::pin(std::future::ready(Ok(answers)));
         }
         Box::pin(async move {
-            let mut peer = self.peer(self.purpose)?;
+            let mut peer = self.peer(Purpose::Log)?;
             let in_flight = Arc::new(AtomicU64::new(0));
             let (to, sent) = (self.target, in_flight.clone());
             let position = Arc::new(self.shared.cutoff.position());

@@ -1,7 +1,8 @@
 //! The runtime of openraft: tokio's, with more time for the answers of voters.
 //!
 //! openraft drops a request for a vote after the shortest time of an election (200 ms), while the voter still saves its vote. It has
-//! no setting for that. The requests for votes are the only ones that it ends through [`AsyncRuntime::timeout`] while it runs.
+//! no setting for that. It ends heartbeats through [`AsyncRuntime::timeout`] too, so [`heartbeats`](super::heartbeats) sets their
+//! limit.
 
 use std::time::Duration;
 
