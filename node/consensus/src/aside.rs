@@ -12,6 +12,7 @@ use openraft::async_runtime::Instant as _;
 use quorumfs_proto::NodeId;
 
 use super::fatal::StartAnew;
+use super::succession::LAG_MAX;
 use super::types::{VoterId, member};
 use super::{Consensus, ConsensusError, Ordering};
 
@@ -101,6 +102,20 @@ impl Consensus {
         if !self.claims_to_lead() {
             return;
         }
+        // The last entry may be a moment old, and the preferred successor should not lose to a voter that answered first.
+        let preferred = self
+            .0
+            .succession
+            .sorted(self.voters().into_iter().filter(|id| *id != self.id()));
+        let caught_up = async {
+            while preferred
+                .first()
+                .is_some_and(|id| !self.voters_up_to_date().contains(id))
+            {
+                tokio::time::sleep(RESIGN_LOOK_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(LAG_MAX, caught_up).await;
         // An error means that no other voter can lead.
         if let Ok(to) = self.hand_on(self.voters_up_to_date()).await {
             tracing::info!(%to, "handing leadership on before this node ends");

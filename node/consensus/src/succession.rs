@@ -15,7 +15,7 @@ use super::types::VoterId;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A voter is current if it is at most this far behind. A successor has only the minimum election timeout to flush the
 /// leader's last entries; after that, any node may win the election.
-const LAG_MAX: Duration = Duration::from_millis(100);
+pub const LAG_MAX: Duration = Duration::from_millis(100);
 
 /// The state behind the functions of this module.
 #[derive(Debug, Default)]
