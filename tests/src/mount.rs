@@ -98,7 +98,8 @@ impl Mount {
         let log = sandbox.log_path(&format!("mount-{number}"));
         let mut process = ManagedProcess::start(&format!("mount {number}"), command, &log);
         let start = Instant::now();
-        while !(is_mounted(&directory) && std::fs::metadata(&directory).is_ok()) {
+        // A dead mount may be cleared after the first look, and then it is the bare directory that answers.
+        while !(is_mounted(&directory) && std::fs::metadata(&directory).is_ok() && is_mounted(&directory)) {
             if let Some(status) = process.ended() {
                 panic!("the mount ended ({status}): {}", read_log(&log));
             }
