@@ -1,7 +1,7 @@
 //! Writes the members of a snapshot's stream into a folder. Taking one twice does no harm.
 //!
 //! The crate `tar` unpacks too, but not devices, nanoseconds, holes, or an entry in the place of one of another kind. Nothing
-//! outside `files` is touched, whatever paths and links the stream has.
+//! outside `files` and the staging directory is touched, whatever paths and links the stream has.
 //!
 //! Invariant: an interrupted backup has every file that it had before. An entry is complete before it replaces another, and nothing
 //! is removed before the end of the stream, because it may have been renamed. Only [`Removal::First`] gives that up.
@@ -13,6 +13,7 @@ use std::io::{self, BufRead as _, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -50,8 +51,10 @@ struct Metadata {
 /// The folder of a backup while it is changed.
 pub struct Tree {
     folder: PathBuf,
-    /// Holds the entry that is being received and those that were replaced. It is in `files`, which may be a filesystem of its own.
+    /// Holds the entry that is being received and those that were replaced. It is beside `files`, unless that is a mount point.
     staging: PathBuf,
+    /// The time of `files`, if the staging directory is in it and so changes that time.
+    top_mtime: Option<SystemTime>,
     removal: Removal,
     is_root: bool,
     /// They get their times and permissions when nothing is put into them any more.
@@ -66,13 +69,22 @@ impl Tree {
     /// `staging` is a name that the snapshot does not contain.
     pub fn new(folder: &Path, staging: &str, removal: Removal) -> io::Result<Tree> {
         let folder = folder.canonicalize()?;
-        let staging = folder.join("files").join(staging);
+        let files = folder.join("files");
+        // The kernel compares the mounts before it looks for the name, which no entry has.
+        let absent = format!("{staging}.absent");
+        let is_mount_point = fs::rename(files.join(&absent), folder.join(&absent))
+            .is_err_and(|error| error.kind() == ErrorKind::CrossesDevices);
+        let (staging, top_mtime) = match is_mount_point {
+            true => (files.join(staging), Some(files.metadata()?.modified()?)),
+            false => (folder.join(staging), None),
+        };
         if removal == Removal::First {
             remove(&staging)?;
         }
         Ok(Tree {
             folder,
             staging,
+            top_mtime,
             removal,
             is_root: nix::unistd::geteuid().is_root(),
             directories: Vec::new(),
@@ -127,6 +139,9 @@ impl Tree {
         rustix::fs::syncfs(&disk)?;
         self.remove_listed()?;
         remove(&self.staging).with_context(|| format!("removing {}", self.staging.display()))?;
+        if let Some(mtime) = self.top_mtime {
+            disk.set_modified(mtime)?;
+        }
         while let Some((path, metadata)) = self.directories.pop() {
             ensure!(
                 path.canonicalize()? == path,
