@@ -150,7 +150,7 @@ fn a_backup_that_is_interrupted_anywhere_has_every_file_in_its_old_or_new_versio
             rm -rf backup; cp -a first backup; head -c $length changes >part; fails 'not whole' quorumfs snapshot receive backup <part
             grep -rqx one backup; grep -rqx two backup; grep -rqx rotated backup
             cmp -s old backup/files/changed || seq 3000 | cmp - backup/files/changed
-            quorumfs snapshot receive backup <changes; test "$(ls backup | xargs)" = 'files incoming snapshot.json'
+            quorumfs snapshot receive backup <changes; test "$(ls -A backup | xargs)" = 'files incoming snapshot.json'
         done"#,
     );
     tree::assert_equal(&mount.path(".snapshots/new"), &sandbox.path("backup/files"));
