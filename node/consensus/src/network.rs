@@ -193,7 +193,7 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends a heartbeat in one of the `idle` dialogues, or in a new one. A stream for each heartbeat would take three times the bytes,
+    /// Sends a heartbeat in one of the `idle` dialogues, or in a new one. A stream for each heartbeat would add headers and trailers,
     /// which matters on a slow link.
     async fn heartbeat(
         self,
