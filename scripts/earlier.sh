@@ -8,6 +8,28 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 [ $# -gt 0 ] || { sed -n '2,6s/^# \{0,1\}//p' scripts/earlier.sh >&2; exit 2; }
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+
+# Enables features of dependencies that today's build has and an earlier one lacks. Cargo reuses a compiled crate only if its features
+# are the same, and one missing feature of syn compiles every macro and all their users again. The crate that asks for them is not built.
+add_todays_features() {
+  mkdir -p "$1/features/src"
+  : >"$1/features/src/lib.rs"
+  sed -i 's/^members = \[/&"features", /' "$1/Cargo.toml"
+  cat >"$1/features/Cargo.toml" <<'END'
+[package]
+name = "features"
+edition = "2024"
+
+[dependencies]
+num-traits = { version = "0.2", features = ["i128"] }
+redb = { version = "4", features = ["cache_metrics"] }
+
+[build-dependencies]
+displaydoc = "0.2"
+syn = { version = "2", features = ["visit"] }
+END
+}
+
 for commit in "$@"; do
   programs=$target/earlier/$commit work=$target/earlier/$commit.work
   [ -d "$programs" ] && continue
@@ -17,7 +39,9 @@ for commit in "$@"; do
   # A version of its own, so that cargo takes none of its crates for today's.
   sed -i -e '/^\[profile\./,$d' -e "s/^version = \"\(.*\)\"/version = \"\1+$commit\"/" "$work/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml | grep -v '^quorumfs-' >>"$work/Cargo.toml"
-  (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target cargo build --quiet --workspace --bins --target-dir target)
+  add_todays_features "$work"
+  (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target \
+    cargo build --quiet --workspace --bin quorumfs-node --bin quorumfs-mount --target-dir target)
   cp "$work"/target/debug/quorumfs-{node,mount} "$work/programs"
   mv "$work/programs" "$programs"
   rm -rf "$work"
