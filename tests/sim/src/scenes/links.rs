@@ -261,3 +261,16 @@ fn small_synced_files_are_sent_once_over_a_slow_link() {
         || lan.write(0, "small", files, bytes).wait(),
     );
 }
+
+#[test]
+fn five_idle_nodes_send_less_than_40_kb_per_second() {
+    let sandbox = stage("links-idle");
+    let cluster = Cluster::builder(&sandbox).nodes(5).start();
+    let lan = Lan::new(&cluster, 0);
+    std::thread::sleep(Duration::from_secs(20));
+    let before = lan.sent_bytes();
+    std::thread::sleep(Duration::from_secs(60));
+    let bytes_per_s = (lan.sent_bytes() - before) / 60;
+    eprintln!("measured: five idle nodes send {bytes_per_s} bytes per second");
+    assert!(bytes_per_s < 40_000, "{bytes_per_s}");
+}
