@@ -225,9 +225,11 @@ impl<C: Cluster> Filesystem<C> {
     /// Adds as many of `entries` as fit; returns the cookie of the last. Entries of one cookie are added together,
     /// because the caller can only continue after all of them.
     fn add_entries(&self, listing: &mut Listing, entries: &[DirectoryEntry]) -> Option<u64> {
+        let has_lease = self.cluster.lease().is_some();
+        let item = |entry| self.item(entry, has_lease);
         let groups = entries.chunk_by(|a, b| a.cookie == b.cookie);
         groups
-            .take_while(|group| listing.add(group.iter().map(|entry| self.item(entry)).collect()))
+            .take_while(|group| listing.add(group.iter().map(item).collect()))
             .last()
             .map(|group| group[0].cookie)
     }
@@ -279,9 +281,9 @@ impl<C: Cluster> Filesystem<C> {
         .await
     }
 
-    fn item(&self, entry: &DirectoryEntry) -> DirectoryItem {
+    fn item(&self, entry: &DirectoryEntry, has_lease: bool) -> DirectoryItem {
         let attributes = entry.attributes.clone();
-        if attributes.is_some() && self.cluster.lease().is_some() {
+        if attributes.is_some() && has_lease {
             // Under a lease the kernel may open the inode by its cached name, without a lookup.
             self.recent_lookups.add(entry.inode);
         }

@@ -14,6 +14,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use quorumfs_proto::{Attributes, InodeNumber};
 
@@ -32,8 +33,8 @@ pub type ThreadId = u32;
 /// A set of inodes that forgets each after some time.
 #[derive(Debug)]
 struct RecentSet {
-    newer: HashSet<InodeNumber>,
-    older: HashSet<InodeNumber>,
+    newer: HashSet<InodeNumber, RandomState>,
+    older: HashSet<InodeNumber, RandomState>,
     since: Instant,
     /// Shortest time for which an inode is kept; the longest is twice as much.
     kept: Duration,
@@ -42,8 +43,8 @@ struct RecentSet {
 impl RecentSet {
     fn new(kept_ms: u64) -> RecentSet {
         RecentSet {
-            newer: HashSet::new(),
-            older: HashSet::new(),
+            newer: HashSet::default(),
+            older: HashSet::default(),
             since: Instant::now(),
             kept: Duration::from_millis(kept_ms),
         }

@@ -6,9 +6,9 @@
 //!
 //! The record is bounded, and it says when it may lack a name. This module does not talk to the kernel.
 
-use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher as _;
 
+use foldhash::quality::RandomState;
 use fuser::{INodeNo, RenameFlags};
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
@@ -49,7 +49,7 @@ impl Default for Dentries {
             tables: Mutex::new(Tables {
                 by_inode: Cache::new(RECORDS_MAX),
                 by_name: Cache::new(RECORDS_MAX),
-                hasher: RandomState::new(),
+                hasher: RandomState::default(),
             }),
         }
     }

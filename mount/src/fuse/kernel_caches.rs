@@ -16,12 +16,12 @@
 //! This module does not know requests and replies.
 
 use std::collections::HashSet;
-use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher as _, Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use fuser::INodeNo;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use quorumfs_proto::lease::RecalledInode;
@@ -76,7 +76,7 @@ impl KernelCaches {
             names: Mutex::new(Told::new()),
             name_times: Mutex::default(),
             attributes: Mutex::new(Told::new()),
-            hasher: RandomState::new(),
+            hasher: RandomState::default(),
         }
     }
 
@@ -273,16 +273,16 @@ impl Hash for MovedInto {
 /// What the kernel was told within the length of a lease: hashes of names, or numbers of inodes. What was not told for that
 /// long has expired in the kernel.
 struct Told {
-    newer: HashSet<u64>,
-    older: HashSet<u64>,
+    newer: HashSet<u64, RandomState>,
+    older: HashSet<u64, RandomState>,
     since: Instant,
 }
 
 impl Told {
     fn new() -> Told {
         Told {
-            newer: HashSet::new(),
-            older: HashSet::new(),
+            newer: HashSet::default(),
+            older: HashSet::default(),
             since: Instant::now(),
         }
     }
@@ -295,7 +295,7 @@ impl Told {
             self.since = now;
         }
         if age >= 2 * KEPT {
-            self.older = HashSet::new();
+            self.older = HashSet::default();
         }
     }
 
@@ -315,7 +315,7 @@ impl Told {
 
     fn contains(&mut self, hash: u64, now: Instant) -> bool {
         self.rotate(now);
-        let is_in = |names: &HashSet<u64>| names.len() >= TOLD_MAX || names.contains(&hash);
+        let is_in = |names: &HashSet<u64, RandomState>| names.len() >= TOLD_MAX || names.contains(&hash);
         is_in(&self.newer) || is_in(&self.older)
     }
 }

@@ -10,6 +10,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use foldhash::fast::RandomState;
 use fuser::INodeNo;
 
 /// Longest time that a name is kept. A new leader is elected meanwhile, so nobody waits for it then.
@@ -28,7 +29,7 @@ const DIRECTORIES_MIN: usize = 1 << 10;
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub struct NameTimes {
-    directories: HashMap<INodeNo, Times>,
+    directories: HashMap<INodeNo, Times, RandomState>,
     /// Number of directories at which to look for those that can be dropped.
     looks_at: usize,
     last: Option<Instant>,
