@@ -110,6 +110,8 @@ enum VoterAnswer {
 #[derive(Clone)]
 struct Question {
     vote: Vote,
+    /// The longest wait for one answer.
+    timeout: Duration,
     answers: mpsc::UnboundedSender<(VoterId, VoterAnswer)>,
 }
 
@@ -141,24 +143,22 @@ impl Askers {
         for (peer, addresses) in peers {
             if !self.tasks.contains_key(&peer) {
                 let network = self.network.new_client(peer, &addresses).await;
-                let task =
-                    quorumfs_tasks::spawn(answer_for(peer, network, self.question.subscribe(), timeout));
+                let task = quorumfs_tasks::spawn(answer_for(peer, network, self.question.subscribe()));
                 self.tasks.insert(peer, (addresses, AbortOnDropHandle::new(task)));
             }
         }
         let (answers, said) = mpsc::unbounded_channel();
-        self.question.send_replace(Some(Question { vote, answers }));
+        self.question.send_replace(Some(Question {
+            vote,
+            timeout,
+            answers,
+        }));
         said
     }
 }
 
 /// Asks `peer` each question that is the newest when the task is free.
-async fn answer_for(
-    peer: VoterId,
-    network: PeerNetwork,
-    mut questions: watch::Receiver<Option<Question>>,
-    time_max: Duration,
-) {
+async fn answer_for(peer: VoterId, network: PeerNetwork, mut questions: watch::Receiver<Option<Question>>) {
     // Kept for the next question: to open and end a stream costs both nodes more than the question itself.
     let mut dialogue = None;
     loop {
@@ -176,7 +176,9 @@ async fn answer_for(
         let mut is_newest = true;
         while is_newest && !question.answers.is_closed() {
             let is_new = dialogue.is_none();
-            if let Ok(Some(said)) = timeout(time_max, ask(&network, &mut dialogue, question.vote)).await {
+            if let Ok(Some(said)) =
+                timeout(question.timeout, ask(&network, &mut dialogue, question.vote)).await
+            {
                 // If the receiver is gone, the round is over.
                 let _ = question.answers.send((peer, said));
                 break;
@@ -237,7 +239,8 @@ impl Consensus {
         };
         self.recovered()
             .map_err(|reason| BarrierError::Unavailable { reason })?;
-        let timeout = Duration::from_millis(self.0.options.timings.election_ms_max);
+        let usual = Duration::from_millis(self.0.options.timings.election_ms_max);
+        let timeout = askers.network.slow_links.timeout(usual);
         let deadline = Instant::now() + timeout;
         let Standing {
             vote,

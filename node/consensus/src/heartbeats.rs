@@ -43,6 +43,21 @@ impl Doubt {
     }
 }
 
+/// Whether the link to any peer has been slow recently. Clones share it.
+#[derive(Clone, Default)]
+pub struct SlowLinks(Arc<Mutex<Option<Instant>>>);
+
+impl SlowLinks {
+    /// Returns how long to wait for the answers of a quorum, where `usual` is enough on fast links. A leader that keeps its office
+    /// over slow links must wait as long for other answers as for those to its heartbeats, or it could serve nothing.
+    pub fn timeout(&self, usual: Duration) -> Duration {
+        match *self.0.lock() > Some(Instant::now()) {
+            true => usual.max(ROUND_TRIP_MAX),
+            false => usual,
+        }
+    }
+}
+
 struct Acknowledgement {
     vote: Vote,
     sent: Instant,
@@ -61,12 +76,17 @@ struct Link {
 pub struct Heartbeats {
     link: Arc<Mutex<Link>>,
     doubt: Doubt,
+    slow_links: SlowLinks,
 }
 
 impl Heartbeats {
-    pub fn new(doubt: Doubt) -> Heartbeats {
+    pub fn new(doubt: Doubt, slow_links: SlowLinks) -> Heartbeats {
         let link = Arc::default();
-        Heartbeats { link, doubt }
+        Heartbeats {
+            link,
+            doubt,
+            slow_links,
+        }
     }
 
     /// Runs `exchange`, which sends a heartbeat with `vote`, and returns its answer. After `patience`, the acknowledgement of an earlier
@@ -78,7 +98,7 @@ impl Heartbeats {
         exchange: impl Future<Output = Answer> + Send + 'static,
     ) -> Answer {
         let (sender, mut answer) = oneshot::channel();
-        let link = Arc::clone(&self.link);
+        let (link, slow_links) = (Arc::clone(&self.link), self.slow_links.clone());
         quorumfs_tasks::spawn(async move {
             let sent = Instant::now();
             let answer = timeout(ROUND_TRIP_MAX, exchange).await;
@@ -92,6 +112,7 @@ impl Heartbeats {
                 link.latest = matches!(answer, Ok(Ok(_))).then_some(Acknowledgement { vote, sent, arrived });
                 if arrived - sent > patience {
                     link.slow_until = Some(arrived + SLOW_FOR);
+                    *slow_links.0.lock() = link.slow_until;
                 }
             }
             let _ = sender.send(answer.unwrap_or_else(|_| unanswered()));
@@ -139,7 +160,7 @@ mod tests {
     async fn an_acknowledgement_stands_in_only_on_a_slow_link_for_a_short_time_and_without_doubt() {
         const NEVER: u64 = 100_000;
         let doubt = Doubt::default();
-        let heartbeats = Heartbeats::new(doubt.clone());
+        let heartbeats = Heartbeats::new(doubt.clone(), SlowLinks::default());
         assert!(beat(&heartbeats, 1).await.0);
         assert!(!beat(&heartbeats, NEVER).await.0);
 

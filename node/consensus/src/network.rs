@@ -34,7 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::commit_only;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
-use super::heartbeats::{Doubt, Heartbeats};
+use super::heartbeats::{Doubt, Heartbeats, SlowLinks};
 use super::revocable::revocable;
 use super::runtime::VOTE_TIMEOUT;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
@@ -91,6 +91,7 @@ pub struct NetworkFactory {
     /// Whether the sender's state is unreliable: its log is sent to others, its state is not.
     stood_down: Arc<AtomicBool>,
     pub(super) doubt: Doubt,
+    pub(super) slow_links: SlowLinks,
 }
 
 impl NetworkFactory {
@@ -111,6 +112,7 @@ impl NetworkFactory {
             fatal,
             stood_down,
             doubt: Doubt::default(),
+            slow_links: SlowLinks::default(),
         }
     }
 }
@@ -151,7 +153,10 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
     async fn new_heartbeat_client(&mut self, target: VoterId, node: &Addresses) -> PeerNetwork {
         PeerNetwork {
-            heartbeats: Some((Heartbeats::new(self.doubt.clone()), Arc::default())),
+            heartbeats: Some((
+                Heartbeats::new(self.doubt.clone(), self.slow_links.clone()),
+                Arc::default(),
+            )),
             ..self.new_client(target, node).await
         }
     }

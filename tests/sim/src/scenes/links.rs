@@ -214,6 +214,22 @@ fn a_leader_keeps_its_quorum_over_round_trips_that_are_longer_than_its_heartbeat
 }
 
 #[test]
+fn a_leader_that_stays_over_round_trips_longer_than_the_election_timeout_also_serves() {
+    let sandbox = stage("links-very-far");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 0);
+    cluster.http(1).post("/upload/letter", "Dear all").expect(&[201]);
+    // In steps, so that the leader learns that its links are slow before it could lose an election.
+    for round_trip_ms in [200, 400, 600] {
+        lan.shape(100, round_trip_ms);
+        std::thread::sleep(Duration::from_secs(5));
+    }
+    let leader = cluster.http(cluster.leader());
+    assert_eq!(leader.get("/download/letter").expect(&[200]).text(), "Dear all");
+    leader.post("/upload/answer", "Dear you").expect(&[201]);
+}
+
+#[test]
 fn a_reader_leaves_a_slow_node_for_a_fast_one() {
     let sandbox = stage("links-slow-source");
     let cluster = Cluster::start(&sandbox);
