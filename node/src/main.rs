@@ -13,7 +13,7 @@ use quorumfs_node::server::{self, StartAgain};
 use quorumfs_node_parts::config::{Config, RecoverSettings, Settings};
 use quorumfs_node_parts::logging::Limited;
 use quorumfs_node_parts::membership::identity::DataFolder;
-use quorumfs_node_parts::membership::recover::{Consent, recover};
+use quorumfs_node_parts::membership::recover::{Consent, recover, rejoin};
 use quorumfs_node_parts::private_files;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
@@ -130,7 +130,10 @@ fn recover_by_hand(settings: RecoverSettings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let done = runtime
         .context("cannot start the runtime")
-        .and_then(|runtime| runtime.block_on(recover(&config, consent)));
+        .and_then(|runtime| match settings.rejoin {
+            true => runtime.block_on(rejoin(&config)),
+            false => runtime.block_on(recover(&config, consent)),
+        });
     match done {
         Ok(report) => {
             // Fails if the reader has gone, which does not undo the recovery.

@@ -328,13 +328,6 @@ async fn run_parts(
     });
     let peers = Arc::new(PeerChunks::new(transport.clone()));
     let placement = Placement::new(consensus.clone(), metadata.clone());
-    let space = SpaceMonitor::new(
-        consensus.clone(),
-        content.clone(),
-        placement.clone(),
-        metadata.clone(),
-        transport.clone(),
-    );
     let recovery = Recovery::new(
         consensus.clone(),
         metadata.clone(),
@@ -342,6 +335,14 @@ async fn run_parts(
         peers.clone(),
         placement.clone(),
         config.recovery_bytes_per_s,
+    );
+    let space = SpaceMonitor::new(
+        consensus.clone(),
+        content.clone(),
+        placement.clone(),
+        metadata.clone(),
+        transport.clone(),
+        recovery.clone(),
     );
     let repair = Repair::new(
         RepairParts {

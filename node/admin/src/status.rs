@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::node::Node;
-use crate::output::say;
+use crate::output::{printable, say};
 use crate::{ATTENTION, FAILED};
 
 /// A member with its own report, as in `GET /nodes`.
@@ -108,6 +108,8 @@ pub struct Status {
     members: Vec<Member>,
     health: Value,
     recovery: Value,
+    /// The status of repair, if content is lost.
+    repair: Value,
 }
 
 impl Status {
@@ -120,9 +122,14 @@ impl Status {
         let nodes: Value = node.get("/nodes").unwrap_or_else(|_| json!([]));
         let members: Vec<Member> = Deserialize::deserialize(&nodes)?;
         let mut own: Own = node.get("/status")?;
-        let [health, recovery] =
+        let [health, recovery]: [Value; 2] =
             ["/health/status", "/recovery/status"].map(|path| node.get(path).unwrap_or_default());
+        let repair = match recovery["lost_chunks"].as_u64() {
+            Some(1..) => node.get("/repair/status").unwrap_or_default(),
+            _ => Value::Null,
+        };
         Ok(Status {
+            repair,
             judgement: own
                 .judgement
                 .take()
@@ -176,8 +183,24 @@ impl Status {
                 .iter()
                 .map(|reason| format!("problem: {reason}")),
         );
+        lines.extend(self.lost_file_lines());
         lines.extend(judgement.notices.iter().map(|notice| format!("notice: {notice}")));
         lines.join("\n") + "\n"
+    }
+
+    fn lost_file_lines(&self) -> Vec<String> {
+        let paths = Vec::<String>::deserialize(&self.repair["unrepairable_files"]).unwrap_or_default();
+        let mut lines = Vec::from_iter(
+            paths
+                .iter()
+                .map(|path| format!("lost content in: /{}", printable(path))),
+        );
+        if self.repair["unrepairable_files_complete"] == false {
+            lines.push(
+                "lost content in more files, which are listed when these are restored or removed".to_string(),
+            );
+        }
+        lines
     }
 
     fn snapshots_line(&self) -> Option<String> {
@@ -241,7 +264,8 @@ pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     if json {
         say!(
             "{}",
-            json!({"judgement": status.judgement, "nodes": status.nodes, "health": status.health, "recovery": status.recovery, "snapshots": status.snapshots})
+            json!({"judgement": status.judgement, "nodes": status.nodes, "health": status.health, "recovery": status.recovery, "snapshots": status.snapshots,
+                   "lost_files": status.repair["unrepairable_files"]})
         );
     } else {
         crate::output::print(&status.screen());
@@ -274,6 +298,7 @@ mod tests {
         let judgement = Judgement::of_older_node(&own, &members, &Value::Null, &Value::Null);
         assert!(matches!(judgement.state, State::Attention));
         let shown = Status {
+            repair: Value::Null,
             snapshots: Value::Null,
             judgement,
             space: None,

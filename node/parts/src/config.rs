@@ -257,6 +257,9 @@ pub struct Config {
 /// This is the last resort: changes that other nodes acknowledged and this one does not have are lost. Pass the flags
 /// with which the node is started. Without --accept-loss nothing is changed: examine each remaining node this way, and
 /// choose the one with the newest last entry. The command refuses if a majority is alive.
+///
+/// When that node runs again, run this command with --rejoin on each other remaining node, and start it. Do not empty
+/// its data directory: it may have the only copy of some content.
 #[derive(Debug, Parser)]
 #[command(
     name = "quorumfs-node-recover",
@@ -268,6 +271,9 @@ pub struct RecoverSettings {
     /// Continue alone, and accept that changes may be missing
     #[arg(long)]
     pub accept_loss: bool,
+    /// Join the cluster that another node has continued, and bring this node's content along
+    #[arg(long, conflicts_with = "accept_loss")]
+    pub rejoin: bool,
     /// The settings with which the node is started
     #[command(flatten)]
     pub node: Settings,

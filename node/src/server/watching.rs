@@ -62,7 +62,10 @@ fn situation(node: &Node, parts: &Parts, members: &[NodeView]) -> Situation {
         *voters.entry(member.slot).or_default() |= member.voter;
     }
     let healing = members.iter().filter_map(|member| {
-        let says = member.says.as_ref().filter(|says| says.is_healing())?;
+        let says = member
+            .says
+            .as_ref()
+            .filter(|says| says.is_healing() && says.chunks_missing > 0)?;
         Some((member.slot, says.chunks_missing))
     });
     let reading = node.reading_of(parts);

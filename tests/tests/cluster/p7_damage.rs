@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorumfs_tests::damage::{find_bytes, flip};
 use quorumfs_tests::environment::wait_for;
-use quorumfs_tests::healing::{assert_same_metadata, assert_served, upload};
+use quorumfs_tests::healing::{assert_same_metadata, assert_served, number, upload};
 use quorumfs_tests::{Cluster, Random, Sandbox, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -111,4 +111,67 @@ fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
     mount.unmount();
     cluster.wait_at_rest();
     assert_same_metadata(&cluster);
+}
+
+#[test]
+fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_are_listed() {
+    let sandbox = Sandbox::light("two-of-five");
+    let cluster = Cluster::builder(&sandbox).nodes(5).for_faults().start();
+    let files = upload(
+        &cluster,
+        1,
+        "folder",
+        (0..150).map(|_| 100_000),
+        &mut Random::announced(),
+    );
+    cluster.wait_at_rest();
+    let holders = |path: &str| {
+        let request = serde_json::json!({"file_path": path}).to_string();
+        let headers = [("content-type", "application/json")];
+        let verdict = cluster
+            .http(1)
+            .post_with("/repair/verify", &headers, request)
+            .expect(&[200])
+            .json::<serde_json::Value>();
+        let nodes = verdict["nodes"].as_array().expect("nodes").iter();
+        Vec::from_iter(
+            nodes
+                .filter(|node| node["healthy"] == 1)
+                .map(|node| number(node, "slot")),
+        )
+    };
+    let (lost, kept): (Vec<_>, Vec<_>) = files
+        .into_iter()
+        .partition(|(path, ..)| holders(path).iter().all(|slot| *slot <= 3));
+    assert!(!lost.is_empty() && kept.iter().any(|(path, ..)| !holders(path).contains(&4)));
+    cluster.kill_all();
+    for slot in 1..=3 {
+        std::fs::remove_dir_all(cluster.data_folder(slot)).expect("wipe");
+    }
+
+    let (done, said) = recover(&cluster, 5, &["--rejoin"]);
+    assert!(!done && said.contains("nothing was changed"), "{said}");
+    let (done, said) = recover(&cluster, 4, &["--accept-loss"]);
+    assert!(done && said.contains("--rejoin"), "{said}");
+    // The second survivor comes late, when the new cluster has given up on its content.
+    [4, 1, 2].into_iter().for_each(|slot| cluster.start_node(slot));
+    cluster.wait_voters(&[1, 2, 4], LIMIT);
+    for _ in 0..2 {
+        let (done, said) = recover(&cluster, 5, &["--rejoin"]);
+        assert!(done, "{said}");
+    }
+    cluster.start_node(5);
+    let mut expected = Vec::from_iter(lost.iter().map(|(path, ..)| format!("lost content in: /{path}")));
+    expected.sort();
+    wait_for("the status lists exactly the lost files", LIMIT, || {
+        let screen = String::from_utf8(cluster.quorumfs(&[4], &["status"]).stdout).expect("text");
+        let mut listed = Vec::from_iter(screen.lines().filter(|line| line.starts_with("lost content")));
+        listed.sort_unstable();
+        listed == expected
+            && cluster
+                .recovery_status(4)
+                .is_ok_and(|status| status.missing_chunks == lost.len() as u64)
+    });
+    cluster.kill(5);
+    assert_served(&cluster, 4, &kept);
 }

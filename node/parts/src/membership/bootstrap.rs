@@ -168,7 +168,8 @@ fn stranger(answers: &[Result<Answer, String>], own: &Member, cluster: ClusterId
     let other = first.cluster?;
     Some(format!(
         "this node's data folder belongs to cluster {cluster}, but {} belongs to cluster {other}: give this node the \
-         folder it had in that cluster, or an empty one",
+         folder it had in that cluster, or an empty one. If that cluster was made by `quorumfs-node recover`, keep this data directory, \
+         which may have the only copy of some content: stop this node and run `quorumfs-node recover --rejoin`",
         first.node.addresses.grpc
     ))
 }

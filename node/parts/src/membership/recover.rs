@@ -2,6 +2,9 @@
 //!
 //! The state of that node becomes the agreed state. It is a new cluster: nodes of the old one that come back do not mix
 //! with it (each request names its cluster), and those that wait to be rebuilt may give up their state for it.
+//!
+//! The other survivors join it on request ([`rejoin`]). They keep their content, because with more nodes than replicas each may have
+//! the only copy of some chunks. They do not join by themselves, because one of them may turn out to have the newer log.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -12,6 +15,7 @@ use quorumfs_wire as wire;
 
 use super::formats::{LOG_FOLDER, METADATA_FILE, require_known_formats};
 use super::identity::DataFolder;
+use super::renounce::{Renounced, Renouncing};
 use crate::config::Config;
 use crate::private_files::become_owner_of;
 use quorumfs_consensus::{ConsensusOptions, Remains};
@@ -45,13 +49,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         "this data folder belongs to no cluster yet, so there is nothing to recover. Choose the node with the \
          newest last entry",
     )?;
-    let own = Member {
-        id: folder.id(),
-        addresses: quorumfs_proto::Addresses {
-            grpc: config.grpc.clone(),
-            http: config.http.clone(),
-        },
-    };
+    let own = own_member(config, &folder);
     let path = config.data.join(METADATA_FILE);
     ensure!(
         path.exists(),
@@ -128,9 +126,60 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     writeln!(
         report,
         "This node is cluster {cluster} now, and its only voter. Start it as usual. Nodes that wait to be rebuilt join \
-         by themselves; give the others empty data folders. Mounts wait for the old cluster: `umount -f` them, and mount again."
+         by themselves. On each other remaining node run this command with --rejoin, then start it; keep its data directory, which may \
+         have the only copy of some content. Mounts wait for the old cluster: `umount -f` them, and mount again."
     )?;
     Ok(report)
+}
+
+/// Prepares the node of `config`, which must be down, to join the cluster that another node has continued. Its log and its metadata are
+/// set aside; its content stays. Returns a report for people.
+///
+/// # Errors
+/// Refused, with nothing changed, unless a running node confirms that the state of this one is not needed.
+pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
+    const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch from it what they lack. \
+                         Keep it running until `quorumfs status` shows no node that is healing.\n";
+    require_known_formats(&config.data)?;
+    let folder = DataFolder::look_at(&config.data, config.slot)?;
+    let Some(membership) = folder.membership() else {
+        return Ok(format!(
+            "This data directory belongs to no cluster, so nothing was changed. {READY}"
+        ));
+    };
+    let transport = Transport::new(config.tls.as_ref().map(Certificates::read).transpose()?);
+    let renouncing = Renouncing {
+        config,
+        own: &own_member(config, &folder),
+        cluster: membership.cluster,
+        transport: &transport,
+        consensus: None,
+        why: &Renounced::Superseded,
+    };
+    if let Err(refusal) = renouncing.ask().await {
+        bail!(
+            "no node was found that continues cluster {} ({refusal}); nothing was changed. Start the node on which you ran \
+             --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when you start this node",
+            membership.cluster
+        );
+    }
+    become_owner_of(&config.data)
+        .context("cannot act as the owner of the data directory; nothing was changed")?;
+    folder.renounce(&[LOG_FOLDER, METADATA_FILE])?;
+    Ok(format!(
+        "This node has left cluster {}, and keeps its content. {READY}",
+        membership.cluster
+    ))
+}
+
+fn own_member(config: &Config, folder: &DataFolder) -> Member {
+    Member {
+        id: folder.id(),
+        addresses: quorumfs_proto::Addresses {
+            grpc: config.grpc.clone(),
+            http: config.http.clone(),
+        },
+    }
 }
 
 /// Returns the position of the metadata, if all of it is intact.

@@ -32,6 +32,9 @@ const ASKED_MAX: usize = 16;
 /// Why the node gives up its incarnation.
 #[derive(Debug, thiserror::Error)]
 pub enum Renounced {
+    /// The cluster has lost its majority, and another node continues it.
+    #[error("another node continues the cluster; the log and the metadata were set aside")]
+    Superseded,
     /// The log is damaged or gone.
     #[error("{0}; what is left was set aside, and the node takes part as a new one")]
     Log(ConsensusError),
@@ -58,6 +61,7 @@ impl Renounced {
     /// Describes the damage before the node has acted on it.
     pub fn trouble(&self) -> String {
         match self {
+            Renounced::Superseded => "another node continues the cluster".to_string(),
             Renounced::Log(error) => error.to_string(),
             Renounced::Metadata { reason, .. } => reason.clone(),
             Renounced::State { index } => {
@@ -146,7 +150,7 @@ impl Renouncing<'_> {
     }
 
     /// Asks the leader, which one of the others should know.
-    async fn ask(&self) -> Result<(), String> {
+    pub(super) async fn ask(&self) -> Result<(), String> {
         let mut to_ask: VecDeque<String> = self.config.members.iter().cloned().collect();
         if let Some(consensus) = &self.consensus {
             to_ask.extend(

@@ -248,6 +248,9 @@ fn recovered_files(incidents: u64) -> Option<String> {
 }
 
 fn healing(says: &NodeSummary) -> String {
+    if says.chunks_missing == 0 {
+        return "is checking which chunks it lacks".to_string();
+    }
     let left = says
         .recovery_seconds_to_go
         .map_or(String::new(), |seconds| format!(", {seconds} s to go"));

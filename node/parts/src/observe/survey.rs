@@ -28,6 +28,8 @@ const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// Chunks that are on their way to a node are missing there for a moment. After this time the node is healing.
 const HEALING_AFTER: Duration = Duration::from_secs(5);
+/// A node that has just replayed the log takes all chunks for new ones. After this time it has found out which are not on their way.
+const REPLAY_DOUBT: Duration = Duration::from_secs(3);
 
 /// The problem of a member that has joined since the last round.
 const NOT_ASKED: &str = "it was not asked yet";
@@ -106,6 +108,12 @@ pub struct NodeSummary {
     /// Since when it has lacked chunks in each report.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
+    /// When it came back after an absence or a restart, until it has what it missed.
+    #[serde(skip)]
+    pub catches_up_since: Option<Instant>,
+    /// Time since it started, in milliseconds.
+    #[serde(skip)]
+    pub uptime_ms: u64,
 }
 
 impl NodeView {
@@ -118,14 +126,36 @@ impl NodeView {
     pub fn takes_part(&self) -> bool {
         self.says.as_ref().is_some_and(|says| says.aside.is_none())
     }
+
+    /// Whether it takes part, and has not just come back with chunks to fetch.
+    fn is_settled(&self) -> bool {
+        let since = self.says.as_ref().and_then(|says| says.catches_up_since);
+        self.takes_part() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
+    }
 }
 
 impl NodeSummary {
-    /// Whether it lacks more than what is on its way.
+    /// Whether it lacks more than what is on its way, or has been away and may do so.
     pub fn is_healing(&self) -> bool {
-        self.lacks_since
-            .is_some_and(|since| since.elapsed() >= HEALING_AFTER)
+        self.catches_up_since.is_some()
+            || self
+                .lacks_since
+                .is_some_and(|since| since.elapsed() >= HEALING_AFTER)
     }
+}
+
+/// Returns [`NodeSummary::catches_up_since`] for a node that reports `status`; `previous` is its report in the round before.
+fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusResponse) -> Option<Instant> {
+    let since = match previous {
+        Some(previous) if previous.aside.is_none() && previous.uptime_ms <= status.uptime_ms => {
+            previous.catches_up_since?
+        }
+        _ => Instant::now(),
+    };
+    // While programs write, some chunk is always on its way.
+    let lacks_nothing_old =
+        status.chunks_missing == 0 || (status.misses_only_new && since.elapsed() >= REPLAY_DOUBT);
+    (status.is_counting_missing || !lacks_nothing_old).then_some(since)
 }
 
 /// The last answers of the members; see the module documentation.
@@ -177,7 +207,7 @@ impl Survey {
     pub async fn run(self: Arc<Self>) {
         loop {
             self.ask_all().await;
-            let is_calm = self.why_undecided().is_none() && self.members().iter().all(NodeView::takes_part);
+            let is_calm = self.why_undecided().is_none() && self.members().iter().all(NodeView::is_settled);
             tokio::time::sleep(if is_calm { CALM_INTERVAL } else { TROUBLED_INTERVAL }).await;
         }
     }
@@ -288,14 +318,14 @@ impl Survey {
     }
 
     async fn ask(&self, member: &Member, index_due: Option<u64>) -> Result<NodeSummary, String> {
-        let lacked = {
-            let last = self.last.lock();
-            let said = last
-                .answers
-                .get(&member.id)
-                .and_then(|answer| answer.as_ref().ok());
-            said.and_then(|said| said.lacks_since)
-        };
+        let previous = self
+            .last
+            .lock()
+            .answers
+            .get(&member.id)
+            .cloned()
+            .and_then(Result::ok);
+        let lacked = previous.as_ref().and_then(|said| said.lacks_since);
         let mut peer = self
             .transport
             .member(member, Purpose::Control)
@@ -308,6 +338,7 @@ impl Survey {
         .map_err(|_| format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()))?
         .map_err(|status| described(&status))?
         .into_inner();
+        let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let aside = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
             None => index_due
@@ -338,6 +369,8 @@ impl Survey {
             leader_priority: status.candidacy.map(|own| own.priority),
             majority_round_trip_us: status.candidacy.and_then(|own| own.majority_round_trip_us),
             slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),
+            catches_up_since,
+            uptime_ms: status.uptime_ms,
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)
                 .then(|| lacked.unwrap_or_else(Instant::now)),
         })

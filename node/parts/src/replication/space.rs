@@ -23,6 +23,7 @@ use quorumfs_wire as wire;
 use tracing::{info, warn};
 
 use super::placement::Placement;
+use super::recovery::Recovery;
 use quorumfs_consensus::{Consensus, VoterSets};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Freeing, MetadataStore};
@@ -109,6 +110,7 @@ pub struct SpaceMonitor {
     placement: Arc<Placement>,
     metadata: Arc<MetadataStore>,
     transport: Arc<Transport>,
+    recovery: Arc<Recovery>,
     own: Mutex<NodeSpace>,
     /// Bytes of content that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
@@ -127,6 +129,7 @@ impl SpaceMonitor {
         placement: Arc<Placement>,
         metadata: Arc<MetadataStore>,
         transport: Arc<Transport>,
+        recovery: Arc<Recovery>,
     ) -> Arc<SpaceMonitor> {
         let own = Mutex::new(NodeSpace {
             accepted_before: 0,
@@ -140,6 +143,7 @@ impl SpaceMonitor {
             placement,
             metadata,
             transport,
+            recovery,
             accepted_bytes: AtomicU64::new(0),
             own,
             peers: Mutex::new(HashMap::new()),
@@ -361,7 +365,8 @@ impl SpaceMonitor {
         let of_cluster = |bytes: u64| (u128::from(bytes) * u128::from(nodes) / u128::from(copies)) as u64;
         let all = self.available_bytes_of_all();
         let available = all[all.len().saturating_sub(count)];
-        let (_, used) = self.content.counts();
+        // What this node still has to fetch uses space on the others.
+        let used = self.content.counts().1 + self.recovery.missing_bytes();
         let free = available.saturating_sub(self.set_aside_bytes());
         (of_cluster(used) + of_cluster(available), of_cluster(free))
     }

@@ -206,7 +206,11 @@ impl Peer for PeerService {
             .ok_or_else(|| Status::unavailable("the node does not take part in the consensus"))?;
         let request = request.into_inner();
         let of = ClusterId::from_bytes(&request.cluster_id);
-        if !of.is_some_and(|of| of == parts.cluster || self.node.folder().replaces(of)) {
+        // The state of the lost cluster is not needed any more. Only this node knows that, and it need not be the leader by now.
+        if of.is_some_and(|of| self.node.folder().replaces(of)) {
+            return Ok(Response::new(wire::MayRenounceResponse::default()));
+        }
+        if of != Some(parts.cluster) {
             let own = parts.cluster;
             return Err(Status::failed_precondition(format!(
                 "this node belongs to cluster {own}"
@@ -514,6 +518,9 @@ impl Peer for PeerService {
         if request.get_ref().brief {
             return Ok(Response::new(brief));
         }
+        // Before the numbers, so that they are at least as new.
+        let aside = self.node.trouble().or_else(|| parts.consensus.why_aside());
+        let is_counting_missing = !parts.recovery.knows_what_is_missing();
         let reading = self.node.reading_of(parts);
         let (now, standing) = (reading.throughput, reading.standing);
         Ok(Response::new(wire::NodeStatusResponse {
@@ -538,12 +545,9 @@ impl Peer for PeerService {
             ending_certificates: self.node.ending_certificates(),
             candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new(),
-            aside: Some(
-                self.node
-                    .trouble()
-                    .or_else(|| parts.consensus.why_aside())
-                    .unwrap_or_default(),
-            ),
+            is_counting_missing,
+            uptime_ms: self.node.metrics().uptime().as_millis() as u64,
+            aside: Some(aside.unwrap_or_default()),
             ..brief
         }))
     }

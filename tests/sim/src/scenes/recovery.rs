@@ -230,3 +230,48 @@ fn p7_of_many_who_ask_for_a_pass_at_once_one_begins_it() {
     assert_eq!(last["reason"], "requested", "{after}");
     assert_eq!(number(last, "chunks_looked_at"), CHUNKS, "{after}");
 }
+
+#[test]
+fn no_node_reports_a_healthy_cluster_or_less_usage_while_one_fetches_what_it_missed() {
+    const MISSED_BYTES: u64 = 24 << 20;
+    let sandbox = stage("healing-status");
+    let cluster = Cluster::builder(&sandbox)
+        .arguments(&["--recovery-mib-per-s", "2"])
+        .start();
+    let (leader, followers) = cluster.roles();
+    let away = followers[0];
+    cluster.kill(away);
+    upload(
+        &cluster,
+        leader,
+        "missed",
+        [MISSED_BYTES].into_iter(),
+        &mut Random::announced(),
+    );
+    // The pushes to the node are retried for a moment. They would deliver the chunks in place of recovery.
+    std::thread::sleep(Duration::from_secs(3));
+    cluster.start_node(away);
+    wait_for("the node answers", Duration::from_secs(30), || {
+        cluster.recovery_status(away).is_ok()
+    });
+    for slot in [away, leader, followers[1]] {
+        wait_for("the cluster is healthy", Duration::from_secs(120), || {
+            let reports = [away, leader].map(|asked| {
+                cluster.http(asked).get("/nodes");
+                ask(&cluster, asked, "/status")
+            });
+            let recovery = ask(&cluster, away, "/recovery/status");
+            for report in reports {
+                if report["judgement"]["state"] == "well" {
+                    assert_eq!(number(&recovery, "held_bytes"), MISSED_BYTES, "{report}");
+                }
+            }
+            if number(&recovery, "named_bytes") == MISSED_BYTES && recovery["counted"] == true {
+                let space = &ask(&cluster, away, "/status")["cluster_space"];
+                let used_bytes = number(space, "capacity_bytes") - number(space, "available_bytes");
+                assert!(used_bytes >= MISSED_BYTES, "{used_bytes}");
+            }
+            ask(&cluster, slot, "/status")["judgement"]["state"] == "well"
+        });
+    }
+}

@@ -9,9 +9,6 @@ use serde::Serialize;
 
 use super::{MetadataCheck, Repair, cost_bytes};
 
-/// Most names of files in a status.
-const FILES_NAMED_MAX: usize = 100;
-
 /// The last problem of a kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct LastError {
@@ -40,7 +37,7 @@ pub struct RepairStatus {
     pub under_repair: u64,
     /// Chunks for which all nodes answered and none has a good copy, damaged or missing here.
     pub unrepairable_chunks: u64,
-    /// The files that these chunks belong to, as far as they could be found within a bound (at most 100).
+    /// The files that these chunks belong to, as far as they could be found within a bound (at most 1000).
     pub unrepairable_files: Vec<String>,
     /// Whether these are all such files.
     pub unrepairable_files_complete: bool,
@@ -107,7 +104,7 @@ impl Repair {
             obsolete: state.obsolete,
             under_repair: state.under_repair.len() as u64,
             unrepairable_chunks: lost_chunks,
-            unrepairable_files: files.paths.into_iter().take(FILES_NAMED_MAX).collect(),
+            unrepairable_files: files.paths,
             unrepairable_files_complete: files.complete,
             progress_percent: if begun { coverage.percent(held_bytes) } else { 0.0 },
             progress_chunks: coverage.chunks,

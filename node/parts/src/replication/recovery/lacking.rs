@@ -11,7 +11,8 @@ use crate::replication::placement::Layout;
 
 impl Recovery {
     /// Returns at most `max` chunks that were referenced up to log index `through_index`, that `layout` assigns to
-    /// this node, and that it does not have. Chunks in memory that are not on disk yet count as present.
+    /// this node, and that it does not have. Chunks in memory that are not on disk yet count as present. So do chunks
+    /// that no node has: waiting cannot bring them, and would keep all other data on too few nodes.
     ///
     /// `None` if the ledger cannot answer: a complete comparison must have taken place since this node prepares for
     /// `layout`, and everything applied since must have been processed. Otherwise a walk is due or in progress.
@@ -37,7 +38,7 @@ impl Recovery {
             self.pass_wakeup.notify_one();
             return None;
         }
-        let missing = ledger.missing_where(|id| layout.is_holder(id, own), max);
+        let missing = ledger.obtainable_where(|id| layout.is_holder(id, own), max);
         Some(missing)
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond
-//!   [`MISSING_CHUNKS_MAX`] are counted in `overflow`, come after its cursor, and are found by the next walk.
+//!   [`MISSING_CHUNKS_MAX`] are counted in `overflow`, come after its cursor, and are found by the next walk. Chunks that are
+//!   nowhere do not count against that limit, because they would keep all others from being fetched.
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -100,6 +101,8 @@ struct Missing {
     fetching: bool,
     /// Whether it was queued as urgent since the last attempt.
     is_urgent: bool,
+    /// Whether all nodes answered the last attempt without a copy, and nothing has changed since that makes a copy likely.
+    is_nowhere: bool,
 }
 
 /// The recovery ledger of a node.
@@ -107,6 +110,8 @@ struct Missing {
 pub struct Ledger {
     missing: BTreeMap<ChunkId, Missing>,
     missing_totals: Totals,
+    /// The number of missing chunks that are nowhere.
+    nowhere_count: usize,
     /// The first missing chunk that was not remembered, and the totals from there on.
     overflow: Option<(ChunkId, Totals)>,
     ready: VecDeque<ChunkId>,
@@ -138,7 +143,7 @@ impl Ledger {
             }
             return;
         }
-        if self.missing.len() >= MISSING_CHUNKS_MAX {
+        if self.obtainable_count() >= MISSING_CHUNKS_MAX {
             self.request_walk(WalkReason::MoreMissing);
             return;
         }
@@ -149,6 +154,7 @@ impl Ledger {
                 failures: 0,
                 fetching: false,
                 is_urgent: time == FetchTime::Urgent,
+                is_nowhere: false,
             },
         );
         self.missing_totals.add(length);
@@ -173,10 +179,19 @@ impl Ledger {
     pub fn remove(&mut self, id: ChunkId) {
         if let Some(missing) = self.missing.remove(&id) {
             self.missing_totals.subtract(missing.length);
+            self.nowhere_count -= usize::from(missing.is_nowhere);
         }
         self.lost.remove(&id);
-        // There is space for chunks that were not remembered.
-        if self.overflow.is_some() && self.missing.len() <= MISSING_CHUNKS_MAX / 2 {
+        self.walk_if_there_is_room();
+    }
+
+    fn obtainable_count(&self) -> usize {
+        self.missing.len() - self.nowhere_count
+    }
+
+    /// Requests a walk if there is room for chunks that were not remembered.
+    fn walk_if_there_is_room(&mut self) {
+        if self.overflow.is_some() && self.obtainable_count() <= MISSING_CHUNKS_MAX / 2 {
             self.request_walk(WalkReason::MoreMissing);
         }
     }
@@ -217,12 +232,15 @@ impl Ledger {
         };
         let delay_ms = (RETRY_MS_MIN << missing.failures.min(8)).min(delay_ms_max);
         missing.failures += 1;
+        self.nowhere_count -= usize::from(std::mem::replace(&mut missing.is_nowhere, all_answered));
+        self.nowhere_count += usize::from(all_answered);
         if !all_answered {
             self.lost.remove(&id);
         } else if self.lost.len() < LOST_CHUNKS_MAX {
             self.lost.insert(id);
         }
         self.delayed.insert((now + Duration::from_millis(delay_ms), id));
+        self.walk_if_there_is_room();
     }
 
     /// Puts `id` back until `due`, because it is on its way to this node.
@@ -235,6 +253,11 @@ impl Ledger {
 
     /// Makes all delayed chunks due now, because conditions have improved.
     pub fn retry_now(&mut self) {
+        if std::mem::take(&mut self.nowhere_count) > 0 {
+            self.missing
+                .values_mut()
+                .for_each(|missing| missing.is_nowhere = false);
+        }
         for (_, id) in std::mem::take(&mut self.delayed) {
             self.ready.push_back(id);
         }
@@ -273,7 +296,7 @@ impl Ledger {
     pub fn add_from_walk(&mut self, id: ChunkId, length: u32) {
         if let Some((_, totals)) = &mut self.overflow {
             totals.add(length);
-        } else if self.missing.len() >= MISSING_CHUNKS_MAX && !self.missing.contains_key(&id) {
+        } else if self.obtainable_count() >= MISSING_CHUNKS_MAX && !self.missing.contains_key(&id) {
             let mut totals = Totals::default();
             totals.add(length);
             self.overflow = Some((id, totals));
@@ -312,13 +335,16 @@ impl Ledger {
         self.missing.keys().take(max).copied().collect()
     }
 
-    /// Returns the first `max` missing chunks for which `predicate` holds. If not all missing chunks are remembered,
-    /// returns the first `max` of all, because the others may match.
-    pub fn missing_where(&self, predicate: impl Fn(ChunkId) -> bool, max: usize) -> BTreeSet<ChunkId> {
-        let known = self.missing.keys().copied();
+    /// Returns the first `max` missing chunks that another node may have, and for which `predicate` holds. If not all missing
+    /// chunks are remembered, returns the first `max` of all, because the others may match.
+    pub fn obtainable_where(&self, predicate: impl Fn(ChunkId) -> bool, max: usize) -> BTreeSet<ChunkId> {
+        let matching = self
+            .missing
+            .iter()
+            .filter(|(id, missing)| !missing.is_nowhere && predicate(**id));
         match self.overflow {
-            None => known.filter(|id| predicate(*id)).take(max).collect(),
-            Some(_) => known.take(max).collect(),
+            None => matching.map(|(id, _)| *id).take(max).collect(),
+            Some(_) => self.missing_ids(max),
         }
     }
 
@@ -364,6 +390,32 @@ mod tests {
         assert_eq!(ledger.missing(), Totals::default());
         assert!(ledger.lost().is_empty());
         assert_eq!(ledger.next(later), Err(None));
+    }
+
+    #[test]
+    fn a_chunk_that_is_nowhere_is_not_waited_for_until_conditions_change() {
+        let (now, mut ledger) = (Instant::now(), Ledger::new());
+        for (counter, all_answered) in [(1, true), (2, false)] {
+            ledger.add(id(counter), 10, FetchTime::Normal);
+            ledger.postpone(id(counter), now, all_answered);
+        }
+        assert_eq!(ledger.obtainable_where(|_| true, 10), [id(2)].into());
+        ledger.retry_now();
+        assert_eq!(ledger.obtainable_where(|_| true, 10), [id(1), id(2)].into());
+    }
+
+    #[test]
+    fn chunks_that_are_nowhere_do_not_keep_others_from_being_fetched() {
+        let (now, mut ledger) = (Instant::now(), Ledger::new());
+        let last = MISSING_CHUNKS_MAX as u64;
+        ledger.begin_walk();
+        (0..=last).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        while let Ok((chunk, _)) = ledger.next(now) {
+            ledger.postpone(chunk, now, true);
+        }
+        assert_eq!(ledger.begin_walk(), Some(WalkReason::MoreMissing));
+        (0..=last).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        assert_eq!(ledger.next(now), Ok((id(last), 1)));
     }
 
     #[test]

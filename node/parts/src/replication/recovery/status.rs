@@ -111,6 +111,18 @@ impl Recovery {
         self.ledger.lock().misses_only_new(Instant::now())
     }
 
+    /// Whether the list of missing chunks is up to date with the entries that this node has applied.
+    pub fn knows_what_is_missing(&self) -> bool {
+        self.effects_handled.load(Ordering::Acquire) >= self.consensus.effects_sent_and_dropped().0
+            && self.ledger.lock().walk_requested().is_none()
+            && !self.walking.load(Ordering::Acquire)
+    }
+
+    /// Returns the bytes of the chunks that this node should hold and lacks.
+    pub fn missing_bytes(&self) -> u64 {
+        self.ledger.lock().missing().bytes
+    }
+
     /// Returns the status. The cost does not depend on the amount of data.
     pub fn status(&self) -> RecoveryStatus {
         let (held_chunks, held_bytes) = self.content.counts();

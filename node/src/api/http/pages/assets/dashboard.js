@@ -49,7 +49,7 @@ function verdict({ status, repair, silentSince }) {
     return { level: 'bad', text: `This node has not answered for ${duration((Date.now() - silentSince) / 1000)}.`, reasons: ['What is below is the last that it said.'], others };
   }
   const { state, sentence, reasons, notices, removed } = status.judgement;
-  const lost = repair?.unrepairable_files.length ? [`damaged files: ${repair.unrepairable_files.join(', ')}`] : [];
+  const lost = repair?.unrepairable_files.length ? [`damaged files: ${repair.unrepairable_files.slice(0, 100).join(', ')}`] : [];
   return { level: LEVELS[state], text: sentence, reasons: [...reasons, ...lost, ...notices].map(text => `${capitalized(text)}.`), others: removed ? others : [] };
 }
 
