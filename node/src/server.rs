@@ -430,6 +430,7 @@ async fn run_parts(
         node.metrics().clone(),
     );
     let read_path = Arc::new(ReadPath {
+        begins_schedule: config.usual_schedule,
         consensus: consensus.clone(),
         metadata: metadata.clone(),
         content: content.clone(),

@@ -229,3 +229,13 @@ fn snapshots_come_by_themselves_and_a_full_disk_leaves_the_way_back() {
     );
     assert_eq!(run(&format!("cat .snapshots/{name}/letter")), "precious\n");
 }
+
+#[test]
+fn setting_only_the_time_zone_of_a_new_cluster_keeps_the_usual_schedule() {
+    let sandbox = Sandbox::light("snapshots-early");
+    let builder = Cluster::builder(&sandbox).nodes(1);
+    let cluster = builder.arguments(&["--usual-schedule", "true"]).start();
+    let said = cluster.quorumfs(&[1], &["snapshot", "schedule", "--time-zone", "UTC"]);
+    let text = String::from_utf8_lossy(&said.stdout);
+    assert!(text.contains("60 minutes") && text.contains("UTC"), "{said:?}");
+}

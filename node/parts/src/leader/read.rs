@@ -12,7 +12,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorumfs_leases::shown::ShownInodes;
+use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::query::Space;
+use quorumfs_proto::snapshot::{Schedule, SnapshotList};
 use quorumfs_proto::{Answer, ChunkId, ChunkRange, FsError, Query, Refusal};
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
@@ -58,6 +60,8 @@ pub struct ReadPath {
     pub repair: Arc<Repair>,
     /// The space of the cluster.
     pub space: Arc<SpaceMonitor>,
+    /// Whether a cluster without a schedule of snapshots is about to get the usual one.
+    pub begins_schedule: bool,
 }
 
 impl ReadPath {
@@ -100,6 +104,16 @@ impl ReadPath {
                 capacity_bytes,
                 available_bytes,
                 inodes: view.inode_count(),
+            })));
+        }
+        if self.begins_schedule
+            && *query == Query::Past(PastQuery::List)
+            && matches!(view.schedule(), Ok(None))
+        {
+            // A program that changes one setting sends back the others, and must not take them for zero.
+            return Ok(Ok(Answer::Snapshots(SnapshotList {
+                snapshots: view.snapshots().cloned().collect(),
+                schedule: Schedule::USUAL,
             })));
         }
         if !view.is_long(query) {
