@@ -1,9 +1,10 @@
 //! Files and directories: copy, remove.
 
+mod save;
 mod unpack;
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Seek as _};
+use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -44,26 +45,10 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
         }
         Some(file) => file.to_path_buf(),
     };
-    let cannot_write = || format!("cannot write {}", to.display());
-    // An earlier copy is overwritten only when all has arrived, and in place, so that it keeps its owner and its other names.
-    let beside = to
-        .is_file()
-        .then(|| tempfile::tempfile_in(to.canonicalize()?.with_file_name("")));
-    let beside = beside.and_then(Result::ok);
-    let is_staged = beside.is_some();
-    let mut file = beside
-        .map_or_else(|| File::create(&to), Ok)
-        .with_context(cannot_write)?;
     let bar = progress::of_bytes(response.content_length());
-    let copied = io::copy(&mut response, &mut bar.wrap_write(&mut file));
+    let saved = save::save(&mut bar.wrap_read(&mut response), &to);
     bar.finish_and_clear();
-    copied.with_context(|| format!("copying to {}", to.display()))?;
-    if is_staged {
-        let mut staged = std::mem::replace(&mut file, File::create(&to).with_context(cannot_write)?);
-        staged.rewind()?;
-        io::copy(&mut staged, &mut file).with_context(cannot_write)?;
-    }
-    file.sync_all().with_context(cannot_write)
+    saved.with_context(|| format!("cannot write {}", to.display()))
 }
 
 fn print(mut response: Response) -> anyhow::Result<()> {

@@ -1,0 +1,109 @@
+//! Writes a download to a local file.
+//!
+//! Invariant: an earlier copy stays intact until all new content is on the disk, unless its directory cannot take another file.
+
+use std::fs::File;
+use std::io::{self, Read, Seek as _};
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::Path;
+
+use anyhow::Context as _;
+use tempfile::NamedTempFile;
+
+/// Writes `content` to the file `to`.
+pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
+    if !to.is_file() {
+        return Ok(write(content, &mut File::create(to)?)?);
+    }
+    // First, because a rename would replace a file that the user may not write.
+    let (mut earlier, to) = (File::options().write(true).open(to)?, to.canonicalize()?);
+    let mut staged = match NamedTempFile::new_in(to.with_file_name("")) {
+        Ok(staged) => staged,
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return Ok(overwrite(content, &mut earlier)?);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    write(content, staged.as_file_mut())?;
+    if takes_place_of(staged.as_file(), &earlier)? {
+        match staged.persist(&to) {
+            Ok(_) => return Ok(()),
+            // It may be a mount point.
+            Err(failed) => staged = failed.file,
+        }
+    }
+    // The complete download keeps its name until the copy has succeeded.
+    let (mut staged, path) = staged.keep()?;
+    staged.rewind()?;
+    overwrite(&mut staged, &mut earlier)
+        .with_context(|| format!("the complete download is in {}", path.display()))?;
+    Ok(std::fs::remove_file(path)?)
+}
+
+/// Gives `new` the owner and the mode of `earlier`. Returns whether a rename would then lose nothing of `earlier` but its content.
+fn takes_place_of(new: &File, earlier: &File) -> io::Result<bool> {
+    let about = earlier.metadata()?;
+    let has_xattrs = |file: &File| rustix::fs::flistxattr(file, &mut [0_u8; 0]).is_ok_and(|bytes| bytes > 0);
+    Ok(about.nlink() == 1
+        && !has_xattrs(earlier)
+        && !has_xattrs(new)
+        && fchown(new, Some(about.uid()), Some(about.gid())).is_ok()
+        && new
+            .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(about.mode() & 0o777))
+            .is_ok())
+}
+
+fn overwrite(content: &mut impl Read, file: &mut File) -> io::Result<()> {
+    file.set_len(0)?;
+    write(content, file)
+}
+
+fn write(content: &mut impl Read, file: &mut File) -> io::Result<()> {
+    io::copy(content, file)?;
+    // A device or a pipe cannot be synced.
+    if file.metadata()?.is_file() {
+        file.sync_all()?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    struct Broken;
+
+    impl Read for Broken {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            Err(io::ErrorKind::ConnectionReset.into())
+        }
+    }
+
+    #[test]
+    fn an_earlier_copy_survives_a_broken_download_and_keeps_its_mode_and_other_names() {
+        for has_other_name in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            let (file, other) = (directory.path().join("file"), directory.path().join("other"));
+            fs::write(&file, "the earlier copy").unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+            if has_other_name {
+                fs::hard_link(&file, &other).unwrap();
+            }
+            assert!(save(&mut b"part".chain(Broken), &file).is_err());
+            assert_eq!(fs::read(&file).unwrap(), b"the earlier copy");
+            save(&mut &b"new"[..], &file).unwrap();
+            assert_eq!(
+                fs::read(if has_other_name { &other } else { &file }).unwrap(),
+                b"new"
+            );
+            assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o640);
+            assert_eq!(
+                fs::read_dir(directory.path()).unwrap().count(),
+                1 + usize::from(has_other_name)
+            );
+        }
+    }
+}
