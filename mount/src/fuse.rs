@@ -244,10 +244,17 @@ impl<C: Cluster> fuser::Filesystem for FuseEdge<C> {
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: fuser::OpenFlags, reply: ReplyOpen) {
+        /// The flag with which the kernel opens a program for execve(2).
+        const FMODE_EXEC: i32 = 0x20;
         let (caller, inode) = (request.pid(), self.cluster_inode(inode));
         self.serve_opening(
             (Verb::Open, caller, reply),
-            move |fs| async move { fs.open_for(caller, inode?, flags.0.into()).await },
+            move |fs| async move {
+                if flags.0 & FMODE_EXEC != 0 {
+                    Box::pin(fs.require_executable(inode?)).await?;
+                }
+                fs.open_for(caller, inode?, flags.0.into()).await
+            },
             |reply, opened: Opened| reply.opened(FileHandle(opened.handle), open_flags(&opened)),
             close,
         );

@@ -47,6 +47,10 @@ pub struct MountRequest {
     pub tls: Option<TlsFiles>,
     /// How long the kernel may keep names and attributes without asking.
     pub kernel_cache: Duration,
+    /// The name under which each directory shows its snapshots; `None` hides them.
+    pub snapshots_name: Option<quorumfs_proto::Name>,
+    /// Whether snapshots can be made and deleted on a mount of a subdirectory.
+    pub manages_snapshots: bool,
     /// Where content is kept on a local disk.
     pub disk_cache: Option<DiskCacheOptions>,
     /// What to do if a QuorumFS mount exists there.
@@ -133,7 +137,8 @@ struct PlainArguments {
     directory: PathBuf,
     /// Mount options, comma-separated: those of any filesystem (ro, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
     /// durability=close|fsync, cache_ms=MILLISECONDS, cache-dir=FOLDER, cache-size=SIZE, allow_other,
-    /// noallow_other, stack, fsname=NAME, tls-ca=FILE, tls-cert=FILE, tls-key=FILE, log-file=FILE. With dirsync every change of a
+    /// noallow_other, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME,
+    /// tls-ca=FILE, tls-cert=FILE, tls-key=FILE, log-file=FILE. With dirsync every change of a
     /// directory is durable when it returns, with sync also every write; both override durability=fsync
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
@@ -294,6 +299,8 @@ fn request_of(spec: &str, directory: PathBuf, words: MountWords) -> Result<Mount
             .unwrap_or(MOUNT_TIMEOUT),
         tls,
         kernel_cache: words.kernel_cache,
+        snapshots_name: words.snapshots_name,
+        manages_snapshots: words.manages_snapshots,
         disk_cache,
         stacking: words.stacking,
         process_mode: ProcessMode::Background,

@@ -467,6 +467,8 @@ fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Dur
         read_only: request.flags.contains(MsFlags::MS_RDONLY),
         access_times: !request.flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
         root,
+        snapshots_name: request.snapshots_name.clone(),
+        manages_snapshots: request.manages_snapshots,
         ..FsOptions::default()
     }
 }

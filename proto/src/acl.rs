@@ -180,6 +180,23 @@ impl Acl {
         self.0.len() == 3
     }
 
+    /// Whether the user `uid`, who is not the owner, may search a directory with this list and the group `gid`.
+    pub fn lets_search(&self, uid: u32, gid: u32, is_in_group: impl Fn(u32) -> bool) -> bool {
+        let grants = |applies: &dyn Fn(Tag) -> bool| {
+            let entries = self.0.iter().filter(|entry| applies(entry.tag));
+            entries.map(|entry| entry.permissions & 1 != 0).max()
+        };
+        let is_own_group = |tag| match tag {
+            Tag::OwningGroup => is_in_group(gid),
+            Tag::Group(id) => is_in_group(id),
+            _ => false,
+        };
+        match grants(&|tag| tag == Tag::User(uid)).or_else(|| grants(&is_own_group)) {
+            Some(is_granted) => is_granted && grants(&|tag| tag == Tag::Mask).unwrap_or(true),
+            None => grants(&|tag| tag == Tag::Other).unwrap_or(false),
+        }
+    }
+
     /// Returns `mode` with the permissions of this list, as the mode of an inode that has it.
     pub fn merged_into(&self, mode: u16) -> u16 {
         mode & !PERMISSION_BITS | self.mode()

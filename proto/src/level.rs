@@ -31,5 +31,7 @@ pub const PERMISSIONS: u32 = 12;
 /// Write leases are recorded in the log (`Operation::RecordWriteLeases`, `LogBody::WriteLeases`), and none are granted below this
 /// level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and `Operation::SetWriteBack`. Quotas do not reject deferred changes.
 pub const WRITE_LEASES: u32 = 13;
+/// A new entry may be called `.snapshots` again.
+pub const UNRESERVED_NAMES: u32 = 14;
 /// The highest that this program knows.
-pub const NEWEST: u32 = WRITE_LEASES;
+pub const NEWEST: u32 = UNRESERVED_NAMES;

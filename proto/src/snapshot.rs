@@ -64,6 +64,10 @@ impl InodeNumber {
     }
 }
 
+/// The link count of a directory `.snapshots` that is known to list nothing. Otherwise it is 1, which tells `find` that the
+/// subdirectories are not counted.
+pub const EMPTY_LIST_LINKS: u32 = 2;
+
 impl Name {
     /// Returns [`SNAPSHOTS_DIRECTORY`].
     pub fn of_snapshots() -> Name {
@@ -73,15 +77,6 @@ impl Name {
     /// Whether it is [`SNAPSHOTS_DIRECTORY`].
     pub fn is_of_snapshots(&self) -> bool {
         self.as_bytes() == SNAPSHOTS_DIRECTORY.as_bytes()
-    }
-
-    /// Returns the name that a copy of this entry gets: no new one is called [`SNAPSHOTS_DIRECTORY`].
-    #[must_use]
-    pub fn for_copy(self) -> Name {
-        match self.is_of_snapshots() {
-            true => Name::new(".snapshots.copy").expect("it is a name"),
-            false => self,
-        }
     }
 
     /// Checks that a snapshot can have this name: Windows and rsync must be able to use it.

@@ -1,11 +1,29 @@
 //! What a new inode may be used for: by the mode that its creator wants, and the default access control list of its
-//! directory (acl(5), "Object creation and default ACLs").
+//! directory (acl(5), "Object creation and default ACLs"). Also the one permission check that the kernel cannot make.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, NewKind, Target, XattrMode};
-use quorumfs_proto::{Acl, AclKind, FsError, InodeNumber, Operation, Query, XattrName};
+use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, Query, XattrName};
 
 use super::{Cluster, Filesystem};
+
+/// Sets the permissions of `inode`, which is about to be created in a directory with the list `default`. Returns the operations that
+/// give it its lists, once it is `created`.
+pub(super) fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> Vec<Operation> {
+    let access = default.inherited(inode.mode);
+    inode.mode = access.merged_into(inode.mode);
+    let set = |kind: AclKind, acl: &Acl| Operation::SetXattr {
+        inode: created,
+        name: kind.name(),
+        value: acl.encode(),
+        mode: XattrMode::Set,
+    };
+    let mut lists = vec![set(AclKind::Access, &access)];
+    if inode.kind == NewKind::Directory {
+        lists.push(set(AclKind::Default, default));
+    }
+    lists
+}
 
 impl<C: Cluster> Filesystem<C> {
     /// Sets the permissions of `inode`, which is about to be created in `parent`. Returns the operations that must follow
@@ -23,19 +41,7 @@ impl<C: Cluster> Filesystem<C> {
             inode.mode &= !umask;
             return Ok(Vec::new());
         };
-        let access = default.inherited(inode.mode);
-        inode.mode = access.merged_into(inode.mode);
-        let set = |kind: AclKind, acl: &Acl| Operation::SetXattr {
-            inode: Target::Created(0),
-            name: kind.name(),
-            value: acl.encode(),
-            mode: XattrMode::Set,
-        };
-        let mut lists = vec![set(AclKind::Access, &access)];
-        if inode.kind == NewKind::Directory {
-            lists.push(set(AclKind::Default, &default));
-        }
-        Ok(lists)
+        Ok(inherit(&default, inode, Target::Created(0)))
     }
 
     /// Returns the mode that says the same as the access control list `value`, if `name` is that of one, the mode can, and the
@@ -56,7 +62,28 @@ impl<C: Cluster> Filesystem<C> {
         Ok((attributes.xattr_count == 0).then(|| acl.merged_into(attributes.mode)))
     }
 
-    async fn default_acl(&self, directory: InodeNumber) -> Result<Option<Acl>, FsError> {
+    /// Whether the user `uid` may search `directory`, by the rules of the kernel for a program without capabilities.
+    pub(super) async fn may_search(
+        &self,
+        directory: &Attributes,
+        uid: u32,
+        is_in_group: &(impl Fn(u32) -> bool + Sync),
+    ) -> Result<bool, FsError> {
+        if directory.uid == uid {
+            return Ok(directory.mode & 0o100 != 0);
+        }
+        // The kernel ignores a list whose mask is empty.
+        if directory.xattr_count > 0
+            && directory.mode & 0o070 != 0
+            && let Some(acl) = self.acl(directory.inode, AclKind::Access).await?
+        {
+            return Ok(acl.lets_search(uid, directory.gid, is_in_group));
+        }
+        Ok(directory.mode & if is_in_group(directory.gid) { 0o010 } else { 0o001 } != 0)
+    }
+
+    /// Returns the default access control list of `directory`; `None` also if the directory is gone.
+    pub async fn default_acl(&self, directory: InodeNumber) -> Result<Option<Acl>, FsError> {
         // Mostly there is none, and the attributes are known here.
         match self.ask(Query::attributes(directory)).await {
             Ok(attributes) if attributes.xattr_count > 0 => {}
@@ -64,7 +91,11 @@ impl<C: Cluster> Filesystem<C> {
             Ok(_) | Err(FsError::Stale | FsError::NotFound) => return Ok(None),
             Err(error) => return Err(error),
         }
-        let value: Result<Bytes, FsError> = self.ask(Query::xattr(directory, AclKind::Default.name())).await;
+        self.acl(directory, AclKind::Default).await
+    }
+
+    async fn acl(&self, inode: InodeNumber, kind: AclKind) -> Result<Option<Acl>, FsError> {
+        let value: Result<Bytes, FsError> = self.ask(Query::xattr(inode, kind.name())).await;
         match value {
             Ok(value) => Acl::decode(&value),
             Err(FsError::NoAttribute) => Ok(None),

@@ -143,6 +143,10 @@ pub struct FsOptions {
     pub lookup_grace_ms: u64,
     /// The mounted directory; it is its own parent.
     pub root: InodeNumber,
+    /// The name under which each directory shows its snapshots; `None` hides them.
+    pub snapshots_name: Option<quorumfs_proto::Name>,
+    /// Whether snapshots of the whole cluster can be made and deleted although `root` is a subdirectory.
+    pub manages_snapshots: bool,
     /// Whether reading a file moves its atime.
     pub access_times: bool,
     /// The longest time for which a call waits for changes that were made before it; `None` means no limit. They are committed
@@ -161,6 +165,8 @@ impl Default for FsOptions {
             dirty_age_ms: 1000,
             lookup_grace_ms: 2500,
             root: InodeNumber::ROOT,
+            snapshots_name: Some(quorumfs_proto::Name::of_snapshots()),
+            manages_snapshots: false,
             access_times: false,
             call_timeout: None,
         }

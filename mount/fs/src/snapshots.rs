@@ -2,15 +2,16 @@
 //!
 //! Inside, inodes are read like any others, by numbers that say which snapshot they belong to.
 
-use quorumfs_proto::snapshot::{Snapshot, SnapshotAction, SnapshotId};
+use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Operation, OperationResult, Query};
 
 use super::{Cluster, Filesystem};
 
 impl<C: Cluster> Filesystem<C> {
-    /// Asks for `name` in `parent`. A present directory without a real `.snapshots` has the list of its snapshots by that name.
+    /// Asks for `name` in `parent`. A present directory without a real `.snapshots` has the list of its snapshots by that name. A
+    /// directory that is in no snapshot has no list, so that programs can unpack a tree with a real `.snapshots`.
     pub(super) async fn find_name(&self, parent: InodeNumber, name: Name) -> Result<Attributes, FsError> {
-        let may_be_list = name.is_of_snapshots() && !parent.is_past();
+        let may_be_list = self.is_name_of_snapshots(&name) && !parent.is_past();
         match self.ask(Query::lookup(parent, name)).await {
             Err(FsError::NotFound) if may_be_list => {}
             found => return found,
@@ -21,14 +22,21 @@ impl<C: Cluster> Filesystem<C> {
         {
             // Some nodes run an earlier program.
             Err(FsError::Stale) => Err(FsError::NotFound),
+            Ok(list) if list.links == EMPTY_LIST_LINKS && !self.manages_snapshots_in(list.inode) => {
+                Err(FsError::NotFound)
+            }
             found => found,
         }
+    }
+
+    fn is_name_of_snapshots(&self, name: &Name) -> bool {
+        self.options.snapshots_name.as_ref() == Some(name)
     }
 
     /// Asks for a path from the mounted directory, which may lead into a snapshot.
     pub(super) async fn find_path(&self, mut path: &[Name]) -> Result<Attributes, FsError> {
         let mut from = self.options.root;
-        while let Some(at) = path.iter().position(Name::is_of_snapshots) {
+        while let Some(at) = path.iter().position(|name| self.is_name_of_snapshots(name)) {
             let directory = self.ask(Query::resolve(from, path[..at].to_vec())).await?;
             from = self.find_name(directory.inode, path[at].clone()).await?.inode;
             path = &path[at + 1..];
@@ -36,9 +44,59 @@ impl<C: Cluster> Filesystem<C> {
         self.ask(Query::resolve(from, path.to_vec())).await
     }
 
-    /// Whether `inode` is `.snapshots` of the mounted directory.
-    pub fn is_snapshots_of_root(&self, inode: InodeNumber) -> bool {
-        inode == self.options.root.in_snapshot(SnapshotId::LIST)
+    /// Whether mkdir and rmdir in `directory` make and delete snapshots. Those concern the whole cluster, so a mount of a
+    /// subdirectory must ask for it.
+    pub fn manages_snapshots_in(&self, directory: InodeNumber) -> bool {
+        let root = self.options.root;
+        directory == root.in_snapshot(SnapshotId::LIST)
+            && (root == InodeNumber::ROOT || self.options.manages_snapshots)
+    }
+
+    /// Checks that the user `uid` could reach `directory` at the time of its snapshot. The kernel checks only the present path to
+    /// `.snapshots`, and the directory may have been moved or shared since.
+    ///
+    /// # Errors
+    /// [`FsError::AccessDenied`].
+    pub async fn require_reachable(
+        &self,
+        directory: &Attributes,
+        uid: u32,
+        is_in_group: impl Fn(u32) -> bool + Sync,
+    ) -> Result<(), FsError> {
+        let Some(snapshot) = directory.inode.snapshot() else {
+            return Ok(());
+        };
+        let (mut inode, mut parent) = (directory.inode, directory.parent);
+        while ![self.options.root, InodeNumber::ROOT].contains(&inode.in_present()) {
+            let above = match self.ask(Query::attributes(parent.in_snapshot(snapshot))).await {
+                // It was in a tree that was being removed.
+                Err(FsError::NotFound | FsError::Stale) => return Err(FsError::AccessDenied),
+                above => above?,
+            };
+            if above.inode == inode || !self.may_search(&above, uid, &is_in_group).await? {
+                return Err(FsError::AccessDenied);
+            }
+            (inode, parent) = (above.inode, above.parent);
+        }
+        Ok(())
+    }
+
+    /// Checks that `inode` may be executed. A program in a snapshot must not gain privileges: it may have been removed because it
+    /// had a security hole. Its mode stays as it was, so that copies and backups keep it.
+    ///
+    /// # Errors
+    /// [`FsError::AccessDenied`].
+    pub async fn require_executable(&self, inode: InodeNumber) -> Result<(), FsError> {
+        if !inode.is_past() {
+            return Ok(());
+        }
+        let program = self.ask(Query::attributes(inode)).await?;
+        // Without the group's permission to execute, the set-group-ID bit has no effect.
+        let sets_id = program.mode & 0o4000 != 0 || program.mode & 0o2010 == 0o2010;
+        match sets_id || program.has_capability {
+            true => Err(FsError::AccessDenied),
+            false => Ok(()),
+        }
     }
 
     /// Changes the snapshots of the whole cluster. Returns the one that was made or deleted.

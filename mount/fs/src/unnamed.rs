@@ -15,9 +15,11 @@ use quorumfs_proto::command::{
     AttributeChanges, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
 };
 use quorumfs_proto::{
-    Attributes, Command, FsError, InodeNumber, Name, Operation, OperationResult, Sha256, Timestamp, XattrName,
+    Acl, Attributes, Command, FsError, InodeNumber, Name, Operation, OperationResult, Sha256, Timestamp,
+    XattrName,
 };
 
+use super::acl::inherit;
 use super::namespace::entry_of;
 use super::send::{ChunkRetries, name_chunks};
 use super::{Cluster, Filesystem, FreshContent, Handle, NewFile, OpenFlags};
@@ -28,6 +30,8 @@ use crate::write_buffer::{Pack, PackRange};
 
 /// Directories created by one command, which holds at most 256 operations. Longer paths take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;
+/// The same for directories that each get two access control lists of up to 4 KiB.
+const INHERITING_DIRECTORIES_PER_COMMAND_MAX: usize = 8;
 
 /// The path at which a file is linked.
 #[derive(Clone, Debug)]
@@ -38,6 +42,9 @@ pub struct Destination {
     pub missing: Vec<Name>,
     /// Owner and permissions of created directories.
     pub new_directory: NewFile,
+    /// The default access control list of `directory`, which created directories inherit. Their creation then fails with
+    /// [`FsError::Exists`] if somebody else was faster, so that the permissions of that directory stay as they are.
+    pub default_acl: Option<Acl>,
     /// The name of the file in the last directory.
     pub name: Name,
     /// The extended attributes of the file. An access control list overrides its permissions.
@@ -65,13 +72,23 @@ impl Destination {
         let mut parent = Target::Inode(self.directory);
         for name in names {
             let index = operations.len() as u16;
+            let mut inode = new_inode(NewKind::Directory, self.new_directory);
+            let mut lists = Vec::new();
+            if let Some(default) = &self.default_acl {
+                inode.mode = self.new_directory.mode;
+                lists = inherit(default, &mut inode, Target::Created(index));
+            }
             operations.push(Operation::Create {
                 parent,
                 name: name.clone(),
-                inode: new_inode(NewKind::Directory, self.new_directory),
-                existing: IfExists::Open,
+                inode,
+                existing: match self.default_acl {
+                    Some(_) => IfExists::Refuse,
+                    None => IfExists::Open,
+                },
             });
             parent = Target::Created(index);
+            operations.extend(lists);
         }
         parent
     }
@@ -260,16 +277,24 @@ impl<C: Cluster> Filesystem<C> {
     /// Creates the first missing directories of `destination` if they are too many for one command; returns the
     /// remaining destination.
     async fn make_excess_directories(&self, mut destination: Destination) -> Result<Destination, FsError> {
-        while destination.missing.len() > DIRECTORIES_PER_COMMAND_MAX {
-            let rest = destination.missing.split_off(DIRECTORIES_PER_COMMAND_MAX);
+        let count_max = match destination.default_acl {
+            Some(_) => INHERITING_DIRECTORIES_PER_COMMAND_MAX,
+            None => DIRECTORIES_PER_COMMAND_MAX,
+        };
+        while destination.missing.len() > count_max {
+            let rest = destination.missing.split_off(count_max);
             let mut operations = Vec::new();
-            destination.add_directories(&mut operations, &destination.missing);
+            let last = destination.add_directories(&mut operations, &destination.missing);
             let command = Command {
                 chunks: Vec::new(),
                 operations,
             };
             let outcome = self.mutate_all(command, &[]).await?;
-            let Some(OperationResult::Entry { inode, .. }) = outcome.results.last() else {
+            let result = match last {
+                Target::Created(index) => outcome.results.get(usize::from(index)),
+                Target::Inode(_) => None,
+            };
+            let Some(OperationResult::Entry { inode, .. }) = result else {
                 tracing::error!(?outcome, "the outcome of a creation has no directory");
                 return Err(FsError::Io);
             };

@@ -1,5 +1,5 @@
 //! Whether the program that makes a request is in a group. Who changes a file without being in its group takes set-group-id away;
-//! the kernel leaves that to the mount, and does not tell the groups of the program.
+//! the kernel leaves that to the mount, and does not tell the groups of the program. They also decide who may enter a snapshot.
 
 use std::fs;
 
@@ -24,8 +24,23 @@ impl Unprivileged {
 
     /// Whether it is in the group `gid`. If that cannot be found out, it is not: a program without the bit does no harm.
     pub fn is_in(self, gid: u32) -> bool {
-        let status = || fs::read_to_string(format!("/proc/{}/status", self.thread)).unwrap_or_default();
-        self.gid == gid || groups_in(&status()).any(|group| group == gid)
+        self.gid == gid || groups_in(&self.status()).any(|group| group == gid)
+    }
+
+    /// Whether it has CAP_DAC_OVERRIDE or CAP_DAC_READ_SEARCH, as backup programs do. Capabilities in another user namespace do not
+    /// count, because every user can get those.
+    pub fn may_search_everywhere(self) -> bool {
+        const OVERRIDING: u64 = 1 << 1 | 1 << 2;
+        let status = self.status();
+        let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+        let effective = effective.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
+        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
+        effective.is_some_and(|set| set & OVERRIDING != 0)
+            && namespace(&self.thread.to_string()) == namespace("self")
+    }
+
+    fn status(self) -> String {
+        fs::read_to_string(format!("/proc/{}/status", self.thread)).unwrap_or_default()
     }
 }
 

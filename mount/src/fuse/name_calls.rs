@@ -5,12 +5,13 @@ use std::ffi::OsStr;
 use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
 use quorumfs_fs::Cluster;
 use quorumfs_proto::command::{NewInode, NewKind};
-use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
+use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{FsError, Name};
 
 use super::answer::{answer_entry, answer_made, answer_ok};
 use super::convert;
 use super::edge::{FuseEdge, name_bytes};
+use super::groups::Unprivileged;
 use super::places::Place;
 use crate::statistics::Verb;
 
@@ -22,13 +23,24 @@ impl<C: Cluster> FuseEdge<C> {
             .then(|| self.view.entrances.list_above(parent))
             .flatten();
         let (place, parent) = (Place::of(parent, &name), self.cluster_inode(parent));
+        let enters_snapshot = parent.is_ok_and(|parent| parent.snapshot() == Some(SnapshotId::LIST))
+            && name != "."
+            && name != "..";
+        let (uid, visitor) = (
+            request.uid(),
+            Unprivileged::of(request).filter(|_| enters_snapshot),
+        );
         self.serve(
             (Verb::Lookup, caller, reply),
             move |fs| async move {
-                match list {
-                    Some(list) => fs.attributes(list, None).await,
-                    None => fs.lookup_for(caller, parent?, &name).await,
+                let found = match list {
+                    Some(list) => fs.attributes(list, None).await?,
+                    None => fs.lookup_for(caller, parent?, &name).await?,
+                };
+                if let Some(visitor) = visitor.filter(|visitor| !visitor.may_search_everywhere()) {
+                    Box::pin(fs.require_reachable(&found, uid, |gid| visitor.is_in(gid))).await?;
                 }
+                Ok(found)
             },
             answer_entry(self.view.clone(), place),
         );
@@ -50,7 +62,7 @@ impl<C: Cluster> FuseEdge<C> {
         self.serve(
             (verb, request.pid(), reply),
             move |fs| async move {
-                if fs.is_snapshots_of_root(parent?) && kind == Ok(NewKind::Directory) {
+                if fs.manages_snapshots_in(parent?) && kind == Ok(NewKind::Directory) {
                     fs.change_snapshots(SnapshotAction::Create(
                         Name::new(name.clone())?,
                         SnapshotKind::Manual,
@@ -83,7 +95,7 @@ impl<C: Cluster> FuseEdge<C> {
         self.serve(
             (Verb::Rmdir, request.pid(), reply),
             move |fs| async move {
-                match fs.is_snapshots_of_root(parent?) {
+                match fs.manages_snapshots_in(parent?) {
                     true => fs
                         .change_snapshots(SnapshotAction::Delete(Name::new(name)?))
                         .await

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use nix::mount::MsFlags;
-use quorumfs_proto::Durability;
+use quorumfs_proto::{Durability, Name};
 
 /// Who may use the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +67,10 @@ pub struct MountWords {
     pub cache_folder: Option<PathBuf>,
     /// `cache-size=SIZE`: most bytes there.
     pub cache_bytes: Option<u64>,
+    /// `snapdir=NAME`, or `nosnapdir`: the name under which each directory shows its snapshots.
+    pub snapshots_name: Option<Name>,
+    /// `manage-snapshots`: root can make and delete snapshots on a mount of a subdirectory too.
+    pub manages_snapshots: bool,
     /// `stack`
     pub stacking: Stacking,
 }
@@ -87,6 +91,8 @@ impl Default for MountWords {
             kernel_cache: Duration::ZERO,
             cache_folder: None,
             cache_bytes: None,
+            snapshots_name: Some(Name::of_snapshots()),
+            manages_snapshots: false,
             stacking: Stacking::Refuse,
         }
     }
@@ -207,6 +213,20 @@ impl MountWords {
             "noallow_other" => {
                 plain()?;
                 self.access = Some(Access::Owner);
+            }
+            "snapdir" => {
+                let text = needed("NAME")?;
+                let name = Name::new(text.as_bytes().to_vec());
+                self.snapshots_name =
+                    Some(name.map_err(|_| bad(text, "a file name without a slash, such as `.history`"))?);
+            }
+            "nosnapdir" => {
+                plain()?;
+                self.snapshots_name = None;
+            }
+            "manage-snapshots" | "manage_snapshots" => {
+                plain()?;
+                self.manages_snapshots = true;
             }
             "stack" => {
                 plain()?;

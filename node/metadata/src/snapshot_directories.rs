@@ -6,7 +6,7 @@
 
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::query::DirectoryEntry;
-use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
+use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotId};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use super::fault::Failure;
@@ -32,23 +32,32 @@ impl Summary {
     pub(super) fn snapshot_named(&self, name: &Name) -> Option<&Snapshot> {
         self.snapshots.values().find(|snapshot| snapshot.name == *name)
     }
-
-    pub(super) fn list_attributes(&self, list: InodeNumber) -> Result<Attributes, FsError> {
-        if self.feature_level < level::SNAPSHOTS {
-            return Err(FsError::Stale);
-        }
-        let newest = self.snapshots.get_max().map(|(_, newest)| newest.time);
-        Ok(Attributes {
-            parent: list.in_present(),
-            // Tells `find` that the sub-directories are not counted.
-            links: 1,
-            content_version: 2 * u64::from(self.snapshot_counter.last.0) - self.snapshots.len() as u64,
-            ..LIST.attributes(list, None, newest.unwrap_or_default())
-        })
-    }
 }
 
 impl Layers {
+    pub(super) fn list_attributes(
+        &self,
+        summary: &Summary,
+        list: InodeNumber,
+    ) -> Result<Attributes, Failure> {
+        if summary.feature_level < level::SNAPSHOTS {
+            return Err(FsError::Stale.into());
+        }
+        let newest = summary.snapshots.get_max().map(|(_, newest)| newest);
+        // An inode never comes back, so a present directory that the newest snapshot lacks is in none.
+        let listed = newest
+            .map(|newest| self.listed(list, newest))
+            .transpose()?
+            .flatten();
+        let time = newest.map(|newest| newest.time).unwrap_or_default();
+        Ok(Attributes {
+            parent: list.in_present(),
+            links: if listed.is_some() { 1 } else { EMPTY_LIST_LINKS },
+            content_version: 2 * u64::from(summary.snapshot_counter.last.0) - summary.snapshots.len() as u64,
+            ..LIST.attributes(list, None, time)
+        })
+    }
+
     /// Returns the directory of `list` as `snapshot` has it, if it does.
     pub(super) fn listed(
         &self,

@@ -457,7 +457,7 @@ impl View {
             return self.layers.inode_at(self.summary.moment_of(inode)?, inode);
         }
         Ok(InodeRecord {
-            attributes: self.summary.list_attributes(inode)?,
+            attributes: self.layers.list_attributes(&self.summary, inode)?,
             cuts: Vec::new(),
             trim_cursor: 0,
         })

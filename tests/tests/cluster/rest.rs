@@ -72,3 +72,39 @@ fn rest_any_node_takes_what_any_node_serves() {
     }
     mount.unmount();
 }
+
+#[test]
+fn what_is_created_over_http_inherits_the_default_access_control_list() {
+    let sandbox = Sandbox::light("rest-default-acl");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, rest) = (cluster.mount(), cluster.http(1));
+    let run = |script: &str| quorumfs_tests::shell(&cluster.script_in(mount.directory(), script));
+    run("mkdir team source; echo x >source/file; chmod 666 source/file; chmod 777 source; setfacl -dm g:600:rwx,o::- team
+        touch team/file; mkdir team/directory; echo old >team/kept; setfacl -b team/kept; chmod 600 team/kept");
+    let deep = "d/".repeat(20);
+    for (path, bytes) in [
+        ("small", 1),
+        ("large", 3 << 20),
+        (&format!("{deep}below"), 1),
+        ("kept", 1),
+    ] {
+        rest.post(&format!("/upload/team/{path}"), vec![7; bytes])
+            .expect(&[200, 201]);
+    }
+    rest.ask("MKCOL", "/dav/team/collection", "").expect(&[201]);
+    for (from, to) in [
+        ("/dav/source/file", "/dav/team/copy"),
+        ("/dav/source", "/dav/team/tree"),
+    ] {
+        rest.ask_with("COPY", from, &[("Destination", to)], "")
+            .expect(&[201]);
+    }
+    let lists = |path: &str| run(&format!("getfacl -cn team/{path}"));
+    for path in ["small", "large", &format!("{deep}below"), "copy", "tree/file"] {
+        assert_eq!(lists(path), lists("file"), "{path}");
+    }
+    for path in ["d", &deep, "collection", "tree"] {
+        assert_eq!(lists(path), lists("directory"), "{path}");
+    }
+    assert_eq!(lists("kept"), "user::rw-\ngroup::---\nother::---\n\n");
+}

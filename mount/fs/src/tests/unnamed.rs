@@ -24,6 +24,7 @@ const NEW: NewFile = NewFile {
 fn at(directory: InodeNumber, missing: &[&str], name: &str, existing: IfExists) -> Destination {
     let named = |name: &str| Name::new(name.as_bytes().to_vec()).unwrap();
     Destination {
+        default_acl: None,
         directory,
         missing: missing.iter().map(|name| named(name)).collect(),
         new_directory: NewFile { mode: 0o755, ..NEW },

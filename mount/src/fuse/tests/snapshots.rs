@@ -51,7 +51,7 @@ fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
             "then\nthen\nnow\n",
         ),
         (
-            "ls -A a/b; ls a/b/.snapshots; ls later/.snapshots",
+            "ls -A a/b; ls a/b/.snapshots; fails 'No such' ls later/.snapshots",
             "letter\nthen\n",
         ),
         (
@@ -80,7 +80,7 @@ fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
     }
     let refused = "for change in 'touch new' 'touch large' 'rm large' 'rmdir b' 'mkdir new' 'chmod 0 b' 'mv large b' 'truncate -s 0 large' \
         'ln large ../../linked' 'setfattr -n user.a -v b large' 'mkdir ../new' 'rmdir ../then'; do fails Read-only $change; done
-        fails 'No such' ls .snapshots; cd ../../..; fails exists mkdir a/.snapshots; fails '' mv -T later a/.snapshots
+        fails 'No such' ls .snapshots; cd ../../..; fails exists mkdir a/.snapshots
         fails Invalid mkdir .snapshots/12:00; fails denied setpriv --reuid 7 rmdir .snapshots/then";
     for mount in [&mount, &other] {
         shell_in(&mount.path("a/.snapshots/then"), refused);
@@ -107,4 +107,86 @@ fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
     below.unmount();
     other.unmount();
     mount.unmount();
+}
+
+#[test]
+fn a_snapshot_exposes_nothing_that_was_out_of_reach_and_grants_no_privileges() {
+    let cluster = MemoryCluster::new();
+    let mount = cluster.mount();
+    shell_in(
+        mount.directory(),
+        "mkdir -p private/moved opened/below team/moved listed/moved
+        for d in */*; do echo secret >$d/file; done
+        chmod 700 private opened; chgrp 500 team; chmod 750 team listed; setfacl -m u:8:x,u:9:r,g:500:x listed
+        cp /usr/bin/id tool; cp tool plain; chmod 4755 tool
+        mkdir .snapshots/then
+        rm */*/file tool; chmod 755 opened
+        for d in private team listed; do mv $d/moved from-$d; done
+        as() { uid=$1 groups=$2; shift 2; setpriv --reuid $uid --regid $uid --groups $groups \"$@\"; }
+        for d in from-private opened/below from-team from-listed; do
+            cat $d/.snapshots/then/file
+            ls -l $d/.snapshots
+            fails denied as 7 7 cat $d/.snapshots/then/file
+        done
+        as 7 500 cat from-team/.snapshots/then/file from-listed/.snapshots/then/file
+        as 8 8 cat from-listed/.snapshots/then/file
+        fails denied as 9 500 cat from-listed/.snapshots/then/file
+        as 7 7 --inh-caps +dac_read_search --ambient-caps +dac_read_search cat from-private/.snapshots/then/file
+        fails denied as 7 7 .snapshots/then/tool -u
+        test -u .snapshots/then/tool
+        test $(as 7 7 .snapshots/then/plain -u) = 7",
+    );
+}
+
+#[test]
+fn a_real_entry_can_have_the_name_of_the_snapshots() {
+    let cluster = MemoryCluster::new();
+    let mount = cluster.mount_holding_back();
+    let script = "mkdir old; echo then >old/letter; mkdir .snapshots/then
+        mkdir -p new/.snapshots; echo real >new/.snapshots/file; cp -a new copy; mkdir .snapshots/later
+        cat copy/.snapshots/file .snapshots/later/new/.snapshots/file old/.snapshots/then/letter";
+    assert_eq!(shell_in(mount.directory(), script), "real\nreal\nthen\n");
+    let named = |snapshots_name| {
+        cluster.mount_as(
+            MsFlags::empty(),
+            FsOptions {
+                snapshots_name,
+                ..FsOptions::default()
+            },
+        )
+    };
+    let renamed = named(quorumfs_proto::Name::new(".history").ok());
+    let script = "fails 'No such' ls old/.snapshots; cat new/.history/later/.snapshots/file";
+    assert_eq!(shell_in(renamed.directory(), script), "real\n");
+    shell_in(
+        named(None).directory(),
+        "fails 'No such' ls .snapshots; mkdir old/.snapshots",
+    );
+}
+
+#[test]
+fn a_mount_of_a_subdirectory_changes_snapshots_only_on_request() {
+    let cluster = MemoryCluster::new();
+    let mount = cluster.mount();
+    shell_in(mount.directory(), "mkdir part .snapshots/then");
+    let part = |manages_snapshots| {
+        let root = InodeNumber(fs::metadata(mount.path("part")).expect("stat").ino());
+        cluster.mount_as(
+            MsFlags::empty(),
+            FsOptions {
+                root,
+                manages_snapshots,
+                ..FsOptions::default()
+            },
+        )
+    };
+    shell_in(
+        part(false).directory(),
+        "fails Read-only mkdir .snapshots/new; fails Read-only rmdir .snapshots/then",
+    );
+    shell_in(
+        part(true).directory(),
+        "rmdir .snapshots/then; mkdir .snapshots/new",
+    );
+    assert_eq!(shell_in(mount.directory(), "ls .snapshots"), "new\n");
 }

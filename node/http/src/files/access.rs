@@ -16,7 +16,9 @@ use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle};
 use quorumfs_proto::query::{DirectoryPage, TypedQuery};
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName};
+use quorumfs_proto::{
+    Acl, Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName,
+};
 use tokio::runtime;
 
 use super::StatusSource;
@@ -133,6 +135,16 @@ impl Access {
     /// Returns the extended attributes with their values.
     pub(super) async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, CallError> {
         self.call(|filesystem| async move { filesystem.xattrs(inode).await })
+            .await
+    }
+
+    /// Returns the default access control list of `directory`.
+    pub(super) async fn default_acl(&self, directory: &Attributes) -> Result<Option<Acl>, CallError> {
+        if directory.xattr_count == 0 {
+            return Ok(None);
+        }
+        let inode = directory.inode;
+        self.call(|filesystem| async move { filesystem.default_acl(inode).await })
             .await
     }
 

@@ -14,7 +14,7 @@ use quorumfs_proto::attributes::Attributes;
 use quorumfs_proto::command::{IfExists, Privileges};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{
-    AclKind, FileKind, FsError, InodeNumber, Name, Operation, Sha256, Timestamp, XattrName,
+    Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Sha256, Timestamp, XattrName,
 };
 
 use super::access::{Access, OpenFile, verdict};
@@ -32,8 +32,10 @@ const LINK_ATTEMPTS_MAX: usize = 20;
 /// Age after which the target of an upload is resolved again, because it may have changed.
 const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
 
-const FILE_MODE: u16 = 0o644;
-const DIRECTORY_MODE: u16 = 0o755;
+pub(super) const FILE_MODE: u16 = 0o666;
+pub(super) const DIRECTORY_MODE: u16 = 0o777;
+/// What is taken from these modes, unless the directory has a default access control list.
+pub(super) const UMASK: u16 = 0o022;
 /// Mode bits that are kept from a replaced file: permissions, but not set-id bits, because the content is new.
 const KEPT_MODE_BITS: u16 = 0o777;
 
@@ -97,6 +99,8 @@ struct Target {
     mode: u16,
     /// Extended attributes of the replaced file that programs have set, and its access control list.
     attributes: Vec<(XattrName, Bytes)>,
+    /// The default access control list of the directory, if the file is new.
+    default_acl: Option<Acl>,
     /// What the command requires.
     required: Vec<Operation>,
     is_new: bool,
@@ -226,7 +230,8 @@ impl Upload {
             missing,
             uid: directory.uid,
             gid: directory.gid,
-            mode: FILE_MODE,
+            mode: FILE_MODE & !UMASK,
+            default_acl: None,
             attributes: Vec::new(),
             required: Vec::new(),
             is_new: true,
@@ -250,6 +255,14 @@ impl Upload {
             Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => None,
             Err(other) => return Err(other.into()),
         };
+        if target.is_new
+            && let Some(default) = self.access.default_acl(&directory).await?
+        {
+            let access = default.inherited(FILE_MODE);
+            target.mode = access.merged_into(FILE_MODE);
+            target.attributes = vec![(AclKind::Access.name(), access.encode())];
+            target.default_acl = Some(default);
+        }
         let entry = Entry {
             path: self.path.names().to_vec(),
             parent: target.directory,
@@ -326,8 +339,10 @@ impl Upload {
             missing: target.missing.clone(),
             new_directory: NewFile {
                 mode: DIRECTORY_MODE,
+                umask: UMASK,
                 ..target.new_file()
             },
+            default_acl: target.default_acl.clone(),
             name: name.clone(),
             attributes: target.attributes.clone(),
             mtime: self.mtime,

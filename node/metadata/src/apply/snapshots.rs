@@ -103,10 +103,11 @@ impl RowWriter {
 }
 
 impl Transaction<'_> {
-    /// Refuses a new entry that would hide the snapshots of its directory, unless the programs of an earlier mount have seen it.
+    /// At the levels that reserve the name, refuses a new entry that would hide the snapshots of its directory, unless the programs of
+    /// an earlier mount have seen it.
     pub(super) fn require_unreserved(&self, name: &Name) -> Result<(), FsError> {
         match name.is_of_snapshots()
-            && self.writer.summary.feature_level >= level::SNAPSHOTS
+            && (level::SNAPSHOTS..level::UNRESERVED_NAMES).contains(&self.writer.summary.feature_level)
             && !self.was_shown
         {
             true => Err(FsError::Exists),

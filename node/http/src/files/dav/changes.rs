@@ -13,6 +13,7 @@ use super::super::access::verdict;
 use super::super::error::ApiError;
 use super::super::guard::{Entry, Guard, needs_newer_nodes};
 use super::super::locate::display_names;
+use super::super::store::{DIRECTORY_MODE, UMASK};
 use super::place::{Place, destination};
 use super::{Call, bad_header};
 
@@ -76,14 +77,14 @@ impl Call {
         let required = guard.requirements(&self.access, &entry, PathUse::Adds)?;
         let new = NewInode {
             kind: NewKind::Directory,
-            mode: 0o755,
+            mode: DIRECTORY_MODE,
             uid: parent.uid,
             gid: parent.gid,
         };
         let name = entry.name();
         let made = self.access.change(|filesystem| async move {
             filesystem
-                .make_node_if(entry.parent, name.as_bytes(), new, 0, &required)
+                .make_node_if(entry.parent, name.as_bytes(), new, UMASK, &required)
                 .await
         });
         match verdict(made.await)? {

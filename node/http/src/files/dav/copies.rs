@@ -16,7 +16,9 @@ use quorumfs_proto::command::{
     AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target, XattrMode,
 };
 use quorumfs_proto::query::DirectoryEntry;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult};
+use quorumfs_proto::{
+    Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult,
+};
 
 use super::super::access::{OpenFile, verdict};
 use super::super::copying::{
@@ -35,6 +37,8 @@ const ATTEMPTS_MAX: usize = 20;
 struct Running {
     call: Arc<Call>,
     listed: Listed,
+    /// The default access control list of the directory that gets the copy.
+    default_acl: Option<Acl>,
 }
 
 /// What a command is about to make in a directory.
@@ -54,7 +58,11 @@ impl Call {
     /// Copies; returns whether the destination named nothing before.
     pub(super) async fn copy(self: Arc<Self>, places: Places, depth: Depth) -> Result<bool, ApiError> {
         let listed = self.service.copies.begin(&places.from.names, &places.to.names)?;
-        let running = Running { call: self, listed };
+        let running = Running {
+            call: self,
+            listed,
+            default_acl: None,
+        };
         // A separate task: it goes on when the client is gone.
         let copied = quorumfs_tasks::spawn(async move { running.run(places, depth).await });
         copied
@@ -64,11 +72,12 @@ impl Call {
 }
 
 impl Running {
-    async fn run(self, mut places: Places, depth: Depth) -> Result<bool, ApiError> {
+    async fn run(mut self, mut places: Places, depth: Depth) -> Result<bool, ApiError> {
         let call = &self.call;
         let source = places.from.existing()?.clone();
         call.destination_entry(&places).await?;
         let (_, parent) = call.entry(&places.to).await?;
+        self.default_acl = call.access.default_acl(&parent).await?;
         let copy = match source.kind {
             FileKind::Directory if !call.access.has_conditions => {
                 return Err(needs_newer_nodes("to copy a directory"));
@@ -101,6 +110,7 @@ impl Running {
                         directory: into.parent,
                         missing: Vec::new(),
                         new_directory: new,
+                        default_acl: None,
                         name: into.name(),
                         attributes: Vec::new(),
                         mtime: Some(source.mtime),
@@ -155,10 +165,11 @@ impl Running {
             let copy = file.attributes()?.inode;
             let before = access.attributes(source.inode).await?;
             share_rest(&self.call.access, source.inode, copy, 0, before.size).await?;
-            self.copy_attributes(&before, copy).await?;
+            let inherited = self.copy_attributes(&before, copy).await?;
             if access.attributes(source.inode).await?.content_version == before.content_version {
                 self.listed.count(1, 0);
-                return Ok(Unnamed::File(file, new));
+                let mode = inherited.map_or(new.mode, |list| list.merged_into(new.mode));
+                return Ok(Unnamed::File(file, NewFile { mode, ..new }));
             }
         }
         Err(ApiError::unavailable(
@@ -166,18 +177,36 @@ impl Running {
         ))
     }
 
-    /// Copies what programs have set, and the access control lists.
-    async fn copy_attributes(&self, source: &Attributes, to: InodeNumber) -> Result<(), ApiError> {
-        if source.xattr_count == 0 {
-            return Ok(());
-        }
+    /// Copies what programs have set, and the access control lists. A list that the source lacks is inherited from the destination;
+    /// returns the access list if that was.
+    async fn copy_attributes(&self, source: &Attributes, to: InodeNumber) -> Result<Option<Acl>, ApiError> {
         let access = &self.call.access;
-        let mut found = access.xattrs(source.inode).await?;
+        let mut found = match source.xattr_count {
+            0 => Vec::new(),
+            _ => access.xattrs(source.inode).await?,
+        };
         found.retain(|(name, _)| {
             [&b"user."[..], b"system."]
                 .iter()
                 .any(|own| name.as_bytes().starts_with(own))
         });
+        let mut inherited = None;
+        if let Some(default) = self
+            .default_acl
+            .as_ref()
+            .filter(|_| source.kind != FileKind::Symlink)
+        {
+            let lacks = |kind: AclKind| found.iter().all(|(name, _)| *name != kind.name());
+            inherited = lacks(AclKind::Access).then(|| default.inherited(source.mode));
+            if source.kind == FileKind::Directory && lacks(AclKind::Default) {
+                found.push((AclKind::Default.name(), default.encode()));
+            }
+            found.extend(
+                inherited
+                    .iter()
+                    .map(|list| (AclKind::Access.name(), list.encode())),
+            );
+        }
         // Each may have 64 KiB, and a command not many of them.
         for (name, value) in found {
             let set = Operation::SetXattr {
@@ -188,7 +217,7 @@ impl Running {
             };
             access.together(vec![set]).await?;
         }
-        Ok(())
+        Ok(inherited)
     }
 
     /// Copies a directory, with all below it unless `depth` says otherwise.
@@ -245,7 +274,7 @@ impl Running {
             let kind = kind_like(&self.call.access, &source).await?;
             operations.push(Operation::Create {
                 parent: Target::Inode(to),
-                name: entry.name.for_copy(),
+                name: entry.name,
                 inode: new_inode(kind, &source, owner),
                 existing: IfExists::Refuse,
             });

@@ -24,6 +24,7 @@ use super::super::conditional::{etag, not_as_demanded};
 use super::super::error::ApiError;
 use super::super::guard::{Guard, needs_newer_nodes};
 use super::super::locate::{display_names, refuse_unless_file};
+use super::super::store::{FILE_MODE, UMASK};
 use super::super::times;
 use super::place::{Place, is_shown, names_in, url_of};
 use super::{Call, bad_header, bad_xml, xml};
@@ -230,14 +231,14 @@ impl Call {
                     then.push(take);
                     let new = NewInode {
                         kind: NewKind::File,
-                        mode: 0o644,
+                        mode: FILE_MODE,
                         uid: parent.uid,
                         gid: parent.gid,
                     };
                     let made = self.access.change(|filesystem| async move {
                         let name = entry.name();
                         filesystem
-                            .make_node_if(entry.parent, name.as_bytes(), new, 0, &then)
+                            .make_node_if(entry.parent, name.as_bytes(), new, UMASK, &then)
                             .await
                     });
                     verdict(made.await)?.map(|_| StatusCode::CREATED)

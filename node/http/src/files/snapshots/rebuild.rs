@@ -58,6 +58,10 @@ pub(super) struct Rebuild {
     pub(super) removed: AtomicU64,
 }
 
+fn has_several_names(inode: &Attributes) -> bool {
+    inode.kind != FileKind::Directory && inode.links > 1
+}
+
 impl Rebuild {
     /// Rebuilds one name. Returns the directory that it has then, if any, whose entries are not looked at yet.
     pub(super) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
@@ -94,6 +98,13 @@ impl Rebuild {
                     pair.directories()
                         .map(|(wanted, present)| (wanted.inode, present.inode)),
                 );
+                // The other names of a file that stays become links to it. Noted now, because removing one of them changes its ctime.
+                if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
+                    && has_several_names(wanted)
+                    && pair.is_unchanged()
+                {
+                    self.linked.lock().await.insert(wanted.inode, present.inode);
+                }
                 if pair.wanted.is_none() {
                     self.add(&mut batch, inode, pair).await?;
                 }
@@ -118,7 +129,7 @@ impl Rebuild {
             self.set_xattrs(&wanted, inode, present.xattr_count).await?;
         }
         while let Some(pair) = pairs.next(&self.access).await? {
-            // It is younger than the restore, or its own copy of a real `.snapshots`.
+            // It is younger than the restore.
             if pair.wanted.is_none() {
                 continue;
             }
@@ -148,16 +159,22 @@ impl Rebuild {
         if pair.is_unchanged() {
             return Ok(());
         }
+        if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
+            && has_several_names(wanted)
+            && self.linked.lock().await.get(&wanted.inode) == Some(&present.inode)
+        {
+            return Ok(());
+        }
         let (parent, existing) = (Target::Inode(parent), IfExists::Refuse);
         batch.operations.extend(pair.other.map(|_| Operation::Remove {
             parent,
             name: pair.name.clone(),
         }));
-        let (name, Some(wanted)) = (pair.name.for_copy(), pair.wanted) else {
+        let (name, Some(wanted)) = (pair.name, pair.wanted) else {
             self.removed.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         };
-        let linked = match wanted.kind != FileKind::Directory && wanted.links > 1 {
+        let linked = match has_several_names(&wanted) {
             true => Some(self.linked.lock().await),
             false => None,
         };
