@@ -178,6 +178,9 @@ pub enum Command {
         /// A new path for it, so that nothing is replaced; after a final `/` its name is added.
         #[arg(long, value_name = "PATH")]
         to: Option<String>,
+        /// Change nothing, and list what the restore would add, replace and remove.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Show the status and what programs do, again and again; `q` ends it.
     Top {

@@ -92,9 +92,18 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Command::Rm { paths, recursive } => files::remove(&node()?, paths, *recursive)?,
         Command::Snapshot { action } => snapshot::run(node, action.as_ref(), arguments.json)?,
         Command::History { path } => undo::history(&node()?, path, arguments.json)?,
-        Command::Restore { path, at, to } => {
-            undo::restore(&node()?, path, (at.as_deref(), to.as_deref()), arguments.json)?
-        }
+        Command::Restore {
+            path,
+            at,
+            to,
+            dry_run,
+        } => undo::restore(
+            &node()?,
+            path,
+            (at.as_deref(), to.as_deref()),
+            *dry_run,
+            arguments.json,
+        )?,
         Command::Top { interval } => top::run(&node()?, Duration::from_secs_f64(*interval))?,
         Command::Audit { last } => return audit::run(&node()?, *last, arguments.json),
         Command::Doctor => return doctor::run(&arguments.config, arguments.json),

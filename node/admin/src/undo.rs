@@ -58,6 +58,39 @@ struct Restored {
     bytes: u64,
     removed: u64,
     replaced_in: Option<Snapshot>,
+    #[serde(default)]
+    changes: Vec<Change>,
+}
+
+#[derive(Deserialize)]
+struct Change {
+    path: String,
+    action: String,
+}
+
+/// Maximum number of changes that are shown before a confirmation.
+const CONFIRMED_CHANGES_MAX: usize = 20;
+
+impl Restored {
+    /// Describes the result of a dry run, with at most `changes_max` of its changes.
+    fn describe(&self, changes_max: usize) -> String {
+        let mut text = format!(
+            "/{} would be as it was at {} (snapshot {}): {} with {} to restore, {} to remove. The first changes:",
+            printable(&self.path),
+            shown(&self.snapshot.time),
+            self.snapshot.name,
+            entries(self.entries),
+            size(self.bytes),
+            entries(self.removed),
+        );
+        for Change { path, action } in self.changes.iter().take(changes_max) {
+            text += &format!("\n  {action:<7}  /{}", printable(path));
+        }
+        if self.changes.is_empty() {
+            text += " none.";
+        }
+        text
+    }
 }
 
 /// Prints the past of `path`, the latest last.
@@ -120,14 +153,13 @@ fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
     Some((names.join("/"), (snapshot, depth)))
 }
 
-/// On a terminal, asks whether the whole filesystem is really to go back to `version`.
-fn confirm_root(version: Option<&str>) -> anyhow::Result<()> {
-    // Without a version the node refuses.
-    let Some(version) = version.filter(|_| std::io::stdin().is_terminal()) else {
-        return Ok(());
-    };
+/// Asks whether the whole filesystem is really to go back; `preview` is missing if the node is too old to make one.
+fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
+    if let Some(preview) = preview {
+        complain!("{}", preview.describe(CONFIRMED_CHANGES_MAX));
+    }
     complain!(
-        "this makes every file of every user as it was at '{version}', and removes all that was added since. Type yes to continue."
+        "this restores every file of every user, and removes all that was added since. Type yes to continue."
     );
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
@@ -135,11 +167,12 @@ fn confirm_root(version: Option<&str>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Restores `path`, and says what was done.
+/// Restores `path`, and says what was done; with `dry_run` it only says what would be done.
 pub fn restore(
     node: &Node,
     path: &str,
     (at, to): (Option<&str>, Option<&str>),
+    dry_run: bool,
     json: bool,
 ) -> anyhow::Result<()> {
     let is_absolute = path.starts_with('/');
@@ -147,31 +180,44 @@ pub fn restore(
         .filter(|_| at.is_none())
         .map_or((path.to_string(), None), |(path, seen)| (path, Some(seen)));
     let (path, (named, depth)) = (path.as_str(), seen.unzip());
-    if to.is_none() && path.split('/').all(|name| matches!(name, "" | ".")) {
-        ensure!(
-            is_absolute,
-            "paths begin at the root of the filesystem, not at the current directory: name the directory, or `/` to restore everything"
-        );
-        confirm_root(at.or(named))?;
-    }
+    let is_root = to.is_none() && path.split('/').all(|name| matches!(name, "" | "."));
+    ensure!(
+        is_absolute || !is_root,
+        "paths begin at the root of the filesystem, not at the current directory: name the directory, or `/` to restore everything"
+    );
     let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let to = to.map(|to| format!("{to}{}", if to.ends_with('/') { name } else { "" }));
-    let ask =
-        |body: Value| node.send_json(&Method::POST, &format!("/restore/{}", encoded(path)), Some(&body));
-    // A name first, which a token for one directory cannot look up beforehand.
-    let answer = match (
-        ask(json!({"snapshot": at.or(named), "depth": depth, "to": to})),
-        at,
-    ) {
-        (Err(error), Some(at)) if is_refusal(&error, "no_snapshot") || is_refusal(&error, "invalid_name") => {
-            let time = parse(at, &Zoned::now()).with_context(|| {
-                format!("'{at}' is neither a snapshot nor a time such as 14:30, 'yesterday 18:00' or '10 minutes ago'")
-            })?;
-            ask(json!({"at": time.strftime("%FT%T%:z").to_string(), "to": to}))
+    // Fixed once, so that "10 minutes ago" means the same in the preview and after the confirmation.
+    let now = Zoned::now();
+    let request = |dry_run: bool| {
+        let ask = |mut body: Value| {
+            // Older nodes refuse the field.
+            if dry_run {
+                body["dry_run"] = true.into();
+            }
+            node.send_json(&Method::POST, &format!("/restore/{}", encoded(path)), Some(&body))
+        };
+        // A name first, which a token for one directory cannot look up beforehand.
+        match (
+            ask(json!({"snapshot": at.or(named), "depth": depth, "to": to})),
+            at,
+        ) {
+            (Err(error), Some(at))
+                if is_refusal(&error, "no_snapshot") || is_refusal(&error, "invalid_name") =>
+            {
+                let time = parse(at, &now).with_context(|| {
+                    format!("'{at}' is neither a snapshot nor a time such as 14:30, 'yesterday 18:00' or '10 minutes ago'")
+                })?;
+                ask(json!({"at": time.strftime("%FT%T%:z").to_string(), "to": to}))
+            }
+            (answer, _) => answer,
         }
-        (answer, _) => answer,
     };
-    let answer = answer.map_err(|error| match error.is::<Unanswered>() {
+    // Without a version the node refuses.
+    if is_root && !dry_run && at.or(named).is_some() && std::io::stdin().is_terminal() {
+        confirm_root(request(true).ok().and_then(|answer| answer.json().ok()))?;
+    }
+    let answer = request(dry_run).map_err(|error| match error.is::<Unanswered>() && !dry_run {
         false => error,
         true => error.context("if the restore has begun, it is done in part: repeat it with --at (`quorumfs history` has the names)"),
     });
@@ -181,6 +227,10 @@ pub fn restore(
         return Ok(());
     }
     let done = Restored::deserialize(done)?;
+    if dry_run {
+        say!("{}\nNothing was changed.", done.describe(usize::MAX));
+        return Ok(());
+    }
     say!(
         "/{} is as it was at {} (snapshot {}).",
         printable(&done.path),

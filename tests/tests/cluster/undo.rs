@@ -266,3 +266,39 @@ fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
     assert_eq!(run("cat anna/.snapshots/*-before-restore/letter.txt"), "oops\n");
     browser.assert_no_errors();
 }
+
+#[test]
+fn a_dry_run_lists_the_changes_and_a_restore_in_place_keeps_hard_links() {
+    let sandbox = Sandbox::light("restore-links");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run(
+        "mkdir -p top/a top/b; for n in $(seq 40); do echo $n >top/a/$n; done; ln top/a/* top/b/; echo old >top/letter",
+    );
+    let preview = run("quorumfs snapshot create then >/dev/null; mv top/b top/c; echo newer >top/letter
+        quorumfs restore top --at then --dry-run; test -d top/c; grep -q newer top/letter; test $(ls .snapshots) = then");
+    for part in [
+        "42 entries",
+        "1 entry to remove",
+        "add      /top/b\n",
+        "remove   /top/c\n",
+        "replace  /top/letter\n",
+    ] {
+        assert!(preview.contains(part), "{part}: {preview}");
+    }
+    assert!(
+        !preview.contains("/top/a") && !preview.contains("/top/b/"),
+        "{preview}"
+    );
+    for (round, change) in ["true", "mv top/b out", "rm -r top/b", "mv top/a top/d"]
+        .iter()
+        .enumerate()
+    {
+        run(&format!(
+            "{change}; quorumfs restore top --at then{}
+            for n in $(seq 40); do test top/a/$n -ef top/b/$n; grep -qx $n top/b/$n; done; quorumfs snapshot create then{round}",
+            round.checked_sub(1).map_or(String::new(), |before| before.to_string())
+        ));
+    }
+}

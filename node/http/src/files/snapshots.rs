@@ -5,6 +5,7 @@
 mod catalog;
 pub(super) mod manage;
 mod pairs;
+mod preview;
 mod rebuild;
 pub(super) mod restore;
 pub(super) mod send;

@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 
 use super::catalog::{SnapshotView, no_snapshot, snapshot_name};
 use super::pairs::Pair;
+use super::preview::{Preview, RestoreChange};
 use super::rebuild::{Directory, Rebuild};
 use super::versions::{home_of, in_no_snapshot, is_same_version, path_in};
 use crate::files::access::verdict;
@@ -43,6 +44,9 @@ pub(in crate::files) struct RestoreRequest {
     /// How many names of the path stand before `.snapshots` where the version was seen. It matters after directories were renamed.
     #[schema(maximum = 65535)]
     depth: Option<u16>,
+    /// Change nothing, and report what the restore would do.
+    #[serde(default)]
+    dry_run: bool,
 }
 
 /// What a restore has done.
@@ -60,6 +64,9 @@ pub(in crate::files) struct Restored {
     removed: u64,
     /// The snapshot that has what was at the path before; null if there was nothing.
     replaced_in: Option<SnapshotView>,
+    /// Only with `dry_run`: the first 1000 changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changes: Option<Vec<RestoreChange>>,
 }
 
 /// Makes a file, or a directory with all below it, as it was in a snapshot.
@@ -116,6 +123,24 @@ pub(in crate::files) async fn restore(
         return Err(
             ApiError::conflict("exists", format!("'/{}' exists", display_names(&to))).hint("name a new path"),
         );
+    }
+    if request.dry_run {
+        let top = Pair {
+            // The name of the top is not used.
+            name: version.snapshot.name.clone(),
+            wanted: version.found,
+            other: present.filter(|_| to == path),
+        };
+        let preview = Preview::of(&access, &to, &top).await?;
+        return Ok(Json(Restored {
+            path: display_names(&to),
+            snapshot: (&version.snapshot).into(),
+            entries: preview.entries,
+            bytes: preview.bytes,
+            removed: preview.removed,
+            replaced_in: None,
+            changes: Some(preview.changes),
+        }));
     }
     let rebuild = Rebuild {
         access,
@@ -262,6 +287,7 @@ async fn run(
         bytes,
         removed: rebuild.removed.into_inner(),
         replaced_in: replaced_in.as_ref().map(SnapshotView::from),
+        changes: None,
     })
 }
 

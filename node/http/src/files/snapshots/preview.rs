@@ -1,0 +1,104 @@
+//! What a restore would change. It compares the trees as `rebuild` does, and changes nothing.
+
+use quorumfs_proto::{FileKind, Name};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::pairs::{Pair, Pairs};
+use crate::files::access::Access;
+use crate::files::error::CallError;
+use crate::files::locate::display_names;
+
+/// Maximum number of changes that are listed.
+const CHANGES_MAX: usize = 1000;
+
+/// What a restore would do with one name.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::files) enum RestoreAction {
+    /// Only the snapshot has it. What is below a directory is not listed.
+    Add,
+    /// It differs from the snapshot.
+    Replace,
+    /// The snapshot does not have it. What is below a directory is not listed.
+    Remove,
+}
+
+/// A change that a restore would make.
+#[derive(Debug, Serialize, ToSchema)]
+pub(in crate::files) struct RestoreChange {
+    /// The path from the root.
+    path: String,
+    /// What would happen to it.
+    action: RestoreAction,
+}
+
+/// The result of the comparison.
+#[derive(Debug, Default)]
+pub(super) struct Preview {
+    /// Files and directories that would come back.
+    pub(super) entries: u64,
+    /// The bytes of these files.
+    pub(super) bytes: u64,
+    /// Names that would be removed.
+    pub(super) removed: u64,
+    /// The first changes.
+    pub(super) changes: Vec<RestoreChange>,
+}
+
+impl Preview {
+    /// Compares the two states of `top`, which is at `path`, and everything below it.
+    pub(super) async fn of(access: &Access, path: &[Name], top: &Pair) -> Result<Preview, CallError> {
+        let mut preview = Preview::default();
+        preview.count(path, top, true);
+        let mut left =
+            Vec::from_iter(below(top).map(|pairs| (path.to_vec(), pairs, top.directories().is_some())));
+        while let Some((mut path, mut pairs, is_listed)) = left.pop() {
+            while let Some(pair) = pairs.next(access).await? {
+                path.push(pair.name.clone());
+                preview.count(&path, &pair, is_listed);
+                left.extend(below(&pair).map(|pairs| (path.clone(), pairs, pair.directories().is_some())));
+                path.pop();
+            }
+        }
+        Ok(preview)
+    }
+
+    fn count(&mut self, path: &[Name], pair: &Pair, is_listed: bool) {
+        if pair.directories().is_some() || pair.is_unchanged() {
+            return;
+        }
+        let action = match (&pair.wanted, &pair.other) {
+            (None, _) => RestoreAction::Remove,
+            (_, None) => RestoreAction::Add,
+            _ => RestoreAction::Replace,
+        };
+        match &pair.wanted {
+            None => self.removed += 1,
+            Some(wanted) => {
+                self.entries += 1;
+                self.bytes += if wanted.kind == FileKind::File {
+                    wanted.size
+                } else {
+                    0
+                };
+            }
+        }
+        if is_listed && self.changes.len() < CHANGES_MAX {
+            let path = display_names(path);
+            self.changes.push(RestoreChange { path, action });
+        }
+    }
+}
+
+/// Returns the names below `pair`, if the snapshot has a directory there.
+fn below(pair: &Pair) -> Option<Pairs> {
+    let wanted = pair
+        .wanted
+        .as_ref()
+        .filter(|wanted| wanted.kind == FileKind::Directory)?;
+    Some(Pairs::of(
+        wanted.inode,
+        pair.directories().map(|(_, present)| present.inode),
+    ))
+}
