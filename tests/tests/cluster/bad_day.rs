@@ -126,3 +126,65 @@ fn each_node_tells_the_free_space_of_the_smallest() {
         });
     }
 }
+
+#[test]
+fn a_check_of_the_settings_refuses_a_data_path_that_is_a_file() {
+    let sandbox = Sandbox::light("check-file");
+    std::fs::write(sandbox.path("file"), "").expect("write");
+    let mut check = Command::new(binary("quorumfs-node"));
+    check.args([
+        "--check",
+        "--slot",
+        "1",
+        "--members",
+        "127.0.0.1:1",
+        "--http",
+        "127.0.0.1:2",
+        "--data",
+    ]);
+    let output = check.arg(sandbox.path("file")).output().expect("run the check");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(2) && said.contains("Not a directory"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn a_node_survives_that_the_kernel_is_short_of_memory_for_a_write_of_its_log() {
+    let sandbox = Sandbox::light("submit-again");
+    let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().start();
+    cluster.terminate(1);
+    let mut traced = Command::new("strace");
+    traced.args([
+        "-D",
+        "-f",
+        "--seccomp-bpf",
+        "-e",
+        "trace=io_submit",
+        "-e",
+        "inject=io_submit:error=EAGAIN:when=2+3",
+        "-o",
+    ]);
+    let node = cluster.command(1);
+    traced
+        .arg(sandbox.path("trace"))
+        .arg(node.get_program())
+        .args(node.get_args());
+    traced.envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    cluster.start_node_by(1, traced);
+    cluster.wait_ready();
+    for number in 0..20 {
+        cluster
+            .http(1)
+            .post(&format!("/upload/{number}"), "text")
+            .expect(&[201]);
+    }
+    assert_eq!(cluster.ended(1), None);
+    let trace = std::fs::read_to_string(sandbox.path("trace")).expect("read the trace");
+    // On a filesystem without direct writes the log does not use this call.
+    assert!(
+        trace.contains("INJECTED") || !trace.contains("io_submit"),
+        "{trace}"
+    );
+}

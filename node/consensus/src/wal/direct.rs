@@ -173,6 +173,8 @@ struct Completion {
     result_2: i64,
 }
 
+/// The pause before a request that the kernel could not take is submitted again.
+const SUBMIT_AGAIN: std::time::Duration = std::time::Duration::from_millis(5);
 const OPERATION_WRITE: u16 = 1;
 const FLAG_EVENT_FILE: u32 = 1;
 
@@ -204,7 +206,16 @@ impl Ring {
     /// `blocks` must not be changed or freed before that, or before the ring is dropped.
     async unsafe fn write(&mut self, file: &File, blocks: &[Block], offset: u64) -> io::Result<()> {
         // SAFETY: as the caller promises.
-        unsafe { self.submit(file, blocks, offset) }?;
+        while let Err(error) = unsafe { self.submit(file, blocks, offset) } {
+            // The kernel was short of memory for a moment, and has begun nothing.
+            if !matches!(
+                error.kind(),
+                io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+            ) {
+                return Err(error);
+            }
+            tokio::time::sleep(SUBMIT_AGAIN).await;
+        }
         loop {
             let mut ready = self.ended.readable().await?;
             let ended = self.completion()?;

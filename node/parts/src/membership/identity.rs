@@ -206,13 +206,16 @@ impl DataFolder {
         })
     }
 
-    /// Refuses the folder of another slot, without locking it.
+    /// Refuses the folder of another slot, and a path that is not a directory, without locking it.
     ///
     /// # Errors
-    /// [`IdentityError::OtherSlot`].
+    /// [`IdentityError::OtherSlot`], [`IdentityError::Io`].
     pub fn require_slot(path: &Path, slot: u16) -> Result<(), IdentityError> {
         match read(path, slot) {
             Err(other @ IdentityError::OtherSlot { .. }) => Err(other),
+            Err(IdentityError::Io { error, .. }) if error.kind() == std::io::ErrorKind::NotADirectory => {
+                Err(io("keep data in", path)(error))
+            }
             _ => Ok(()),
         }
     }
