@@ -190,11 +190,20 @@ impl Status {
 
     fn lost_file_lines(&self) -> Vec<String> {
         let paths = Vec::<String>::deserialize(&self.repair["unrepairable_files"]).unwrap_or_default();
+        // The paths of files in snapshots begin with `.snapshots/NAME`; a file whose name is unknown has a description.
+        let is_present = |path: &&String| !path.starts_with("(inode ") && !path.starts_with(".snapshots/");
+        let earlier = paths.iter().filter(|path| !is_present(path)).count();
         let mut lines = Vec::from_iter(
             paths
                 .iter()
+                .filter(is_present)
                 .map(|path| format!("lost content in: /{}", printable(path))),
         );
+        if earlier > 0 {
+            lines.push(format!(
+                "lost content in {earlier} removed or earlier versions of files; this problem ends when the snapshots from before the loss are deleted"
+            ));
+        }
         if self.repair["unrepairable_files_complete"] == false {
             lines.push(
                 "lost content in more files, which are listed when these are restored or removed".to_string(),

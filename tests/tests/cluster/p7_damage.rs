@@ -175,3 +175,36 @@ fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_ar
     cluster.kill(5);
     assert_served(&cluster, 4, &kept);
 }
+
+#[test]
+fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_content() {
+    let sandbox = Sandbox::light("survivor-removed");
+    let builder = Cluster::builder(&sandbox).for_faults();
+    let cluster = builder.arguments(&["--recovery-mib-per-s", "1"]).start();
+    let files = upload(
+        &cluster,
+        1,
+        "folder",
+        (0..8).map(|_| 1 << 20),
+        &mut Random::announced(),
+    );
+    cluster.wait_at_rest();
+    cluster.kill_all();
+    std::fs::remove_dir_all(cluster.data_folder(1).join("content")).expect("lose the content");
+    assert!(recover(&cluster, 1, &["--accept-loss"]).0);
+    cluster.start_node(1);
+    wait_for("the lone survivor reports the loss", LIMIT, || {
+        String::from_utf8_lossy(&cluster.quorumfs(&[1], &["status"]).stdout)
+            .matches("lost content in: ")
+            .count()
+            == files.len()
+    });
+    assert!(recover(&cluster, 2, &["--rejoin"]).0);
+    cluster.start_node(2);
+    let members = || cluster.membership(1).map_or(0, |members| members.len());
+    wait_for("it joins", LIMIT, || members() == 2);
+    let removed = cluster.quorumfs(&[1], &["members", "remove", "2"]);
+    wait_for(&format!("it is removed: {removed:?}"), LIMIT, || members() == 1);
+    cluster.kill(2);
+    assert_served(&cluster, 1, &files);
+}

@@ -139,7 +139,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
 /// Refused, with nothing changed, unless a running node confirms that the state of this one is not needed.
 pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch from it what they lack. \
-                         Keep it running until `quorumfs status` shows no node that is healing.\n";
+                         If it is not to stay, use `quorumfs members remove`, which waits until they have it.\n";
     require_known_formats(&config.data)?;
     let folder = DataFolder::look_at(&config.data, config.slot)?;
     let Some(membership) = folder.membership() else {

@@ -258,6 +258,9 @@ impl MembershipChanges {
                 pursued.voters_changed |= pursued.leaving == *leaving;
             }
         }
+        if !voters_changed {
+            self.must_be_dispensable(&members, &voters, leaving).await?;
+        }
         let _turn = self.changing.lock().await;
         let voters = self.consensus.voters();
         let ids = self.consensus.members().into_iter().map(|member| member.id);
@@ -268,6 +271,26 @@ impl MembershipChanges {
             self.consensus.remove_learners(learners).await?;
         }
         Ok(voters_changed)
+    }
+
+    /// Checks that the learners among `leaving` have nothing that the voters still need. After a recovery by hand, a learner may have the
+    /// only copy of a chunk. One that does not answer cannot give it, and goes at once.
+    async fn must_be_dispensable(
+        &self,
+        members: &[Member],
+        voters: &BTreeSet<NodeId>,
+        leaving: &BTreeSet<NodeId>,
+    ) -> Result<(), ChangeError> {
+        for learner in members.iter().filter(|member| leaving.contains(&member.id)) {
+            if self
+                .who_is_at(&learner.addresses.grpc)
+                .await
+                .is_ok_and(|(found, _)| found.id == learner.id)
+            {
+                return self.must_be_whole(members, voters).await;
+            }
+        }
+        Ok(())
     }
 
     /// A leader that is being removed hands leadership to another.

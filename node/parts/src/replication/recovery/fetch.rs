@@ -123,6 +123,7 @@ async fn wait(recovery: &Recovery, due: Option<Instant>) {
         () = tokio::time::sleep(until) => {}
     }
     recovery.remove_arrived(ARRIVALS_CHECKED_MAX);
+    recovery.note_members();
 }
 
 impl Recovery {
@@ -184,8 +185,8 @@ impl Recovery {
         }
         debug!(chunk = %id, reasons = reasons.join("; "), "no node could provide a missing chunk");
         match (answers, unresponsive) {
-            (0, _) => FetchOutcome::Failed,
             (_, 0) => FetchOutcome::Lost,
+            (0, _) => FetchOutcome::Failed,
             _ => FetchOutcome::Undetermined,
         }
     }

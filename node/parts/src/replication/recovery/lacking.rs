@@ -17,6 +17,7 @@ impl Recovery {
     /// `None` if the ledger cannot answer: a complete comparison must have taken place since this node prepares for
     /// `layout`, and everything applied since must have been processed. Otherwise a walk is due or in progress.
     pub fn lacking(&self, layout: &Layout, through_index: u64, max: usize) -> Option<BTreeSet<ChunkId>> {
+        self.note_members();
         // Compared by identity: the placement did not change in between.
         let snapshot = self.placement.snapshot();
         let compared_under = self.compared_under.lock().clone()?;

@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_proto::{Chunk, ChunkId};
+use quorumfs_proto::{Chunk, ChunkId, NodeId};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -85,6 +85,8 @@ pub struct Recovery {
     last_complete_pass: Mutex<Option<PassReport>>,
     complete_passes: AtomicU64,
     names: FileNameCache,
+    /// The members at the last look; see [`Recovery::note_members`].
+    members: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Recovery {
@@ -121,6 +123,7 @@ impl Recovery {
             last_pass: Mutex::new(None),
             last_complete_pass: Mutex::new(None),
             complete_passes: AtomicU64::new(0),
+            members: Mutex::default(),
         })
     }
 
@@ -243,6 +246,17 @@ impl Recovery {
     /// Returns the chunks that no node has, although all answered.
     pub fn lost(&self) -> BTreeSet<ChunkId> {
         self.ledger.lock().lost().clone()
+    }
+
+    /// Retries the missing chunks if a node has joined since the last call: it may have those that nobody else has.
+    fn note_members(&self) {
+        let members = BTreeSet::from_iter(self.consensus.members().iter().map(|member| member.id));
+        let mut known = self.members.lock();
+        if !known.is_empty() && !members.is_subset(&known) {
+            self.ledger.lock().retry_now();
+            self.fetch_wakeup.notify_one();
+        }
+        *known = members;
     }
 
     /// Starts the tasks of recovery.
