@@ -67,18 +67,42 @@ impl<C: Cluster> Filesystem<C> {
             return Ok(());
         };
         let (mut inode, mut parent) = (directory.inode, directory.parent);
-        while ![self.options.root, InodeNumber::ROOT].contains(&inode.in_present()) {
+        let mut is_above_root = false;
+        while inode.in_present() != InodeNumber::ROOT {
+            is_above_root |= inode.in_present() == self.options.root;
             let above = match self.ask(Query::attributes(parent.in_snapshot(snapshot))).await {
                 // It was in a tree that was being removed.
                 Err(FsError::NotFound | FsError::Stale) => return Err(FsError::AccessDenied),
                 above => above?,
             };
-            if above.inode == inode || !self.may_search(&above, uid, &is_in_group).await? {
+            let may_pass = self.may_search(&above, uid, &is_in_group).await?
+                || (is_above_root
+                    && self
+                        .is_bypassed(above.inode.in_present(), uid, &is_in_group)
+                        .await?);
+            if above.inode == inode || !may_pass {
                 return Err(FsError::AccessDenied);
             }
             (inode, parent) = (above.inode, above.parent);
         }
         Ok(())
+    }
+
+    /// Whether this mount lets the user `uid` past `directory` in the present: it is above the mounted directory, and closed to that user.
+    async fn is_bypassed(
+        &self,
+        directory: InodeNumber,
+        uid: u32,
+        is_in_group: &(impl Fn(u32) -> bool + Sync),
+    ) -> Result<bool, FsError> {
+        let mut above = self.ask(Query::attributes(self.options.root)).await?;
+        while above.inode != directory {
+            if above.parent == above.inode {
+                return Ok(false);
+            }
+            above = self.ask(Query::attributes(above.parent)).await?;
+        }
+        Ok(!self.may_search(&above, uid, is_in_group).await?)
     }
 
     /// Checks that `inode` may be executed. A program in a snapshot must not gain privileges: it may have been removed because it

@@ -136,6 +136,36 @@ fn a_snapshot_exposes_nothing_that_was_out_of_reach_and_grants_no_privileges() {
         test -u .snapshots/then/tool
         test $(as 7 7 .snapshots/then/plain -u) = 7",
     );
+    // A mount of a subdirectory lets users past the closed directories above it, also in snapshots, but only while that is their way.
+    shell_in(
+        mount.directory(),
+        "mkdir private/shared; echo text >private/shared/file; mkdir .snapshots/later",
+    );
+    for (path, script) in [
+        (
+            "from-private",
+            "fails denied setpriv --reuid 7 cat .snapshots/then/file",
+        ),
+        (
+            "opened/below",
+            "fails denied setpriv --reuid 7 cat .snapshots/then/file",
+        ),
+        ("private/shared", "setpriv --reuid 7 cat .snapshots/later/file"),
+    ] {
+        let root = InodeNumber(fs::metadata(mount.path(path)).expect("stat").ino());
+        shell_in(
+            cluster
+                .mount_as(
+                    MsFlags::empty(),
+                    FsOptions {
+                        root,
+                        ..FsOptions::default()
+                    },
+                )
+                .directory(),
+            script,
+        );
+    }
 }
 
 #[test]
