@@ -55,14 +55,14 @@ use quorumfs_proto::query::EntryDetail;
 use crate::statistics::Verb;
 use answer::{
     answer_attr, answer_changed, answer_entries, answer_made, answer_moved, answer_names, answer_ok,
-    answer_space, answer_xattr, open_flags,
+    answer_space, answer_xattr,
 };
 use convert::SetAttrFields;
-use edge::{close, close_directory, name_bytes};
+use edge::{close_directory, name_bytes};
 use groups::Unprivileged;
 use lock_calls::LockArguments;
 use places::Place;
-use quorumfs_fs::{Cluster, Opened, Order, Reader};
+use quorumfs_fs::{Cluster, Order, Reader};
 
 pub use edge::FuseEdge;
 pub use session::serve_kernel;
@@ -244,20 +244,7 @@ impl<C: Cluster> fuser::Filesystem for FuseEdge<C> {
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: fuser::OpenFlags, reply: ReplyOpen) {
-        /// The flag with which the kernel opens a program for execve(2).
-        const FMODE_EXEC: i32 = 0x20;
-        let (caller, inode) = (request.pid(), self.cluster_inode(inode));
-        self.serve_opening(
-            (Verb::Open, caller, reply),
-            move |fs| async move {
-                if flags.0 & FMODE_EXEC != 0 {
-                    Box::pin(fs.require_executable(inode?)).await?;
-                }
-                fs.open_for(caller, inode?, flags.0.into()).await
-            },
-            |reply, opened: Opened| reply.opened(FileHandle(opened.handle), open_flags(&opened)),
-            close,
-        );
+        self.open_file(request, inode, flags.0, reply);
     }
 
     fn create(

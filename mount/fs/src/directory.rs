@@ -246,12 +246,6 @@ impl<C: Cluster> Filesystem<C> {
             .await
         {
             Ok(DirectoryPage { entries, end }) if end || !entries.is_empty() => {
-                for entry in &entries {
-                    // The kernel opens such a file without a lookup.
-                    if let Some(found) = &entry.attributes {
-                        self.commits.file_names.note(found, inode, &entry.name);
-                    }
-                }
                 Ok(Page { after, entries, end })
             }
             Ok(_) => {

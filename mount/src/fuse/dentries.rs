@@ -97,6 +97,11 @@ impl Dentries {
         self.tables.lock().insert((parent, name), inode);
     }
 
+    /// Returns the name of `inode` that was recorded last.
+    pub fn latest_name(&self, inode: INodeNo) -> Option<(INodeNo, Box<[u8]>)> {
+        self.tables.lock().by_inode.peek(&inode)?.names.last().cloned()
+    }
+
     /// Records a rename by this mount, after which the kernel moves its cached names without a lookup.
     pub fn rename(&self, from: Dentry<'_>, to: Dentry<'_>, flags: RenameFlags) {
         let mut tables = self.tables.lock();

@@ -3,10 +3,12 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use fuser::{FileHandle, INodeNo, ReplyCreate, ReplyEmpty, ReplyLseek, ReplyWrite, Request, WriteFlags};
+use fuser::{
+    FileHandle, INodeNo, ReplyCreate, ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite, Request, WriteFlags,
+};
 use quorumfs_fs::{Cluster, Filesystem, Opened, Order, Sought};
 use quorumfs_proto::command::FileRange;
-use quorumfs_proto::{Attributes, FsError};
+use quorumfs_proto::{Attributes, FsError, Name};
 
 use super::answer::{GENERATION, answer_ok, open_flags};
 use super::edge::{FuseEdge, close, name_bytes, new_file};
@@ -18,7 +20,34 @@ use crate::statistics::Verb;
 /// Most bytes of one copy_file_range(2): its answer has 32 bits.
 const COPY_BYTES_MAX: u64 = 1 << 30;
 
+/// The flag with which the kernel opens a program for execve(2).
+const FMODE_EXEC: i32 = 0x20;
+
 impl<C: Cluster> FuseEdge<C> {
+    /// Opens a file with these flags of open(2).
+    pub(super) fn open_file(&self, request: &Request, inode: INodeNo, flags: i32, reply: ReplyOpen) {
+        let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        let place = writes.then(|| self.view.dentries.latest_name(inode)).flatten();
+        let place = place.and_then(|(parent, name)| {
+            Some((self.cluster_inode(parent).ok()?, Name::new(name.into_vec()).ok()?))
+        });
+        let (caller, inode) = (request.pid(), self.cluster_inode(inode));
+        self.serve_opening(
+            (Verb::Open, caller, reply),
+            move |fs| async move {
+                if flags & FMODE_EXEC != 0 {
+                    Box::pin(fs.require_executable(inode?)).await?;
+                }
+                if let Some((parent, name)) = place {
+                    fs.note_name(inode?, parent, name);
+                }
+                fs.open_for(caller, inode?, flags.into()).await
+            },
+            |reply, opened: Opened| reply.opened(FileHandle(opened.handle), open_flags(&opened)),
+            close,
+        );
+    }
+
     /// Creates a file with this mode and umask, and opens it with these flags of open(2).
     pub(super) fn create_file(
         &self,

@@ -78,6 +78,12 @@ pub(super) struct Recovery {
 }
 
 impl<C: Cluster> Filesystem<C> {
+    /// Notes the name under which the file `inode` is opened for writing. The kernel opens a file that it knows from a listing without
+    /// a lookup, and a copy in the recovery directory should have its name.
+    pub fn note_name(&self, inode: InodeNumber, parent: InodeNumber, name: Name) {
+        self.commits.file_names.0.lock().insert(inode, (parent, name));
+    }
+
     /// Makes the creation `change` in the recovery directory instead of at `place`. The inode keeps its number, so that its data and
     /// all that is created in it follow. Returns the path; `None` if the cluster does not take it.
     ///
