@@ -12,14 +12,23 @@ use tempfile::NamedTempFile;
 
 /// Writes `content` to the file `to`.
 pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
-    if !to.is_file() {
+    // These names stand for a file that is open already, and whoever has opened it must find the content there.
+    let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
+        .iter()
+        .any(|prefix| to.starts_with(prefix));
+    if is_descriptor || !to.is_file() {
         return Ok(write(content, &mut File::create(to)?)?);
     }
     // First, because a rename would replace a file that the user may not write.
     let (mut earlier, to) = (File::options().write(true).open(to)?, to.canonicalize()?);
     let mut staged = match NamedTempFile::new_in(to.with_file_name("")) {
         Ok(staged) => staged,
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem
+            ) =>
+        {
             return Ok(overwrite(content, &mut earlier)?);
         }
         Err(error) => return Err(error.into()),
