@@ -276,6 +276,9 @@ pub enum SnapshotAction {
         /// Bring the backup in this folder of this machine up to date instead, as `receive` does.
         #[arg(long, value_name = "FOLDER")]
         to: Option<PathBuf>,
+        /// Send only what has changed within files, and nothing of renamed ones; --to does so by itself. tar cannot unpack such a stream.
+        #[arg(long, requires = "since", conflicts_with = "to")]
+        reuse: bool,
         /// As for `receive`.
         #[arg(long, requires = "to")]
         remove_first: bool,

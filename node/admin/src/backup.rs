@@ -1,8 +1,9 @@
 //! A backup in a local folder: `files` is like a snapshot, and `snapshot.json` says like which.
 //!
 //! A stream of changes fits only the snapshot that it was made against. While one is taken, `receiving.json` describes it; if that
-//! is interrupted, `files` is a mixture, and only the same stream makes it whole.
+//! is interrupted, `files` is a mixture, and only the same changes, with whole files, make it whole.
 
+mod base;
 mod unpack;
 
 use std::fs::{self, File};
@@ -14,12 +15,15 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 
+pub use base::Unusable;
 pub use unpack::Removal;
 use unpack::Tree;
 
 const COMPLETE: &str = "snapshot.json";
 const UNDER_WAY: &str = "receiving.json";
-const FORMAT: u32 = 1;
+/// The format in which each file is whole, and the one in which files may build on their earlier versions.
+const FORMAT_WHOLE: u32 = 1;
+const FORMAT_REUSING: u32 = 2;
 const NO_STREAM: &str = "this is no stream of `quorumfs snapshot send`";
 
 /// The first member of a stream.
@@ -74,9 +78,13 @@ pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Re
         .filter(|first| *first.path_bytes() == *COMPLETE.as_bytes());
     let mut about: About = serde_json::from_reader(first.context(NO_STREAM)?).context(NO_STREAM)?;
     ensure!(
-        about.format == FORMAT,
+        [FORMAT_WHOLE, FORMAT_REUSING].contains(&about.format),
         "the stream has format {}; a newer `quorumfs` takes it",
         about.format
+    );
+    ensure!(
+        about.format == FORMAT_WHOLE || removal == Removal::Last,
+        "--remove-first deletes the earlier versions that this stream builds on; send it without --reuse"
     );
     let locked =
         begin(&mut about, folder).with_context(|| format!("{} cannot take the stream", folder.display()))?;
@@ -128,6 +136,10 @@ fn begin(about: &mut About, folder: &Path) -> anyhow::Result<File> {
         ),
         None => check_fit(about, folder)?,
     }
+    ensure!(
+        about.format == FORMAT_WHOLE || interrupted.is_none(),
+        "after an interruption the earlier versions may be gone; send the same without --reuse"
+    );
     about.staging = interrupted.and_then(|interrupted| interrupted.staging);
     if about.staging.is_none() {
         about.staging = Some(UNIX_EPOCH.elapsed()?.as_micros().try_into()?);

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::{ScheduleChanges, SnapshotAction};
 use crate::node::{Node, encoded, is_refusal};
-use crate::output::say;
+use crate::output::{complain, say};
 use crate::{backup, local_time, progress};
 
 /// A snapshot, as in `GET /snapshots`.
@@ -93,12 +93,14 @@ pub fn run(
             name,
             since,
             to,
+            reuse,
             remove_first,
         } => send(
             &node()?,
             name,
             since.clone(),
             to.as_deref(),
+            *reuse,
             removal(*remove_first),
         )?,
         SnapshotAction::Receive { folder, remove_first } => {
@@ -162,6 +164,7 @@ fn send(
     name: &str,
     mut since: Option<String>,
     to: Option<&Path>,
+    mut reuses: bool,
     removal: backup::Removal,
 ) -> anyhow::Result<()> {
     match to {
@@ -169,9 +172,10 @@ fn send(
             if let Some(earlier) =
                 backup::interrupted(folder)?.filter(|earlier| earlier != name && since.is_none())
             {
-                send(node, &earlier, None, to, removal).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot is gone, begin in a new folder"))?;
+                send(node, &earlier, None, to, false, removal).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot is gone, begin in a new folder"))?;
             }
             since = since.or(backup::last_received(folder)?);
+            reuses = removal == backup::Removal::Last && backup::interrupted(folder)?.is_none();
         }
         None => ensure!(
             !io::stdout().is_terminal(),
@@ -190,7 +194,31 @@ fn send(
     let query = since
         .map(|since| format!("?since={}", encoded(since)))
         .unwrap_or_default();
-    let response = node.send(&Method::GET, &format!("{}/stream{query}", url_of(name)))?;
+    let url = format!("{}/stream{query}", url_of(name));
+    match transfer(node, &url, to, reuses, removal) {
+        Err(error) if reuses && error.is::<backup::Unusable>() => {
+            complain!(
+                "the backup cannot use its earlier version of a file ({}); the changed files are sent whole",
+                error.root_cause()
+            );
+            transfer(node, &url, to, false, removal)
+        }
+        sent => sent,
+    }
+}
+
+fn transfer(
+    node: &Node,
+    url: &str,
+    to: Option<&Path>,
+    reuses: bool,
+    removal: backup::Removal,
+) -> anyhow::Result<()> {
+    // An older node ignores this, and sends whole files.
+    let response = node.send_with(&Method::GET, url, |request| match reuses {
+        true => request.header("accept", "application/x-tar; format=2"),
+        false => request,
+    })?;
     let bar = progress::of_bytes(None);
     let mut stream = bar.wrap_read(response);
     let sent = match to {

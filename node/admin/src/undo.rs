@@ -153,6 +153,14 @@ fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
     Some((names.join("/"), (snapshot, depth)))
 }
 
+/// Whether the first `count` names of `path`, of which the last is `.snapshots`, lead to a real directory.
+fn is_real(node: &Node, path: &str, count: usize) -> bool {
+    let names = Vec::from_iter(path.split('/').filter(|name| !name.is_empty()).take(count));
+    // No snapshot contains the virtual directory. A real one that is in none has nothing to restore.
+    let past = node.get::<Past>(&format!("/versions/{}", encoded(names.join("/"))));
+    past.is_ok_and(|past| !past.versions.is_empty())
+}
+
 /// Asks whether the whole filesystem is really to go back; `preview` is missing if the node is too old to make one.
 fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
     if let Some(preview) = preview {
@@ -177,7 +185,7 @@ pub fn restore(
 ) -> anyhow::Result<()> {
     let is_absolute = path.starts_with('/');
     let (path, seen) = without_snapshot(path)
-        .filter(|_| at.is_none())
+        .filter(|(_, (_, depth))| at.is_none() && !is_real(node, path, depth + 1))
         .map_or((path.to_string(), None), |(path, seen)| (path, Some(seen)));
     let (path, (named, depth)) = (path.as_str(), seen.unzip());
     let is_root = to.is_none() && path.split('/').all(|name| matches!(name, "" | "."));

@@ -157,12 +157,12 @@ fn a_backup_that_is_interrupted_anywhere_has_every_file_in_its_old_or_new_versio
 }
 
 #[test]
-fn a_backup_on_a_small_filesystem_of_its_own_follows_a_rename_if_it_may_remove_first() {
+fn a_backup_on_a_small_filesystem_of_its_own_follows_a_replacement_if_it_may_remove_first() {
     let sandbox = Sandbox::light("backup-small");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
     let script = "mkdir old; head -c 3M /dev/urandom >old/file; quorumfs snapshot create old; quorumfs snapshot send old --to ../backup
-        mv old new; quorumfs snapshot create new
+        cp -r old new; rm -r old; quorumfs snapshot create new
         mv ../backup/files ../files; mkdir ../backup/files; mount -t tmpfs -o size=4m none ../backup/files; trap 'umount ../backup/files' EXIT
         cp -a ../files/. ../backup/files
         fails 'with --remove-first' quorumfs snapshot send new --to ../backup; cmp new/file ../backup/files/old/file
@@ -291,9 +291,15 @@ fn a_dry_run_lists_the_changes_and_a_restore_in_place_keeps_hard_links() {
         !preview.contains("/top/a") && !preview.contains("/top/b/"),
         "{preview}"
     );
-    for (round, change) in ["true", "mv top/b out", "rm -r top/b", "mv top/a top/d"]
-        .iter()
-        .enumerate()
+    for (round, change) in [
+        "true",
+        "mv top/b out",
+        "rm -r top/b",
+        "mv top/a top/d",
+        "ln top/a/1 outside; rm top/b/1",
+    ]
+    .iter()
+    .enumerate()
     {
         run(&format!(
             "{change}; quorumfs restore top --at then{}
@@ -301,4 +307,90 @@ fn a_dry_run_lists_the_changes_and_a_restore_in_place_keeps_hard_links() {
             round.checked_sub(1).map_or(String::new(), |before| before.to_string())
         ));
     }
+    run("test top/b/1 -ef outside
+        mkdir -p real/.snapshots; echo old >real/.snapshots/then; quorumfs snapshot create real; echo new | tee real/.snapshots/then >real/newer
+        quorumfs restore real/.snapshots/then; grep -qx old real/.snapshots/then; test -e real/newer");
+}
+
+#[test]
+fn a_backup_sends_neither_holes_nor_what_the_receiver_has() {
+    let sandbox = Sandbox::light("backup-reuse");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| {
+        let edit = "edit() { echo $3 | dd of=$1 bs=1 seek=$2 conv=notrunc status=none; }";
+        shell(&cluster.script_in(mount.directory(), &format!("{edit}\n{script}")))
+    };
+    run("truncate -s 1T huge; edit huge 500000000000 middle; for n in $(seq 40); do edit scattered ${n}00001 $n; done
+        quorumfs snapshot create holes; quorumfs snapshot send holes >../holes.tar; test $(stat -c %s ../holes.tar) -lt 300000
+        cd ..; mkdir -p by-tar by-bsdtar; tar -C by-tar -xf holes.tar; bsdtar -C by-bsdtar -xf holes.tar; quorumfs snapshot receive by-us <holes.tar
+        for copy in by-*; do
+            test $(stat -c %s $copy/files/huge) = 1099511627776; cmp $copy/files/scattered $OLDPWD/scattered
+            dd if=$copy/files/huge bs=1 skip=500000000000 count=6 status=none | grep -qx middle
+        done; rm -r by-* $OLDPWD/huge");
+
+    run("mkdir -p album/deep gone turned; for file in album/deep/a gone/b turned/c edited mode log log.1 linked cut punched; do head -c 1M /dev/urandom >$file; done
+        ln linked second; quorumfs snapshot create one; quorumfs snapshot send one --to ../backup
+        mv album photos; mv gone/b b; rmdir gone; mv turned/c c; rmdir turned; echo file >turned; chmod 400 mode
+        edit edited 300000 changed; mv log.1 log.2; echo more >>log; mv log log.1; echo new >log; edit linked 5 changed
+        truncate -s 300001 cut; truncate -s 2M cut; fallocate -p -o 100001 -l 500000 punched
+        quorumfs snapshot create two; quorumfs snapshot send two --since one --reuse >../changes
+        test $(stat -c %s ../changes) -lt 80000; cp -a ../backup ../before
+        fails 'without --reuse' quorumfs snapshot receive ../backup --remove-first <../changes
+        quorumfs snapshot receive ../backup <../changes");
+    let assert_whole =
+        |backup| tree::assert_equal(&mount.path(".snapshots/two"), &sandbox.path(backup).join("files"));
+    assert_whole("backup");
+    run("cd ..; cp -a before cut; head -c -4000 changes | fails 'not whole' quorumfs snapshot receive cut
+        fails 'without --reuse' quorumfs snapshot receive cut <changes; quorumfs snapshot send two --to cut
+        echo tampered >before/files/gone/b; quorumfs snapshot send two --to before 2>&1 | grep -c 'sent whole'");
+    assert_whole("cut");
+    assert_whole("before");
+}
+
+#[test]
+fn a_backup_by_an_ordinary_user_gets_past_closed_directories() {
+    let sandbox = Sandbox::light("backup-closed");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let script = "mkdir -p closed/open; seq 100000 >closed/open/file; seq 9000 >closed/moved; chmod 0 closed closed/open/file
+        mkdir -m 777 ../vault; cp $(command -v quorumfs) ../vault/
+        back_up() { (cd ../vault; setpriv --reuid 7 --regid 7 --clear-groups ./quorumfs snapshot send $1 --to $PWD/backup); }
+        quorumfs snapshot create one; back_up one; echo more >>closed/open/file; echo new >closed/open/new
+        quorumfs snapshot create two; back_up two; diff -r .snapshots/two ../vault/backup/files
+        test $(stat -c %a ../vault/backup/files/closed) = 0";
+    shell(&cluster.script_in(mount.directory(), script));
+}
+
+#[test]
+fn a_token_does_not_reach_what_a_directory_contained_before_it_was_moved_in() {
+    let sandbox = Sandbox::light("token-moved-in");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let script = "mkdir -p anna/report public; echo hidden >anna/report/secret; mkdir .snapshots/then
+        rm anna/report/secret; mv anna/report public/; echo shared >public/report/text; mkdir .snapshots/later; rm public/report/text";
+    shell(&cluster.script_in(mount.directory(), script));
+    let wanted = r#"{"name": "a", "scope": "write", "directory": "public"}"#;
+    let token = http.post("/tokens", wanted).expect(&[201]).json::<Value>()["token"].clone();
+    let shown = format!("Bearer {}", token.as_str().expect("a token"));
+    let ask = |method, path| {
+        let headers = [("Authorization", &shown[..]), ("Destination", "/dav/public/copy")];
+        http.clone().without_token().ask_with(method, path, &headers, "")
+    };
+    for (method, path) in [
+        ("GET", "/download/public/report/.snapshots/then/secret"),
+        ("GET", "/dav/public/report/.snapshots/then/secret"),
+        ("COPY", "/dav/public/report/.snapshots/then"),
+        ("GET", "/archive/public/report/.snapshots/then"),
+        ("GET", "/versions/public/report/secret"),
+        ("POST", "/restore/public/report/secret"),
+    ] {
+        ask(method, path).expect(&[404]);
+    }
+    for path in ["/archive/public/report/.snapshots", "/versions/public/report"] {
+        let body = ask("GET", path).expect(&[200]).body;
+        let text = String::from_utf8_lossy(&body);
+        assert!(text.contains("later/text") && !text.contains("secret"), "{path}");
+    }
+    ask("GET", "/download/public/report/.snapshots/later/text").expect(&[200]);
 }

@@ -1,4 +1,4 @@
-//! Writes the members of a snapshot's stream into a folder. Taking one twice does no harm.
+//! Writes the members of a snapshot's stream into a folder. Taking one twice does no harm, unless it has a [`Base`].
 //!
 //! The crate `tar` unpacks too, but not devices, nanoseconds, holes, or an entry in the place of one of another kind. Nothing
 //! outside `files` and the staging directory is touched, whatever paths and links the stream has.
@@ -21,6 +21,7 @@ use quorumfs_proto::limits::XATTR_LIST_BYTES_MAX;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use tar::{Entry, EntryType};
 
+use super::base::{Base, Unusable, copy_ranges};
 use crate::output::complain;
 
 /// Zeros of this length, at a multiple of it, become a hole.
@@ -166,13 +167,12 @@ impl Tree {
 
     /// Returns the place of a path of the stream.
     fn inside(&self, path: &[u8]) -> anyhow::Result<PathBuf> {
-        let path = Path::new(OsStr::from_bytes(path));
-        let is_plain =
-            path.starts_with("files") && path.components().all(|part| matches!(part, Component::Normal(_)));
+        let path = plain(path)?;
         // Without a slash at its end, which would follow a link.
         let place: PathBuf = self.folder.components().chain(path.components()).collect();
-        let above = place.parent().filter(|_| is_plain);
-        let is_inside = above.is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above));
+        let is_inside = place
+            .parent()
+            .is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above));
         ensure!(is_inside, "{} is in no directory of the backup", path.display());
         Ok(place)
     }
@@ -230,14 +230,79 @@ impl Tree {
         if self.removal == Removal::First {
             return Ok(());
         }
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(path);
-        let own = self.staged(&format!("{hash:016x}"))?;
-        fs::create_dir_all(&own)?;
-        let kept = own.join(path.file_name().unwrap_or_default());
+        let kept = self.kept_at(path);
+        let mut directories = fs::DirBuilder::new();
+        directories
+            .recursive(true)
+            .mode(OWNER_ALL)
+            .create(kept.with_file_name(""))?;
         match kept.symlink_metadata() {
             Ok(_) => Ok(()),
             Err(_) => transfer(path, &kept),
         }
+    }
+
+    fn kept_at(&self, path: &Path) -> PathBuf {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(path);
+        self.staging
+            .join(format!("{hash:016x}"))
+            .join(path.file_name().unwrap_or_default())
+    }
+
+    /// Returns where `base` is now: it, or a directory above it, may have been replaced by this stream.
+    fn find(&self, base: &Base) -> anyhow::Result<PathBuf> {
+        let mut place = self.folder.clone();
+        let mut original = self.folder.clone();
+        for name in plain(&base.path)? {
+            original.push(name);
+            let kept = self.kept_at(&original);
+            place = if kept.symlink_metadata().is_ok() {
+                kept
+            } else {
+                place.join(name)
+            };
+        }
+        ensure!(place.canonicalize()? == place, "its path has a link");
+        base.verify(&place)?;
+        Ok(place)
+    }
+
+    /// Creates the regular file `member` at `path`.
+    fn create_file(
+        &self,
+        path: &Path,
+        member: &mut Entry<'_, impl Read>,
+        replaces: bool,
+    ) -> anyhow::Result<()> {
+        let base = Base::of(member)?;
+        let unusable = |base: &Base| Unusable(String::from_utf8_lossy(&base.path).into_owned());
+        let private = || fs::set_permissions(path, Permissions::from_mode(0o600));
+        if let Some(base) = base.as_ref().filter(|base| base.kept.is_none()) {
+            let linked = self.find(base).and_then(|place| Ok(fs::hard_link(place, path)?));
+            linked.with_context(|| unusable(base))?;
+            return Ok(private()?);
+        }
+        let earlier = base.as_ref().map(|base| {
+            let opened = self.find(base).and_then(|place| Ok(open_own(&place)?));
+            opened.with_context(|| unusable(base))
+        });
+        let earlier = earlier.transpose()?;
+        let file = match member.header().entry_type() {
+            EntryType::GNUSparse => {
+                // Only this way of reading skips the holes.
+                member.unpack(path)?;
+                private()?;
+                File::options().write(true).open(path)?
+            }
+            _ => write_file(path, member.size(), member)?,
+        };
+        if let (Some(earlier), Some(kept)) = (earlier, base.and_then(|base| base.kept)) {
+            copy_ranges(&earlier, &file, &kept)?;
+        }
+        if replaces {
+            file.sync_data()?;
+        }
+        Ok(())
     }
 
     /// Creates `member`, which is not a directory, at `path`. Returns `false` if this user cannot have it.
@@ -262,12 +327,7 @@ impl Tree {
                 return Ok(true);
             }
             EntryType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&target), path)?,
-            EntryType::Regular => {
-                let file = write_file(path, member.size(), member)?;
-                if replaces {
-                    file.sync_data()?;
-                }
-            }
+            EntryType::Regular | EntryType::GNUSparse => self.create_file(path, member, replaces)?,
             EntryType::Char | EntryType::Block if !self.is_root => return Ok(false),
             EntryType::Fifo => rustix::fs::mknodat(CWD, path, FileType::Fifo, Mode::empty(), 0)?,
             EntryType::Char | EntryType::Block => {
@@ -358,6 +418,28 @@ impl Metadata {
             }
         }
         Ok(metadata)
+    }
+}
+
+/// Returns a path of the stream, if it begins with `files` and has only ordinary names.
+fn plain(path: &[u8]) -> anyhow::Result<&Path> {
+    let path = Path::new(OsStr::from_bytes(path));
+    let is_plain =
+        path.starts_with("files") && path.components().all(|part| matches!(part, Component::Normal(_)));
+    ensure!(is_plain, "{} is in no directory of the backup", path.display());
+    Ok(path)
+}
+
+/// Opens a file of this user for reading, whatever its mode is.
+fn open_own(path: &Path) -> io::Result<File> {
+    match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let permissions = path.metadata()?.permissions();
+            fs::set_permissions(path, Permissions::from_mode(permissions.mode() | 0o400))?;
+            let opened = File::open(path);
+            fs::set_permissions(path, permissions).and(opened)
+        }
+        opened => opened,
     }
 }
 

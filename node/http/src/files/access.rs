@@ -16,6 +16,7 @@ use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle};
 use quorumfs_proto::query::{DirectoryPage, TypedQuery};
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Acl, Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName,
 };
@@ -33,6 +34,8 @@ pub(super) struct Access {
     pub(super) status: StatusSource,
     /// Whether all nodes know commands with conditions.
     pub(super) has_conditions: bool,
+    /// The directory of the request's token. Parts of snapshots that were outside of it do not exist for the request.
+    pub(super) home: Option<Arc<[Name]>>,
 }
 
 impl Access {
@@ -111,8 +114,13 @@ impl Access {
 
     pub(super) async fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, CallError> {
         let name = name.clone();
-        self.call(|filesystem| async move { filesystem.lookup(parent, name.as_bytes()).await })
-            .await
+        let found = self
+            .call(|filesystem| async move { filesystem.lookup(parent, name.as_bytes()).await })
+            .await?;
+        match parent.snapshot() != Some(SnapshotId::LIST) || self.may_enter(found.inode).await? {
+            true => Ok(found),
+            false => Err(CallError::Verdict(FsError::NotFound)),
+        }
     }
 
     pub(super) async fn attributes(&self, inode: InodeNumber) -> Result<Attributes, CallError> {
@@ -122,6 +130,57 @@ impl Access {
 
     /// Returns the attributes of the inode at `path` from the root; symbolic links are not followed.
     pub(super) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
+        if self.home.is_some() {
+            // A real directory may have the name too, so the first one that leads into a snapshot counts.
+            for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
+                let top = self.resolve_anywhere(&path[..end]).await?.inode;
+                if !self.may_enter(top).await? {
+                    return Err(CallError::Verdict(FsError::NotFound));
+                }
+                if top.is_past() {
+                    break;
+                }
+            }
+        }
+        self.resolve_anywhere(path).await
+    }
+
+    /// Whether this request may see the present `directory` as `snapshot` has it.
+    pub(super) async fn may_see(
+        &self,
+        directory: InodeNumber,
+        snapshot: SnapshotId,
+    ) -> Result<bool, CallError> {
+        let Some(home) = self.home.clone() else {
+            return Ok(true);
+        };
+        self.call(|filesystem| async move {
+            let home = filesystem.resolve(&home).await?.inode;
+            let mut inode = directory.in_present();
+            while inode != home {
+                let parent = match filesystem.attributes(inode.in_snapshot(snapshot), None).await {
+                    Err(FsError::NotFound | FsError::Stale) => return Ok(false),
+                    found => found?.parent.in_present(),
+                };
+                if parent == inode {
+                    return Ok(false);
+                }
+                inode = parent;
+            }
+            Ok(true)
+        })
+        .await
+    }
+
+    /// Whether this request may see `top`, which is an entry of a `.snapshots`.
+    pub(super) async fn may_enter(&self, top: InodeNumber) -> Result<bool, CallError> {
+        match top.snapshot() {
+            Some(snapshot) => self.may_see(top, snapshot).await,
+            None => Ok(true),
+        }
+    }
+
+    async fn resolve_anywhere(&self, path: &[Name]) -> Result<Attributes, CallError> {
         let path = path.to_vec();
         self.call(|filesystem| async move { filesystem.resolve(&path).await })
             .await
@@ -152,10 +211,26 @@ impl Access {
     pub(super) async fn list_directory(
         &self,
         inode: InodeNumber,
-        after: u64,
+        mut after: u64,
     ) -> Result<DirectoryPage, CallError> {
-        self.call(|filesystem| async move { filesystem.list_directory(inode, after).await })
-            .await
+        loop {
+            let mut page = self
+                .call(|filesystem| async move { filesystem.list_directory(inode, after).await })
+                .await?;
+            if inode.snapshot() != Some(SnapshotId::LIST) {
+                return Ok(page);
+            }
+            for entry in std::mem::take(&mut page.entries) {
+                after = entry.cookie;
+                if self.may_enter(entry.inode).await? {
+                    page.entries.push(entry);
+                }
+            }
+            // Callers take an empty page for the last one.
+            if page.end || !page.entries.is_empty() {
+                return Ok(page);
+            }
+        }
     }
 }
 

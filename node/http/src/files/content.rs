@@ -54,17 +54,29 @@ impl Content {
 
     /// Streams exactly the range, or ends with an error.
     pub(super) fn stream(self) -> impl Stream<Item = Result<Bytes, io::Error>> + Send + 'static {
+        let ranges = vec![self.range.clone()];
+        self.stream_ranges(ranges)
+    }
+
+    /// Like [`Content::stream`], for `ranges` in place of its own.
+    pub(super) fn stream_ranges(
+        mut self,
+        ranges: Vec<Range<u64>>,
+    ) -> impl Stream<Item = Result<Bytes, io::Error>> + Send + 'static {
         try_stream! {
-            let mut at = self.range.start;
-            while at < self.range.end {
-                let end = (at / CHUNK + 1) * CHUNK;
-                let read = self.read(at, end.min(self.range.end)).await;
-                if let Err(error) = &read {
-                    tracing::warn!(handle = self.file.handle, %error, "a download was aborted");
+            for range in ranges {
+                self.range = range;
+                let mut at = self.range.start;
+                while at < self.range.end {
+                    let end = (at / CHUNK + 1) * CHUNK;
+                    let read = self.read(at, end.min(self.range.end)).await;
+                    if let Err(error) = &read {
+                        tracing::warn!(handle = self.file.handle, %error, "a download was aborted");
+                    }
+                    let bytes = read.map_err(io::Error::other)?;
+                    at += bytes.len() as u64;
+                    yield bytes;
                 }
-                let bytes = read.map_err(io::Error::other)?;
-                at += bytes.len() as u64;
-                yield bytes;
             }
         }
     }

@@ -37,6 +37,7 @@
 mod access;
 mod archive;
 mod conditional;
+mod confinement;
 mod content;
 mod copying;
 pub mod dav;
@@ -212,6 +213,7 @@ pub fn router(state: RestState) -> Router {
         .route("/quota/{*path}", quota)
         .route("/status", get(status))
         .merge(snapshots::routes().layer(DefaultBodyLimit::max(4 * JSON_BYTES_MAX)))
+        .layer(axum::middleware::from_fn(confinement::note_home))
         .with_state(service)
         .merge(state.admin)
         .fallback(not_found)
@@ -256,6 +258,7 @@ impl Service {
             timeout: self.request_timeout,
             status: Arc::clone(&self.status),
             has_conditions: (self.has_conditions)(),
+            home: confinement::home(),
         })
     }
 

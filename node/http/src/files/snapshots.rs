@@ -3,7 +3,9 @@
 //! Their files need no endpoints: every path may lead through `.snapshots/NAME`.
 
 mod catalog;
+mod layout;
 pub(super) mod manage;
+mod origins;
 mod pairs;
 mod preview;
 mod rebuild;

@@ -2,7 +2,9 @@
 //!
 //! The `tar` crate normalizes link targets, and fails on a long path that does not begin with UTF-8.
 
-use tar::{EntryType, Header};
+use std::ops::Range;
+
+use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: usize = 512;
 
@@ -18,6 +20,43 @@ pub(super) fn push_head(out: &mut Vec<u8>, mut header: Header, path: &[u8], targ
     set_text(out, &mut fields.name, EntryType::GNULongName, path);
     header.set_cksum();
     out.extend_from_slice(header.as_bytes());
+}
+
+/// Like [`push_head`], for a file of `size` bytes of which only `ranges` follow (GNU's sparse format). The rest are holes.
+pub(super) fn push_sparse_head(
+    out: &mut Vec<u8>,
+    mut header: Header,
+    path: &[u8],
+    ranges: &[Range<u64>],
+    size: u64,
+) {
+    // Readers take the size of the file from the last range.
+    let end = ranges
+        .last()
+        .is_none_or(|last| last.end < size)
+        .then_some(size..size);
+    let mut left = ranges.iter().cloned().chain(end).peekable();
+    // Returns whether there are more ranges.
+    let mut fill = |slots: &mut [GnuSparseHeader]| {
+        for (slot, range) in slots.iter_mut().zip(&mut left) {
+            slot.set_offset(range.start);
+            slot.set_length(range.end - range.start);
+        }
+        left.peek().is_some()
+    };
+    header.set_entry_type(EntryType::GNUSparse);
+    header.set_size(ranges.iter().map(|range| range.end - range.start).sum());
+    let fields = header.as_gnu_mut().expect("the header has GNU's format");
+    let mut has_more = fill(&mut fields.sparse);
+    fields.set_real_size(size);
+    fields.set_is_extended(has_more);
+    push_head(out, header, path, None);
+    while has_more {
+        let mut block = GnuExtSparseHeader::new();
+        has_more = fill(block.sparse_mut());
+        block.set_is_extended(has_more);
+        out.extend_from_slice(block.as_bytes());
+    }
 }
 
 fn set_text(out: &mut Vec<u8>, field: &mut [u8; 100], kind: EntryType, text: &[u8]) {

@@ -62,6 +62,22 @@ fn has_several_names(inode: &Attributes) -> bool {
     inode.kind != FileKind::Directory && inode.links > 1
 }
 
+/// Whether the two are one file that has at most gained or lost names. Extended attributes are not compared, so it must have none.
+fn differs_only_in_names(wanted: &Attributes, present: &Attributes) -> bool {
+    let state = |of: &Attributes| {
+        (
+            of.inode.in_present(),
+            of.content_version,
+            of.mtime,
+            of.mode,
+            of.uid,
+            of.gid,
+            of.xattr_count,
+        )
+    };
+    wanted.xattr_count == 0 && state(wanted) == state(present)
+}
+
 impl Rebuild {
     /// Rebuilds one name. Returns the directory that it has then, if any, whose entries are not looked at yet.
     pub(super) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
@@ -101,7 +117,7 @@ impl Rebuild {
                 // The other names of a file that stays become links to it. Noted now, because removing one of them changes its ctime.
                 if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
                     && has_several_names(wanted)
-                    && pair.is_unchanged()
+                    && (pair.is_unchanged() || differs_only_in_names(wanted, present))
                 {
                     self.linked.lock().await.insert(wanted.inode, present.inode);
                 }

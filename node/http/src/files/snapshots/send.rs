@@ -1,16 +1,19 @@
 //! `GET /snapshots/{name}/stream`: a snapshot, or how it differs from another, as a tar stream (pax).
 //!
 //! Its members, in this order: `snapshot.json`; for each directory that differs `files/PATH`, lists `removed/NUMBER` of paths that end
-//! in NUL, and its changed entries, whole; changed files with several names; `end`. An entry replaces whatever has its path, but a
+//! in NUL, and its changed entries; files that have several names or may have moved; `end`. An entry replaces whatever has its path, but a
 //! directory keeps its content. Sockets are left out. What cannot be completed aborts the connection.
+//!
+//! In format 1 each file is whole, apart from its holes. In format 2, which the receiver must ask for, a file may build on its earlier
+//! version ([`Base`]).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
 
 use async_stream::try_stream;
 use axum::extract::{Request, State};
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -22,7 +25,9 @@ use serde_json::json;
 use tar::{Builder, EntryType, Header};
 
 use super::catalog::{SnapshotView, named_in, snapshot_name};
-use super::pairs::{Pairs, is_unchanged};
+use super::layout::Layout;
+use super::origins::{Base, Origins};
+use super::pairs::{Pair, Pairs, is_unchanged};
 use crate::connections::{ClientProgress, monitored_body};
 use crate::files::Service;
 use crate::files::access::Access;
@@ -32,14 +37,20 @@ use crate::files::download::open_inode;
 use crate::files::error::{ApiError, ErrorBody};
 use crate::files::limiter::RequestPermit;
 use crate::files::path::query_value;
-use crate::files::tar_head::push_head;
+use crate::files::tar_head::{push_head, push_sparse_head};
 
 /// Bytes after which a list of removed paths is sent.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
+/// A file of at most this size is sent with its holes as zeros, which saves a query.
+const DENSE_BYTES_MAX: u64 = 256 << 10;
+/// What a receiver accepts if it can build on the earlier versions of files.
+const FORMAT_2: &str = "application/x-tar; format=2";
 /// What the name of an extended attribute cannot have in a pax record.
 const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
 
 /// Returns a snapshot as a stream for `quorumfs snapshot receive`, or for tar.
+///
+/// With `since` and `Accept: application/x-tar; format=2`, files refer to their earlier versions, which tar cannot follow.
 #[utoipa::path(
     get,
     path = "/snapshots/{name}/stream",
@@ -77,6 +88,10 @@ pub(in crate::files) async fn send(
         }
     };
     let progress = ClientProgress::of(&request, service.timeouts);
+    let reuses = request
+        .headers()
+        .get(ACCEPT)
+        .is_some_and(|accepted| accepted == FORMAT_2);
     drop(request);
     let access = service.access_to_snapshots().await?;
     let snapshot = access.snapshot(&name).await?;
@@ -91,6 +106,10 @@ pub(in crate::files) async fn send(
         linked: HashMap::new(),
         last: Vec::new(),
         lists: 0,
+        origins: since
+            .as_ref()
+            .filter(|_| reuses)
+            .map(|since| Origins::new(since.time)),
     };
     let stream = sender
         .stream(snapshot, since)
@@ -108,13 +127,47 @@ struct Sender {
     reading: Arc<RequestPermit>,
     /// The paths by which the receiver has files with several names.
     linked: HashMap<InodeNumber, Vec<u8>>,
-    /// Such files wait until all their unchanged names are known.
+    /// Such files wait until all their unchanged names are known, and files that may have moved until all earlier names are.
     last: Vec<(Vec<u8>, Attributes)>,
     lists: u64,
+    /// Only in format 2.
+    origins: Option<Origins>,
 }
 
 /// A directory: its path in the stream, how it is, and how the receiver has it.
 type Directory = (Vec<u8>, Attributes, Option<Attributes>);
+
+/// Where the receiver gets the content of an entry.
+enum Body {
+    /// It is not a regular file.
+    Own,
+    /// From another name of it, which was sent before.
+    Link(Vec<u8>),
+    /// From its earlier version, whose content is the same.
+    Same(Base),
+    /// From the stream, and from its earlier version if one is given.
+    Content(Layout, Option<Base>),
+}
+
+impl Body {
+    /// Returns the pax records that refer to the earlier version.
+    fn records(&self) -> Vec<(String, String)> {
+        let (Body::Same(base) | Body::Content(_, Some(base))) = self else {
+            return Vec::new();
+        };
+        let (size, mtime_s) = (base.attributes.size, base.attributes.mtime.seconds);
+        let reference = format!("{size} {mtime_s} {}", BASE64_STANDARD.encode(&base.path));
+        let mut records = vec![("QUORUMFS.base".to_string(), reference)];
+        if let Body::Content(layout, _) = self {
+            let ranges = layout
+                .kept
+                .iter()
+                .map(|range| format!("{}-{}", range.start, range.end));
+            records.push(("QUORUMFS.kept".to_string(), Vec::from_iter(ranges).join(",")));
+        }
+        records
+    }
+}
 
 impl Sender {
     fn stream(
@@ -123,7 +176,8 @@ impl Sender {
         since: Option<Snapshot>,
     ) -> impl Stream<Item = io::Result<Bytes>> {
         try_stream! {
-            let about = json!({"format": 1, "snapshot": SnapshotView::from(&snapshot), "since": since.as_ref().map(SnapshotView::from)});
+            let format = if self.origins.is_some() { 2 } else { 1 };
+            let about = json!({"format": format, "snapshot": SnapshotView::from(&snapshot), "since": since.as_ref().map(SnapshotView::from)});
             yield note("snapshot.json", about.to_string().as_bytes())?;
             let before = match &since {
                 Some(since) => Some(self.root_of(since).await?),
@@ -136,8 +190,14 @@ impl Sender {
                     yield bytes?;
                 }
             }
+            let sought = self.last.iter().map(|(_, file)| file.inode.in_present());
+            let mut bases = match self.origins.take() {
+                Some(origins) => origins.find(&self.access, HashSet::from_iter(sought)).await?,
+                None => HashMap::new(),
+            };
             for (path, attributes) in std::mem::take(&mut self.last) {
-                for await bytes in self.member(path, attributes) {
+                let base = bases.remove(&attributes.inode.in_present());
+                for await bytes in self.member(path, attributes, base) {
                     yield bytes?;
                 }
             }
@@ -161,9 +221,11 @@ impl Sender {
     ) -> impl Stream<Item = io::Result<Bytes>> {
         try_stream! {
             let mut pairs = Pairs::of(wanted.inode, before.as_ref().map(|before| before.inode));
-            let (mut removed, mut is_sent) = (Vec::new(), !is_unchanged(&wanted, before.as_ref()));
+            // A receiver that is not root must open such a directory for itself to get to the changes below it.
+            let is_closed = wanted.mode & 0o100 == 0;
+            let (mut removed, mut is_sent) = (Vec::new(), is_closed || !is_unchanged(&wanted, before.as_ref()));
             if is_sent {
-                yield self.header(&path, &wanted, None).await?;
+                yield self.header(&path, &wanted, &Body::Own).await?;
             }
             while let Some(pair) = pairs.next(&self.access).await.map_err(io::Error::other)? {
                 let below = [&path[..], b"/", pair.name.as_bytes()].concat();
@@ -177,14 +239,15 @@ impl Sender {
                 }
                 // The receiver's directory gets another time by what follows.
                 if !std::mem::replace(&mut is_sent, true) {
-                    yield self.header(&path, &wanted, None).await?;
+                    yield self.header(&path, &wanted, &Body::Own).await?;
                 }
+                let base = self.base_in_place(&below, &pair);
                 match pair.wanted.filter(|wanted| wanted.kind != FileKind::Socket) {
                     None => removed.extend([&below[..], &[0]].concat()),
                     Some(wanted) if wanted.kind == FileKind::Directory => left.push((below, wanted, None)),
-                    Some(wanted) if wanted.links > 1 => self.last.push((below, wanted)),
+                    Some(wanted) if wanted.links > 1 || (base.is_none() && self.may_have_moved(&wanted)) => self.last.push((below, wanted)),
                     Some(wanted) => {
-                        for await bytes in self.member(below, wanted) {
+                        for await bytes in self.member(below, wanted, base) {
                             yield bytes?;
                         }
                     }
@@ -199,32 +262,78 @@ impl Sender {
         }
     }
 
+    /// Returns the earlier version of the file of `pair`, if that is its only name in the new snapshot and it had it before. Otherwise notes
+    /// what the receiver has at `path`.
+    fn base_in_place(&mut self, path: &[u8], pair: &Pair) -> Option<Base> {
+        let (origins, earlier) = (self.origins.as_mut()?, pair.other.as_ref()?);
+        let stays = |wanted: &Attributes| {
+            wanted.inode.in_present() == earlier.inode.in_present() && wanted.links == 1
+        };
+        if earlier.kind == FileKind::File && pair.wanted.as_ref().is_some_and(stays) {
+            return Some(Base {
+                path: path.to_vec(),
+                attributes: earlier.clone(),
+            });
+        }
+        origins.note(path, earlier);
+        None
+    }
+
+    fn may_have_moved(&self, file: &Attributes) -> bool {
+        self.origins
+            .as_ref()
+            .is_some_and(|origins| origins.may_have_moved(file, self.last.len()))
+    }
+
     fn list(&mut self, removed: Vec<u8>) -> io::Result<Bytes> {
         self.lists += 1;
         note(&format!("removed/{}", self.lists), &removed)
     }
 
-    fn member(&mut self, path: Vec<u8>, attributes: Attributes) -> impl Stream<Item = io::Result<Bytes>> {
+    fn member(
+        &mut self,
+        path: Vec<u8>,
+        attributes: Attributes,
+        base: Option<Base>,
+    ) -> impl Stream<Item = io::Result<Bytes>> {
         try_stream! {
             let first = (attributes.links > 1).then(|| self.linked.entry(attributes.inode).or_insert_with(|| path.clone()).clone());
             let first = first.filter(|first| *first != path);
-            yield self.header(&path, &attributes, first.as_deref()).await?;
-            if attributes.kind == FileKind::File && attributes.size > 0 && first.is_none() {
+            let body = match (first, base) {
+                (Some(first), _) => Body::Link(first),
+                _ if attributes.kind != FileKind::File => Body::Own,
+                (_, Some(base)) if base.attributes.content_version == attributes.content_version && base.attributes.size == attributes.size => Body::Same(base),
+                _ if attributes.size <= DENSE_BYTES_MAX => Body::Content(Layout::whole(attributes.size), None),
+                (_, base) => {
+                    let layout = Layout::of(&self.access, &attributes, base.as_ref().map(|base| &base.attributes)).await?;
+                    let base = base.filter(|_| !layout.kept.is_empty());
+                    Body::Content(layout, base)
+                }
+            };
+            yield self.header(&path, &attributes, &body).await?;
+            if let Body::Content(layout, _) = body && !layout.sent.is_empty() {
+                let sent_bytes = layout.sent_bytes();
                 let opened = open_inode(&self.access, attributes.inode).await.map_err(io::Error::other)?;
                 let (file, _) = opened.ok_or_else(|| io::Error::other("the snapshot was deleted"))?;
                 let (access, permit) = (self.access.clone(), self.reading.clone());
                 let content = Content { access, file, version: attributes.content_version, range: 0..attributes.size, permit };
-                for await bytes in content.stream() {
+                for await bytes in content.stream_ranges(layout.sent) {
                     yield bytes?;
                 }
-                yield padding(attributes.size);
+                yield padding(sent_bytes);
             }
         }
     }
 
-    /// Returns what precedes the content of an entry. `first` is another name of it that was sent before.
-    async fn header(&self, path: &[u8], of: &Attributes, first: Option<&[u8]>) -> io::Result<Bytes> {
+    /// Returns what precedes the content of an entry.
+    async fn header(&self, path: &[u8], of: &Attributes, body: &Body) -> io::Result<Bytes> {
         let mut records = vec![("mtime".to_string(), decimal(of.mtime))];
+        records.extend(body.records());
+        let (first, layout) = match body {
+            Body::Link(first) => (Some(&first[..]), None),
+            Body::Content(layout, _) => (None, Some(layout)),
+            Body::Own | Body::Same(_) => (None, None),
+        };
         if of.xattr_count > 0 {
             for (name, value) in self.access.xattrs(of.inode).await.map_err(io::Error::other)? {
                 if let Some(kind) = AclKind::of(&name)
@@ -253,7 +362,7 @@ impl Sender {
             FileKind::BlockDevice => EntryType::Block,
             FileKind::File | FileKind::Socket => EntryType::Regular,
         });
-        header.set_size(if header.entry_type().is_file() { of.size } else { 0 });
+        header.set_size(layout.map_or(0, Layout::sent_bytes));
         header.set_mode(of.mode.into());
         header.set_uid(of.uid.into());
         header.set_gid(of.gid.into());
@@ -277,7 +386,10 @@ impl Sender {
                 .map(|(key, value)| (key.as_str(), value.as_bytes())),
         )?;
         let mut out = std::mem::take(archive.get_mut());
-        push_head(&mut out, header, path, target.as_deref());
+        match layout.filter(|layout| layout.sent_bytes() < of.size) {
+            Some(layout) => push_sparse_head(&mut out, header, path, &layout.sent, of.size),
+            None => push_head(&mut out, header, path, target.as_deref()),
+        }
         Ok(out.into())
     }
 }

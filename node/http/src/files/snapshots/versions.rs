@@ -1,5 +1,6 @@
 //! `/versions/{path}`: what a path was, and what a directory has lost.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -84,7 +85,22 @@ pub(in crate::files) async fn versions(
     let lost = match &present {
         None if found.is_empty() => return Err(in_no_snapshot(&path)),
         Some(directory) if directory.kind == FileKind::Directory => {
-            access.ask(Query::deleted(directory.inode)).await?
+            let mut deleted = access.ask(Query::deleted(directory.inode)).await?;
+            let mut verdicts = HashMap::new();
+            for entry in std::mem::take(&mut deleted.entries) {
+                let id = entry.snapshot.id;
+                let is_visible = match verdicts.get(&id) {
+                    Some(is_visible) => *is_visible,
+                    None => *verdicts
+                        .entry(id)
+                        .or_insert(access.may_see(directory.inode, id).await?),
+                };
+                match is_visible {
+                    true => deleted.entries.push(entry),
+                    false => deleted.total -= 1,
+                }
+            }
+            deleted
         }
         _ => DeletedEntries::default(),
     };
@@ -113,9 +129,20 @@ pub(in crate::files) async fn versions(
 impl Access {
     /// Returns `path` in each snapshot, the newest first, as far as those of the directory `home` show it.
     pub(super) async fn versions(&self, path: &[Name], home: &[Name]) -> Result<Vec<Version>, ApiError> {
-        Ok(self
+        let mut versions = self
             .ask(Query::versions(path.to_vec(), home.len() as u16))
-            .await?)
+            .await?;
+        if self.home.is_some() {
+            for version in versions.iter_mut().filter(|version| version.found.is_some()) {
+                let directory = self
+                    .resolve(&path[..path.len().min(version.depth.into())])
+                    .await?;
+                if !self.may_see(directory.inode, version.snapshot.id).await? {
+                    version.found = None;
+                }
+            }
+        }
+        Ok(versions)
     }
 }
 

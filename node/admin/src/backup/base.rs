@@ -1,0 +1,104 @@
+//! The earlier version of a file, from which a stream of format 2 takes what has not changed.
+//!
+//! The pax records of such a member are described in `node/SNAPSHOTS.md`. A base that is not as the sender believes is never used.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek as _, SeekFrom};
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use tar::Entry;
+
+/// Some filesystems round times to two seconds.
+const MTIME_ERROR_S: u64 = 2;
+
+/// The backup lacks a file that the stream builds on, or cannot use it. A stream with whole files repairs that.
+#[derive(Debug)]
+pub struct Unusable(pub(super) String);
+
+impl std::fmt::Display for Unusable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "the earlier version in {} cannot be used; send the same without --reuse",
+            self.0
+        )
+    }
+}
+
+/// What a member takes from an earlier version.
+pub(super) struct Base {
+    /// Its path in the stream of the earlier snapshot.
+    pub(super) path: Vec<u8>,
+    size: u64,
+    mtime_s: i64,
+    /// The ranges that are copied; `None` if the content has not changed.
+    pub(super) kept: Option<Vec<Range<u64>>>,
+}
+
+impl Base {
+    /// Returns the base of `member`, if it has one.
+    pub(super) fn of(member: &mut Entry<'_, impl Read>) -> anyhow::Result<Option<Base>> {
+        let (mut base, mut kept) = (None, None);
+        for record in member.pax_extensions()?.into_iter().flatten() {
+            let record = record?;
+            match record.key_bytes() {
+                b"QUORUMFS.base" => base = Some(record.value()?.to_string()),
+                b"QUORUMFS.kept" => {
+                    kept = Some(ranges(record.value()?).context("the stream has an invalid list of ranges")?)
+                }
+                _ => {}
+            }
+        }
+        let parse = |text: String| {
+            let mut fields = text.splitn(3, ' ');
+            let (size, mtime_s) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+            let path = BASE64_STANDARD.decode(fields.next()?).ok()?;
+            Some(Base {
+                path,
+                size,
+                mtime_s,
+                kept,
+            })
+        };
+        base.map(parse)
+            .map(|base| base.context("the stream has an invalid reference to an earlier version"))
+            .transpose()
+    }
+
+    /// Checks that the file at `place` is this base.
+    pub(super) fn verify(&self, place: &Path) -> anyhow::Result<()> {
+        let found = fs::symlink_metadata(place)?;
+        ensure!(
+            found.is_file()
+                && found.len() == self.size
+                && found.mtime().abs_diff(self.mtime_s) <= MTIME_ERROR_S,
+            "it has been changed"
+        );
+        Ok(())
+    }
+}
+
+fn ranges(text: &str) -> Option<Vec<Range<u64>>> {
+    let range = |text: &str| {
+        let (start, end) = text.split_once('-')?;
+        Some(start.parse().ok()?..end.parse().ok()?).filter(|range| !range.is_empty())
+    };
+    text.split(',').map(range).collect()
+}
+
+/// Copies `ranges` to the same offsets. Filesystems that can share blocks between files do so.
+pub(super) fn copy_ranges(mut from: &File, mut to: &File, ranges: &[Range<u64>]) -> io::Result<()> {
+    for range in ranges {
+        from.seek(SeekFrom::Start(range.start))?;
+        to.seek(SeekFrom::Start(range.start))?;
+        let bytes = range.end - range.start;
+        if io::copy(&mut from.take(bytes), &mut to)? != bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! Finds the earlier versions of files that have moved since the snapshot that the receiver of a backup has.
+//!
+//! A file does not know its directory. So the sender notes the names that have gone, and looks for the moved inodes among them when it
+//! has compared all directories. Memory is bounded: a file whose origin is not found is sent whole.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
+
+use super::pairs::Pairs;
+use crate::files::access::Access;
+
+/// Maximum number of entries in each table, about 30 MiB. The second half is kept for large files.
+const ENTRIES_MAX: usize = 128 << 10;
+const LARGE_BYTES: u64 = 1 << 20;
+/// A file of at most this size is sent again: a reference to it would not be much shorter.
+const SMALL_BYTES: u64 = 2048;
+/// The time of a file's birth may come from the clock of its mount.
+const CLOCK_ERROR_S: i64 = 3600;
+
+/// A file as the receiver has it.
+pub(super) struct Base {
+    /// Its path in the stream.
+    pub(super) path: Vec<u8>,
+    pub(super) attributes: Attributes,
+}
+
+/// See the module documentation.
+pub(super) struct Origins {
+    since: Timestamp,
+    files: HashMap<InodeNumber, Base>,
+    directories: Vec<(Vec<u8>, InodeNumber)>,
+}
+
+/// Whether `file` is worth a place in a table that has `count` entries.
+fn is_worthwhile(file: &Attributes, count: usize) -> bool {
+    let count_max = if file.size >= LARGE_BYTES {
+        ENTRIES_MAX
+    } else {
+        ENTRIES_MAX / 2
+    };
+    file.kind == FileKind::File && file.size > SMALL_BYTES && count < count_max
+}
+
+impl Origins {
+    /// `since` is the time of the receiver's snapshot.
+    pub(super) fn new(since: Timestamp) -> Origins {
+        Origins {
+            since,
+            files: HashMap::new(),
+            directories: Vec::new(),
+        }
+    }
+
+    /// Whether to look for an earlier name of `file`, while `waiting` other files wait for that.
+    pub(super) fn may_have_moved(&self, file: &Attributes, waiting: usize) -> bool {
+        file.birth_time.seconds <= self.since.seconds.saturating_add(CLOCK_ERROR_S)
+            && is_worthwhile(file, waiting)
+    }
+
+    /// Notes that the receiver has `earlier` at `path`, where the new snapshot has something else.
+    pub(super) fn note(&mut self, path: &[u8], earlier: &Attributes) {
+        if earlier.kind == FileKind::Directory && self.directories.len() < ENTRIES_MAX {
+            self.directories.push((path.to_vec(), earlier.inode));
+        } else if is_worthwhile(earlier, self.files.len()) {
+            let (path, attributes) = (path.to_vec(), earlier.clone());
+            self.files
+                .insert(earlier.inode.in_present(), Base { path, attributes });
+        }
+    }
+
+    /// Returns the earlier versions of the files `sought`, by their present inode numbers.
+    pub(super) async fn find(
+        mut self,
+        access: &Access,
+        mut sought: HashSet<InodeNumber>,
+    ) -> io::Result<HashMap<InodeNumber, Base>> {
+        self.files.retain(|inode, _| sought.remove(inode));
+        while let Some((above, directory)) = self.directories.pop().filter(|_| !sought.is_empty()) {
+            let mut entries = Pairs::of(directory, None);
+            while let Some(entry) = entries.next(access).await.map_err(io::Error::other)? {
+                let Some(attributes) = entry.wanted else { continue };
+                let (path, inode) = (
+                    [&above[..], b"/", entry.name.as_bytes()].concat(),
+                    attributes.inode,
+                );
+                if attributes.kind == FileKind::Directory {
+                    self.directories.push((path, inode));
+                } else if sought.remove(&inode.in_present()) {
+                    self.files.insert(inode.in_present(), Base { path, attributes });
+                }
+            }
+        }
+        Ok(self.files)
+    }
+}
