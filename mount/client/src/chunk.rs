@@ -11,8 +11,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::chunk::FilePlace;
+use quorumfs_proto::layout::Layout;
 use quorumfs_proto::{Chunk, ChunkBody, ChunkId, NewChunk, SessionId, Sha256};
 use quorumfs_wire as wire;
+
+use crate::balance::Balance;
 
 /// The chunks of one session.
 #[derive(Debug)]
@@ -23,10 +26,11 @@ pub(crate) struct SessionChunks {
 
 #[derive(Debug)]
 struct State {
-    /// The counter of the next chunk; starts at 1.
+    /// The minimum counter of the next chunk; starts at 1.
     next: u64,
     /// The number of claims of each chunk.
     held: BTreeMap<u64, u32>,
+    balance: Balance,
 }
 
 /// Keeps the low-water mark at or below one chunk until it is dropped.
@@ -43,6 +47,7 @@ impl SessionChunks {
             state: Mutex::new(State {
                 next: 1,
                 held: BTreeMap::new(),
+                balance: Balance::default(),
             }),
         })
     }
@@ -58,10 +63,14 @@ impl SessionChunks {
         (id.session == self.session).then(|| self.claim_counter(id.counter))
     }
 
-    fn claim_new(self: &Arc<Self>) -> Claim {
+    fn claim_new(self: &Arc<Self>, bytes: u64, layout: Option<&Layout>) -> Claim {
         let mut state = self.state.lock();
-        let counter = state.next;
-        state.next += 1;
+        let next = ChunkId {
+            session: self.session,
+            counter: state.next,
+        };
+        let counter = layout.map_or(next.counter, |layout| state.balance.choose(layout, next, bytes));
+        state.next = counter + 1;
         state.held.insert(counter, 1);
         drop(state);
         Claim {
@@ -110,9 +119,15 @@ struct Fresh {
 }
 
 impl FreshChunk {
-    /// Assigns a chunk id to `payload`, which will be at `place`, and computes its checksums.
-    pub(crate) fn new(chunks: &Arc<SessionChunks>, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
-        let claim = chunks.claim_new();
+    /// Assigns a chunk id to `payload`, which will be at `place`, and computes its checksums. With a `layout`, the id is chosen to
+    /// balance the load of its nodes.
+    pub(crate) fn new(
+        chunks: &Arc<SessionChunks>,
+        payload: Bytes,
+        place: Option<FilePlace>,
+        layout: Option<&Layout>,
+    ) -> FreshChunk {
+        let claim = chunks.claim_new(payload.len() as u64, layout);
         let id = ChunkId {
             session: chunks.session,
             counter: claim.counter,
@@ -191,7 +206,7 @@ mod tests {
     fn the_mark_stays_below_what_is_held() {
         let chunks = SessionChunks::new(SessionId(9));
         assert_eq!(chunks.low_water(), 1);
-        let chunk = |bytes: &'static [u8]| FreshChunk::new(&chunks, Bytes::from_static(bytes), None);
+        let chunk = |bytes: &'static [u8]| FreshChunk::new(&chunks, Bytes::from_static(bytes), None, None);
         let (first, second) = (chunk(b"one"), chunk(b"two"));
         assert_eq!(first.id().counter, 1);
         assert_eq!(second.id().counter, 2);
@@ -218,7 +233,7 @@ mod tests {
     #[test]
     fn both_ways_of_naming_are_valid() {
         let chunks = SessionChunks::new(SessionId(9));
-        let chunk = FreshChunk::new(&chunks, Bytes::from(vec![7; 5000]), None);
+        let chunk = FreshChunk::new(&chunks, Bytes::from(vec![7; 5000]), None, None);
         assert_eq!(chunk.stored().validate(), Ok(()));
         assert_eq!(chunk.inline().validate(), Ok(()));
         assert_eq!(chunk.stored().sha256, Sha256::of(&[7; 5000]));

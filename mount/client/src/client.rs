@@ -397,7 +397,14 @@ impl Client {
     /// # Panics
     /// If `payload` is empty or longer than [`quorumfs_proto::limits::CHUNK_BYTES_MAX`].
     pub fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
-        FreshChunk::new(&self.inner.mutator.sessions.current().chunks, payload, place)
+        let layout = (payload.len() >= quorumfs_flow::BULK_BYTES_MIN)
+            .then(|| self.inner.cluster.nodes(|nodes| nodes.spread_layout().cloned()));
+        FreshChunk::new(
+            &self.inner.mutator.sessions.current().chunks,
+            payload,
+            place,
+            layout.flatten().as_ref(),
+        )
     }
 
     /// Stores `chunk` in the cluster; returns when f + 1 voters have it on disk.

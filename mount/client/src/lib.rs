@@ -34,6 +34,7 @@
 //!
 //! This crate does not know FUSE, file buffers and caches, or the implementation of a node.
 
+mod balance;
 mod calls;
 mod chunk;
 mod chunk_file;

@@ -89,10 +89,15 @@ impl NodeAddresses {
         }
     }
 
+    /// Returns the placement if it is known and has more nodes than replicas.
+    pub(crate) fn spread_layout(&self) -> Option<&Layout> {
+        self.layout.as_ref().filter(|layout| !layout.is_everywhere())
+    }
+
     /// Returns the addresses of the nodes that should hold `chunk`, its first holder first. Empty if every node holds it, or if the
     /// placement is unknown.
     pub(crate) fn holders_of(&self, chunk: ChunkId) -> Vec<String> {
-        let Some(layout) = self.layout.as_ref().filter(|layout| !layout.is_everywhere()) else {
+        let Some(layout) = self.spread_layout() else {
             return Vec::new();
         };
         let holders = layout.ranked(chunk).into_iter().take(layout.copies());

@@ -1,0 +1,91 @@
+//! Chooses the ids of bulk chunks so that their replicas load all nodes evenly.
+//!
+//! The holders of a chunk follow from a hash of its id. That is even in the long run, but among the few dozen chunks in flight one node
+//! often has half as many again as another, and the busiest link sets the pace. A session may skip counters, so it takes the one among
+//! the next few whose holders have received the least. Nodes need not know this, and only speed depends on it.
+//!
+//! Pure: no sockets, no clock.
+
+use std::collections::BTreeMap;
+
+use quorumfs_proto::layout::Layout;
+use quorumfs_proto::{ChunkId, NodeId};
+
+/// The number of counters that are compared. Five nodes offer 30 combinations of holders and first holder.
+const CANDIDATES: u64 = 48;
+
+/// The bytes that one session has sent to the nodes of the current layout.
+#[derive(Debug, Default)]
+pub(crate) struct Balance(BTreeMap<NodeId, Load>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    stored_bytes: u64,
+    /// The bytes of which it was the first holder, which receives them from the client and sends them on.
+    first_bytes: u64,
+}
+
+impl Balance {
+    /// Returns the counter for a chunk of `bytes`, which is at least that of `next`.
+    pub(crate) fn choose(&mut self, layout: &Layout, next: ChunkId, bytes: u64) -> u64 {
+        // Otherwise a new node would get every chunk until it has caught up with the others.
+        if !self.0.keys().eq(layout.voters()) {
+            self.0 = layout
+                .voters()
+                .iter()
+                .map(|node| (*node, Load::default()))
+                .collect();
+        }
+        let candidates = (next.counter..next.counter + CANDIDATES).map(|counter| {
+            let mut holders = layout.ranked(ChunkId { counter, ..next });
+            holders.truncate(layout.copies());
+            (counter, holders)
+        });
+        let best = candidates.min_by_key(|(_, holders)| {
+            let stored_bytes: u64 = holders.iter().map(|node| self.0[node].stored_bytes).sum();
+            (stored_bytes, holders.first().map(|node| self.0[node].first_bytes))
+        });
+        let (counter, holders) = best.expect("there are candidates");
+        for (rank, node) in holders.into_iter().enumerate() {
+            let load = self.0.entry(node).or_default();
+            load.stored_bytes += bytes;
+            load.first_bytes += if rank == 0 { bytes } else { 0 };
+        }
+        counter
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorumfs_proto::SessionId;
+
+    use super::*;
+
+    #[test]
+    fn no_node_gets_far_ahead_of_another_even_after_the_cluster_has_grown() {
+        let mut balance = Balance::default();
+        let mut next = ChunkId {
+            session: SessionId(9),
+            counter: 1,
+        };
+        for nodes in [5, 7] {
+            let layout = Layout::new(
+                (1..=nodes).map(|slot| NodeId { slot, incarnation: 1 }).collect(),
+                3,
+            );
+            let mut held = vec![0; nodes.into()];
+            for _ in 0..300 {
+                let counter = balance.choose(&layout, next, 1 << 20);
+                assert!(counter >= next.counter);
+                for holder in layout.holders(ChunkId { counter, ..next }) {
+                    held[usize::from(holder.slot) - 1] += 1;
+                }
+                next.counter = counter + 1;
+                assert!(
+                    held.iter().max().unwrap() - held.iter().min().unwrap() <= 3,
+                    "{held:?}"
+                );
+            }
+        }
+    }
+}
