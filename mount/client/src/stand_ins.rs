@@ -77,7 +77,7 @@ impl StandIns {
                 .entry(address)
                 .or_insert_with_key(|address| self.connect(address))
                 .clone();
-            if !node.is_avoided(&nodes) {
+            if !node.has_failed() && !node.is_outpaced(&nodes) {
                 return Some(node);
             }
         }
@@ -92,7 +92,10 @@ impl StandIns {
         };
         let (transfer, began) = (node.meter.begin(chunk.payload().len()), Instant::now());
         let lag = async {
-            while !self.is_overtaken(node, began) && !node.is_avoided(&self.nodes.lock()) {
+            // While all links are saturated, one chain can look much slower than another for a moment. Giving up a put that early would
+            // send its chunk twice, and through the leader.
+            let is_slow = || began.elapsed() > STALL_TIME && node.is_outpaced(&self.nodes.lock());
+            while !(node.has_failed() || self.is_overtaken(node, began) || is_slow()) {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
@@ -144,9 +147,12 @@ impl StandIns {
 }
 
 impl StandIn {
-    fn is_avoided(&self, all: &HashMap<String, Arc<StandIn>>) -> bool {
+    fn has_failed(&self) -> bool {
         self.failed_at.lock().is_some_and(|at| at.elapsed() < AVOID_TIME)
             || self.meter.is_stalled(self.calls.silence(), STALL_TIME)
-            || self.meter.is_outpaced(all.values().map(|other| &other.meter))
+    }
+
+    fn is_outpaced(&self, all: &HashMap<String, Arc<StandIn>>) -> bool {
+        self.meter.is_outpaced(all.values().map(|other| &other.meter))
     }
 }
