@@ -48,7 +48,7 @@ use quorumfs_metadata::{ApplyResult, Crowded, LogBody, LogCommand, SessionKey, T
 
 /// Maximum time for the peers to say which chunks they hold, while those that have answered are no quorum.
 const HELD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for a holder that a stand-in has named to confirm a chunk. After that the client sends the chunk to the leader.
+/// Maximum time for a holder that a stand-in has named to confirm a chunk over a fast link. After that the client sends the chunk to the leader.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The write path of a node; see the module documentation.
@@ -165,8 +165,10 @@ impl WritePath {
             let holds = match member.id == self.consensus.id() {
                 true => self.content.holds(id),
                 false => {
-                    let answer =
-                        tokio::time::timeout(VERIFY_TIMEOUT, self.peers.ask_for_receipt(&member, id, false));
+                    let answer = tokio::time::timeout(
+                        self.peers.patience(VERIFY_TIMEOUT),
+                        self.peers.ask_for_receipt(&member, id, false),
+                    );
                     matches!(answer.await, Ok(Ok(Some(_))))
                 }
             };
@@ -258,8 +260,9 @@ impl WritePath {
             }
             match self.decide(LogBody::Call(mutation), &stored).await {
                 Ok(ApplyResult::Crowded(crowded)) => return Err(crowded),
+                // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats just the command.
                 Err(ProposeError::Overtaken) => ClientResponse::Refused(Refusal::PutAgain {
-                    chunks: stored.clone(),
+                    chunks: self.unconfirmed(&stored).await,
                 }),
                 // Leadership is being handed to a node with space.
                 Err(ProposeError::NoSpace) if self.space.quorum_has_room() => Refusal::unavailable(
@@ -433,7 +436,7 @@ impl WritePath {
         while !holders.values().all(is_quorum) {
             // The last leader may be silent for good. To put the chunks again is faster than to find that out.
             let patience = if is_quorum(&answered) {
-                STALL_TIME
+                self.peers.patience(STALL_TIME)
             } else {
                 HELD_TIMEOUT
             };

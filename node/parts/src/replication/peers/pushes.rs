@@ -238,12 +238,25 @@ impl PeerChunks {
 
     /// Whether the pushes to `node` have stalled, or are much slower than those to another peer.
     pub fn is_lagging(&self, node: NodeId) -> bool {
+        let silence_min = self.patience(STALL_TIME);
         let all = self.streams.lock();
         all.get(&node).is_some_and(|streams| {
             let Pushes { calls, meter, .. } = &*streams.pushes;
-            meter.is_stalled(calls.silence(), STALL_TIME)
+            (calls.silence() >= silence_min && meter.is_stalled(calls.silence(), STALL_TIME))
                 || meter.is_outpaced(all.values().map(|other| &other.pushes.meter))
         })
+    }
+
+    /// Returns how long to wait for a small answer from any peer, if `patience` is the limit on a fast link. It is longer if even the
+    /// fastest measured link is slow, because the answers of all peers then wait in the queues of this node's own link.
+    pub fn patience(&self, patience: Duration) -> Duration {
+        let all = self.streams.lock();
+        let meters = all.values().map(|streams| &streams.pushes.meter);
+        let measured = meters.filter(|meter| meter.reading().bytes_per_s.is_some());
+        measured
+            .map(|meter| meter.patience(patience))
+            .min()
+            .unwrap_or(patience)
     }
 
     /// Returns how long to wait for a small answer that passes the link to `node`, if `patience` is the limit on a fast link.
