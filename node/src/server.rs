@@ -384,7 +384,12 @@ async fn run_parts(
         transport.clone(),
         health.clone(),
     );
-    let survey = Survey::new(consensus.clone(), transport.clone(), health.clone());
+    let survey = Survey::new(
+        consensus.clone(),
+        transport.clone(),
+        health.clone(),
+        space.clone(),
+    );
     let priority = config.leader_priority;
     let leadership = Leadership::new(
         priority,

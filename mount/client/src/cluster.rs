@@ -37,6 +37,8 @@ const DISCOVER_TIMEOUT_MS: u64 = 1_000;
 const ROUND_GRACE_MS: u64 = 150;
 /// Time after which a search without result is logged for the first time.
 const SEARCH_NOTICE_MS: u64 = 5_000;
+/// Time after a search for which its connections stay open. Each of them costs a ping per second.
+const SEARCH_CONNECTIONS_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// The leader as currently known.
 #[derive(Clone, Debug, Default)]
@@ -316,7 +318,14 @@ impl Cluster {
                 if failures == 0 {
                     backoff = Backoff::new();
                 }
-                self.search_wanted.notified().await;
+                let mut wanted = std::pin::pin!(self.search_wanted.notified());
+                if tokio::time::timeout(SEARCH_CONNECTIONS_IDLE_MAX, &mut wanted)
+                    .await
+                    .is_err()
+                {
+                    clients.clear();
+                    wanted.await;
+                }
                 search_began = Instant::now();
                 notice_due = search_began + Duration::from_millis(SEARCH_NOTICE_MS);
                 continue;

@@ -39,6 +39,7 @@ mod network;
 mod options;
 mod position;
 mod recover;
+mod repeats;
 mod rescue;
 mod revocable;
 mod runtime;

@@ -35,6 +35,7 @@ use super::commit_only;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
 use super::heartbeats::{Doubt, Heartbeats, SlowLinks};
+use super::repeats::{Previous, REPEATS_KEY};
 use super::revocable::revocable;
 use super::runtime::VOTE_TIMEOUT;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
@@ -240,6 +241,9 @@ impl PeerNetwork {
 pub struct Dialogue {
     requests: mpsc::Sender<wire::RaftMessage>,
     answers: tonic::Streaming<wire::RaftMessage>,
+    /// `None` if the peer does not understand abbreviations.
+    previous_request: Option<Previous>,
+    previous_answer: Previous,
 }
 
 impl PeerNetwork {
@@ -253,17 +257,32 @@ impl PeerNetwork {
     ) -> Option<(StreamAppendResult<TypeConfig>, Dialogue)> {
         let message = to_wire(&self.address(request));
         let mut dialogue = match dialogue {
-            Some(dialogue) => dialogue.requests.try_send(message).ok().map(|()| dialogue)?,
+            Some(mut dialogue) => {
+                let message = match &mut dialogue.previous_request {
+                    Some(previous) => previous.abbreviate(message),
+                    None => message,
+                };
+                dialogue.requests.try_send(message).ok()?;
+                dialogue
+            }
             None => {
                 let (requests, outgoing) = mpsc::channel(1);
                 requests.try_send(message).ok()?;
                 let mut peer = self.peer(Purpose::Raft).ok()?;
-                let opened = peer.append_entries(ReceiverStream::new(outgoing)).await;
-                let answers = opened.ok()?.into_inner();
-                Dialogue { requests, answers }
+                let opened = peer.append_entries(ReceiverStream::new(outgoing)).await.ok()?;
+                Dialogue {
+                    requests,
+                    previous_request: opened
+                        .metadata()
+                        .contains_key(REPEATS_KEY)
+                        .then(Previous::default),
+                    previous_answer: Previous::default(),
+                    answers: opened.into_inner(),
+                }
             }
         };
         let answer = dialogue.answers.message().await.ok()??;
+        let answer = dialogue.previous_answer.expand(answer);
         Some((from_wire(&answer).ok()?, dialogue))
     }
 }

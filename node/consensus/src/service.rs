@@ -1,19 +1,22 @@
 //! The receiving side of [`network`](super::network): takes the messages of the peer service and returns the answers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt as _};
 use openraft::alias::SnapshotOf;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
-use tonic::Status;
+use tonic::metadata::MetadataValue;
+use tonic::{Response, Status};
 
 use super::Consensus;
 use super::network::{Addressed, SnapshotHeader, from_wire, to_wire};
+use super::repeats::{Previous, REPEATS_KEY};
 use super::rescue::{Rescued, rescue_content};
 use super::snapshot::{ReceiveError, SnapshotData, receive_header, receive_rows};
 use super::types::TypeConfig;
@@ -40,7 +43,35 @@ fn stopped(error: impl ToString) -> Status {
 impl Consensus {
     /// Handles `AppendEntries`: a stream of requests, with answers in the same order. Ends after the first refused
     /// request.
-    pub fn append_stream<S>(&self, incoming: S) -> BoxStream<'static, Result<wire::RaftMessage, Status>>
+    pub fn append_stream<S>(
+        &self,
+        incoming: S,
+    ) -> Response<BoxStream<'static, Result<wire::RaftMessage, Status>>>
+    where
+        S: Stream<Item = Result<wire::RaftMessage, Status>> + Send + 'static,
+    {
+        let (mut previous_request, mut previous_answer) = (Previous::default(), Previous::default());
+        let client_abbreviates = Arc::new(AtomicBool::new(false));
+        let may_abbreviate = Arc::clone(&client_abbreviates);
+        let requests = incoming.map_ok(move |request| {
+            client_abbreviates.fetch_or(request.payload.is_empty(), Ordering::Relaxed);
+            previous_request.expand(request)
+        });
+        let answers = self.answer_appends(requests).map_ok(move |answer| {
+            if may_abbreviate.load(Ordering::Relaxed) {
+                previous_answer.abbreviate(answer)
+            } else {
+                answer
+            }
+        });
+        let mut response = Response::new(answers.boxed());
+        response
+            .metadata_mut()
+            .insert(REPEATS_KEY, MetadataValue::from_static("1"));
+        response
+    }
+
+    fn answer_appends<S>(&self, incoming: S) -> BoxStream<'static, Result<wire::RaftMessage, Status>>
     where
         S: Stream<Item = Result<wire::RaftMessage, Status>> + Send + 'static,
     {

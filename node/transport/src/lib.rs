@@ -31,8 +31,9 @@ pub const CLUSTER_KEY: &str = "quorumfs-cluster";
 /// another incarnation at the same address. Without it nothing is compared.
 pub const NODE_KEY: &str = "quorumfs-node";
 
-/// The interval of pings on an idle connection, and the silence after which a connection is closed.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval of pings on an idle connection, and the silence after which a connection is closed. Nodes poll each other every
+/// two seconds, and a connection that carries those polls should need no pings.
+const PING_INTERVAL: Duration = Duration::from_millis(2_600);
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// Windows for bulk transfer: with the defaults 1 MiB messages reach half the throughput (measured).
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;

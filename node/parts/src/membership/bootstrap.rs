@@ -36,6 +36,8 @@ use quorumfs_transport::{Purpose, Transport};
 const ASK_INTERVAL_MS: u64 = 300;
 /// Interval at which the members are asked whether they still belong to the same cluster.
 const STRANGER_INTERVAL_MS: u64 = 5_000;
+/// Maximum number of these intervals between two rounds while all members have answered as expected and nothing changes.
+const CALM_INTERVALS_MAX: u32 = 6;
 /// Most time for the leader to accept a node: an entry of the log.
 const JOIN_TIMEOUT_MS: u64 = 10_000;
 /// Most nodes asked for acceptance in one round: all members, and those that they name.
@@ -111,6 +113,7 @@ pub async fn watch_members(
     let own = relocations.own();
     let (mut was_unknown, mut told) = (false, None);
     loop {
+        let members = relocations.members();
         let mut addresses = relocations.addresses_to_ask();
         addresses.extend(config.members.iter().cloned());
         let addresses: Vec<String> = addresses.into_iter().collect();
@@ -139,7 +142,15 @@ pub async fn watch_members(
             warn!("the settings of this node are outdated: {reason}");
         }
         told = outdated;
-        tokio::time::sleep(Duration::from_millis(STRANGER_INTERVAL_MS)).await;
+        let knows_us = |answer: &Answer| answer.cluster == Some(cluster) && answer.knows_us != Some(false);
+        let is_calm =
+            waiting_for.lock().is_none() && answers.iter().all(|answer| answer.as_ref().is_ok_and(knows_us));
+        for _ in 0..CALM_INTERVALS_MAX {
+            tokio::time::sleep(Duration::from_millis(STRANGER_INTERVAL_MS)).await;
+            if !is_calm || !relocations.is_settled() || relocations.members() != members {
+                break;
+            }
+        }
     }
 }
 

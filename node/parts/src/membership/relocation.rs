@@ -1,6 +1,6 @@
 //! Members that are reached at other addresses than their cluster has recorded, after a change of their settings.
 //!
-//! Every few seconds each node asks the addresses in its settings, those that are recorded, and those at which others say they are
+//! Each node regularly asks the addresses in its settings, those that are recorded, and those at which others say they are
 //! now, who is there (`bootstrap`). A member that answers somewhere else than recorded is reached there from then on, so that a cluster whose
 //! nodes have all got new addresses can elect a leader. The leader has the new addresses recorded, for those that have not
 //! heard and for mounts.
@@ -99,6 +99,11 @@ impl Relocations {
             return None;
         }
         outdated(self.configured.as_ref()?, &recorded)
+    }
+
+    /// Whether this node leads or follows, and no member is known or claims to be at a new address.
+    pub(super) fn is_settled(&self) -> bool {
+        self.consensus.why_aside().is_none() && self.claims.lock().is_empty() && self.moved.lock().is_empty()
     }
 
     /// Returns the members as this node knows them.

@@ -208,7 +208,7 @@ impl HealthMonitor {
             .map_err(|error| format!("its address is not valid: {error}"))?;
         let request = wire::ProbeRequest {
             from: Some(self.own.into()),
-            views: self.views_to_tell(),
+            views: self.views_for(Some(member.id)),
             confirm_leader: leadership == Leadership::Confirm,
         };
         let timeout = Duration::from_millis(PROBE_TIMEOUT_MS);
@@ -226,7 +226,8 @@ impl HealthMonitor {
 
     /// Answers the probe of another node.
     pub async fn answer(&self, request: wire::ProbeRequest) -> wire::ProbeResponse {
-        if let Some(from) = node_from_wire(request.from.as_ref())
+        let from = node_from_wire(request.from.as_ref());
+        if let Some(from) = from
             && let Some(peer) = self.known.lock().peers.get_mut(&from)
         {
             peer.probed_us = Some(Instant::now());
@@ -240,7 +241,7 @@ impl HealthMonitor {
         wire::ProbeResponse {
             node: Some(self.own.into()),
             wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
-            views: self.views_to_tell(),
+            views: self.views_for(from),
             not_leading,
         }
     }
@@ -357,9 +358,17 @@ impl HealthMonitor {
         heard.chain([(self.own, own)]).collect()
     }
 
-    fn views_to_tell(&self) -> Vec<wire::HealthView> {
-        let mut views: Vec<_> = self.views(Instant::now()).into_iter().collect();
-        views.retain(|(_, aged)| aged.age <= self.fresh());
+    /// Returns the views to send to `receiver`: this node's, and those that the receiver is not known to get from their observers.
+    fn views_for(&self, receiver: Option<NodeId>) -> Vec<wire::HealthView> {
+        let mut views = self.views(Instant::now());
+        views.retain(|_, aged| aged.age <= self.fresh());
+        let of_receiver = receiver.and_then(|receiver| views.remove(&receiver));
+        for belief in of_receiver.iter().flat_map(|aged| &aged.view.beliefs) {
+            if belief.state == HealthState::Healthy && belief.subject != self.own {
+                views.remove(&belief.subject);
+            }
+        }
+        let mut views = Vec::from_iter(views);
         // The own view is the youngest.
         views.sort_by_key(|(_, aged)| aged.age);
         views

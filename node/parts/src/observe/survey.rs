@@ -16,6 +16,7 @@ use quorumfs_wire as wire;
 use serde::Serialize;
 
 use super::health::{HealthMonitor, described};
+use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_transport::{Purpose, Transport};
 
@@ -163,6 +164,7 @@ pub struct Survey {
     consensus: Consensus,
     transport: Arc<Transport>,
     health: Arc<HealthMonitor>,
+    space: Arc<SpaceMonitor>,
     last: Mutex<Round>,
     confirmation: Mutex<Option<Confirmation>>,
     committed: Mutex<Committed>,
@@ -192,11 +194,17 @@ struct Confirmation {
 
 impl Survey {
     /// Makes a survey in which nobody has answered yet.
-    pub fn new(consensus: Consensus, transport: Arc<Transport>, health: Arc<HealthMonitor>) -> Arc<Survey> {
+    pub fn new(
+        consensus: Consensus,
+        transport: Arc<Transport>,
+        health: Arc<HealthMonitor>,
+        space: Arc<SpaceMonitor>,
+    ) -> Arc<Survey> {
         Arc::new(Survey {
             consensus,
             transport,
             health,
+            space,
             last: Mutex::default(),
             confirmation: Mutex::default(),
             committed: Mutex::default(),
@@ -326,18 +334,18 @@ impl Survey {
             .cloned()
             .and_then(Result::ok);
         let lacked = previous.as_ref().and_then(|said| said.lacks_since);
-        let mut peer = self
+        let peer = self
             .transport
             .member(member, Purpose::Control)
             .map_err(|error| error.to_string())?;
         let status = tokio::time::timeout(
             ANSWER_TIMEOUT,
-            peer.node_status(wire::NodeStatusRequest { brief: false }),
+            self.space
+                .poll(member.id, peer, wire::NodeStatusRequest { brief: false }),
         )
         .await
         .map_err(|_| format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()))?
-        .map_err(|status| described(&status))?
-        .into_inner();
+        .map_err(|status| described(&status))?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let aside = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),

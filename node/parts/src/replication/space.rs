@@ -27,10 +27,14 @@ use super::recovery::Recovery;
 use quorumfs_consensus::{Consensus, VoterSets};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Freeing, MetadataStore};
-use quorumfs_transport::{Purpose, Transport};
+use quorumfs_transport::{Peer, Purpose, Transport};
 
 /// Interval at which the disk is checked and nodes are asked.
 const CHECK_INTERVAL_MS: u64 = 500;
+/// While nothing is written and every node has this much free space, a node is asked only if its report has this age. The survey of the
+/// members usually brings a new one before that.
+const IDLE_AVAILABLE_BYTES_MIN: u64 = 1 << 30;
+const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const ANSWER_AGE_MS_MAX: u64 = 5_000;
 /// Longest time for which a change waits for space that removed files give back. A mount that is cut off delays that.
@@ -156,16 +160,26 @@ impl SpaceMonitor {
 
     /// Checks periodically; never returns.
     pub async fn run(self: Arc<Self>) {
+        let mut before = None;
         loop {
             self.check_own_disk();
+            let now = (self.metadata.position().index, self.own());
+            let is_idle = before.replace(now) == Some(now)
+                && self.available_bytes_of_all()[0] >= IDLE_AVAILABLE_BYTES_MIN;
+            let age_max = if is_idle {
+                IDLE_REPORT_AGE_MAX
+            } else {
+                Duration::ZERO
+            };
             if self.consensus.is_leader() {
                 self.leading_since.lock().get_or_insert_with(Instant::now);
-                self.ask_peers().await;
+                self.ask_peers(age_max).await;
                 self.transfer_leadership_if_full().await;
             } else {
                 *self.leading_since.lock() = None;
-                self.ask_leader().await;
+                self.ask_leader(age_max).await;
             }
+            self.peers.lock().retain(|_, (at, _)| is_fresh(*at));
             tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
         }
     }
@@ -432,53 +446,71 @@ impl SpaceMonitor {
         }
     }
 
-    async fn ask_peers(&self) {
+    /// Asks the other members whose reports are at least `age_max` old, or say that they are full.
+    async fn ask_peers(&self, age_max: Duration) {
+        let has_report = |id| {
+            self.peers
+                .lock()
+                .get(&id)
+                .is_some_and(|(at, room)| room.has_room && at.elapsed() < age_max)
+        };
+        let mut members = self.consensus.members();
+        members.retain(|member| member.id != self.consensus.id() && !has_report(member.id));
+        futures::future::join_all(members.into_iter().map(|member| self.ask(member))).await;
+    }
+
+    async fn ask_leader(&self, age_max: Duration) {
+        let has_report = |id| {
+            let report = self.leader_report.lock();
+            report
+                .as_ref()
+                .is_some_and(|report| report.leader == id && !report.is_full && report.at.elapsed() < age_max)
+        };
+        if let Some(leader) = self.consensus.leader().filter(|leader| !has_report(leader.id)) {
+            self.ask(leader).await;
+        }
+    }
+
+    async fn ask(&self, member: Member) {
+        if let Ok(peer) = self.transport.peer(&member, Purpose::Control) {
+            let status = self.poll(member.id, peer, wire::NodeStatusRequest { brief: true });
+            // The health monitor reports peers that are down.
+            let _ = tokio::time::timeout(Duration::from_millis(CHECK_INTERVAL_MS), status).await;
+        }
+    }
+
+    /// Requests the status of `node` through `peer`, and records what it says about free space.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn poll(
+        &self,
+        node: NodeId,
+        mut peer: Peer,
+        request: wire::NodeStatusRequest,
+    ) -> Result<wire::NodeStatusResponse, tonic::Status> {
         let accepted_before = self.accepted_bytes.load(Ordering::Relaxed);
-        let own = self.consensus.id();
-        let others = self
-            .consensus
-            .members()
-            .into_iter()
-            .filter(|member| member.id != own);
-        let answers = futures::future::join_all(others.map(|member| self.ask(member))).await;
-        let mut peers = self.peers.lock();
-        for (id, status) in answers.into_iter().flatten() {
+        let status = peer.node_status(request).await?.into_inner();
+        if node == self.consensus.id() {
+            return Ok(status);
+        }
+        if self.consensus.is_leader() {
             let room = NodeSpace {
                 accepted_before,
                 capacity_bytes: status.capacity_bytes,
                 available_bytes: status.available_bytes,
                 has_room: status.has_room,
             };
-            peers.insert(id, (Instant::now(), room));
-        }
-        peers.retain(|_, (at, _)| is_fresh(*at));
-    }
-
-    async fn ask_leader(&self) {
-        self.peers.lock().retain(|_, (at, _)| is_fresh(*at));
-        let Some(leader) = self.consensus.leader() else {
-            return;
-        };
-        if let Some((leader, status)) = self.ask(leader).await {
+            self.peers.lock().insert(node, (Instant::now(), room));
+        } else if self.consensus.leader().is_some_and(|leader| leader.id == node) {
             *self.leader_report.lock() = Some(LeaderReport {
-                leader,
+                leader: node,
                 at: Instant::now(),
                 is_full: status.cluster_full,
-                available_bytes_of_all: status.available_bytes_of_all,
+                available_bytes_of_all: status.available_bytes_of_all.clone(),
             });
         }
-    }
-
-    async fn ask(&self, member: Member) -> Option<(NodeId, wire::NodeStatusResponse)> {
-        let mut peer = self.transport.peer(&member, Purpose::Control).ok()?;
-        let ask = peer.node_status(wire::NodeStatusRequest { brief: true });
-        // The health monitor reports peers that are down.
-        let status = tokio::time::timeout(Duration::from_millis(CHECK_INTERVAL_MS), ask)
-            .await
-            .ok()?
-            .ok()?
-            .into_inner();
-        Some((member.id, status))
+        Ok(status)
     }
 }
 

@@ -384,7 +384,7 @@ impl Peer for PeerService {
         request: Request<Streaming<wire::RaftMessage>>,
     ) -> Result<Response<AnswerStream<wire::RaftMessage>>, Status> {
         let consensus = self.admit_to_consensus(&request)?;
-        Ok(Response::new(consensus.append_stream(request.into_inner())))
+        Ok(consensus.append_stream(request.into_inner()))
     }
 
     async fn vote(&self, request: Request<wire::RaftMessage>) -> Result<Response<wire::RaftMessage>, Status> {

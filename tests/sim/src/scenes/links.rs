@@ -75,7 +75,6 @@ fn links_of_10_mbit_are_used_fully_with_more_nodes_than_replicas() {
 }
 
 #[test]
-#[ignore = "a target that is not met yet; tests/bench/README.md has the figures"]
 fn links_of_2_mbit_are_used_fully_with_more_nodes_than_replicas() {
     write_and_read_at(2, 5, 24 * MIB);
 }
@@ -279,7 +278,7 @@ fn small_synced_files_are_sent_once_over_a_slow_link() {
 }
 
 #[test]
-fn five_idle_nodes_send_less_than_40_kb_per_second() {
+fn five_idle_nodes_send_less_than_20_kb_per_second() {
     let sandbox = stage("links-idle");
     let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let lan = Lan::new(&cluster, 0);
@@ -288,5 +287,5 @@ fn five_idle_nodes_send_less_than_40_kb_per_second() {
     std::thread::sleep(Duration::from_secs(60));
     let bytes_per_s = (lan.sent_bytes() - before) / 60;
     eprintln!("measured: five idle nodes send {bytes_per_s} bytes per second");
-    assert!(bytes_per_s < 40_000, "{bytes_per_s}");
+    assert!(bytes_per_s < 20_000, "{bytes_per_s}");
 }

@@ -58,7 +58,7 @@ impl Peer for Service {
         request: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<Self::AppendEntriesStream>, Status> {
         self.2.fetch_add(1, Ordering::Relaxed);
-        Ok(Response::new(self.1.append_stream(request.into_inner())))
+        Ok(self.1.append_stream(request.into_inner()))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
