@@ -504,8 +504,8 @@ impl Peer for PeerService {
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
         let parts = self.admit(&request)?;
         let room = parts.space.own();
+        // No version reads the field `node`, which would be a third of this frequent message.
         let brief = wire::NodeStatusResponse {
-            node: Some(self.node.own().clone().into()),
             capacity_bytes: room.capacity_bytes,
             available_bytes: room.available_bytes,
             has_room: room.has_room,

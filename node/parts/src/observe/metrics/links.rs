@@ -33,14 +33,27 @@ pub(super) fn rows(peers: &PeerChunks) -> Vec<LinkRow> {
         .collect()
 }
 
-/// Returns a sentence for each slow link of the node in `slot`, and of its `mounts`.
+/// Returns a sentence for each slow link of the node in `slot` (one if all are slow), and of its `mounts`.
 pub fn slow_links(slot: u16, links: &[LinkRow], mounts: &[MountRow]) -> Vec<String> {
-    let of_node = links.iter().filter_map(|link| {
-        let (to, speed) = (link.to_slot, if_slow(link.pushes)?);
-        Some(format!(
-            "the link from node {slot} to node {to}, or the disk of node {to}, is slow: {speed}"
-        ))
-    });
+    let mut slow = Vec::from_iter(
+        links
+            .iter()
+            .filter_map(|link| Some((link.to_slot, if_slow(link.pushes)?))),
+    );
+    slow.sort();
+    let measured = links
+        .iter()
+        .filter(|link| link.pushes.bytes_per_s.is_some())
+        .count();
+    let of_node = match &slow[..] {
+        // The cause is then most likely at this end.
+        [(_, speed), _, ..] if slow.len() == measured => {
+            vec![format!("every link from node {slot} is slow: {speed}")]
+        }
+        _ => Vec::from_iter(slow.iter().map(|(to, speed)| {
+            format!("the link from node {slot} to node {to}, or the disk of node {to}, is slow: {speed}")
+        })),
+    };
     let of_mounts = mounts.iter().flat_map(|mount| {
         [
             ("writes", mount.statistics.uploads),
@@ -55,7 +68,10 @@ pub fn slow_links(slot: u16, links: &[LinkRow], mounts: &[MountRow]) -> Vec<Stri
             ))
         })
     });
-    of_node.chain(of_mounts.take(SLOW_MOUNTS_MAX)).collect()
+    of_node
+        .into_iter()
+        .chain(of_mounts.take(SLOW_MOUNTS_MAX))
+        .collect()
 }
 
 fn if_slow(link: LinkStatistics) -> Option<String> {
@@ -65,4 +81,26 @@ fn if_slow(link: LinkStatistics) -> Option<String> {
         "{}/s, and chunks wait {delay_s:.1} s in the queue",
         ByteSize(bytes_per_s).display().iec()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_whose_links_are_all_slow_is_named_once() {
+        let sentences = |rates: [u64; 3]| {
+            let link = |(to_slot, rate)| LinkRow {
+                to_slot,
+                pushes: LinkStatistics {
+                    transferred_bytes: 0,
+                    bytes_per_s: Some(rate),
+                    queueing_delay_us: 0,
+                },
+            };
+            slow_links(1, &Vec::from_iter((2..).zip(rates).map(link)), &[])
+        };
+        assert!(matches!(&sentences([1; 3])[..], [one] if one.starts_with("every link from node 1")));
+        assert_eq!(sentences([1, 1, SLOW_BYTES_PER_S]).len(), 2);
+    }
 }
