@@ -110,8 +110,7 @@ pub async fn serve_http(
         router = authorization::protected(router, Authority::new(node.clone(), own, tls.is_some()));
     }
     let router = with_request_metrics(until_stopping(router, stopping), &node);
-    connections::serve(listener, tls, router, limits, stop).await;
-    Ok(())
+    Ok(connections::serve_isolated(listener, tls, router, "/healthz", limits, stop).await?)
 }
 
 /// Makes what HTTPS needs: requests carry the role of a client that shows a certificate.

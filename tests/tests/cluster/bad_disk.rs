@@ -338,3 +338,46 @@ fn what_a_node_keeps_is_for_its_user_alone() {
     cluster.wait_at_rest();
     assert_eq!(open_to_others(1), [] as [String; 0]);
 }
+
+#[test]
+fn a_node_whose_disk_is_frozen_is_alive_and_continues_after_the_thaw() {
+    /// Processes that wait for a frozen filesystem cannot be killed, so a failed test must thaw it too.
+    struct Frozen(String);
+    impl Drop for Frozen {
+        fn drop(&mut self) {
+            quorumfs_tests::shell::run(&format!("fsfreeze --unfreeze '{}'", self.0));
+        }
+    }
+    let sandbox = Sandbox::light("frozen-disk");
+    let disk = sandbox.make_folder("disk").display().to_string();
+    shell(&format!(
+        "truncate -s 1G '{disk}.img'; mkfs.ext4 -q '{disk}.img'; mount -o loop '{disk}.img' '{disk}'"
+    ));
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .data_folder(1, sandbox.path("disk/data"))
+        .variable(1, "TOKIO_WORKER_THREADS", "1")
+        .start();
+    let http = cluster.http(1);
+    let succeeds = |arguments: &str, path: &str| {
+        let command = format!(
+            "curl -fs --noproxy '*' {arguments} http://{}{path}",
+            http.address()
+        );
+        quorumfs_tests::shell::run(&command).status.success()
+    };
+    http.post("/upload/before", "text").expect(&[201]);
+    shell(&format!("fsfreeze --freeze '{disk}'"));
+    let frozen = Frozen(disk);
+    assert!(!succeeds("-m 2 -d text", "/upload/during"));
+    // Monitoring goes on meanwhile, and must not block the probe.
+    for path in ["/status", "/metrics", "/readyz"] {
+        succeeds("-m 1", path);
+        assert!(succeeds("-m 30", "/healthz"), "after {path}");
+    }
+    drop(frozen);
+    wait_for("the node accepts files again", HANG, || {
+        succeeds("-d text", "/upload/after")
+    });
+    assert_eq!(http.get("/download/before").text(), "text");
+}

@@ -11,6 +11,7 @@
 //! Does not know what is served.
 
 mod activity;
+mod isolated;
 mod progress;
 mod request_body;
 mod slots;
@@ -19,6 +20,7 @@ mod tests;
 mod tls;
 
 pub use activity::{Activity, ClientAddress};
+pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
 pub use request_body::BodyTimeout;
 pub use tls::{Introduce, Tls};
