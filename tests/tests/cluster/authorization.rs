@@ -186,3 +186,24 @@ fn a_token_for_a_directory_cannot_remove_it_or_release_a_lock_above_it() {
     http.ask_with("UNLOCK", "/dav/home/", &[("Lock-Token", token)], "")
         .expect(&[204]);
 }
+
+#[test]
+fn a_client_without_a_token_cannot_keep_a_connection_by_sending_its_login_slowly() {
+    use std::io::{Read as _, Write as _};
+
+    let sandbox = Sandbox::light("slow-login");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let mut stream = std::net::TcpStream::connect(cluster.http(1).address()).expect("connect");
+    stream
+        .set_read_timeout(Some(std::time::Duration::from_secs(3)))
+        .expect("set the timeout");
+    stream
+        .write_all(b"POST /login HTTP/1.1\r\nHost: node\r\nContent-Length: 1000\r\n\r\n")
+        .expect("send the head");
+    let mut status = [0; 12];
+    assert!((0..20).any(|_| {
+        let _ = stream.write_all(b" ");
+        stream.read_exact(&mut status).is_ok()
+    }));
+    assert_eq!(&status, b"HTTP/1.1 408");
+}

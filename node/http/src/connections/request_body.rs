@@ -12,7 +12,7 @@ use tokio::time::Sleep;
 
 /// The error of a body of which nothing has arrived for too long.
 #[derive(Debug, thiserror::Error)]
-#[error("no byte of the body arrived in time")]
+#[error("the body did not arrive in time")]
 pub struct BodyTimeout;
 
 impl BodyTimeout {

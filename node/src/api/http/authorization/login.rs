@@ -1,9 +1,9 @@
 //! `/login`: lets a browser keep a token in a cookie that its pages cannot read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::extract::rejection::BytesRejection;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::{DefaultBodyLimit, FromRequest as _, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use axum::middleware::from_fn;
@@ -23,6 +23,8 @@ use quorumfs_node_http::files::path::{display, joined};
 /// Time after which a browser forgets the token, in seconds: a month.
 const AGE_S_MAX: u32 = 30 * 86_400;
 const BODY_BYTES_MAX: usize = 1 << 10;
+/// Anybody may send this body, so a client that sends it byte by byte must not keep its connection for hours.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A token to keep.
 #[derive(Deserialize, ToSchema)]
@@ -56,8 +58,10 @@ pub(super) fn routes(authority: Arc<Authority>) -> Router {
 )]
 pub(in crate::api) async fn login(
     State(authority): State<Arc<Authority>>,
-    body: Result<Bytes, BytesRejection>,
+    request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
+    let body = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await;
+    let body = body.map_err(|_| ApiError::body_timeout())?;
     let LoginRequest { token } = json_body(body, r#"{"token": "qfs_…"}"#)?;
     let token = token
         .parse()
