@@ -271,7 +271,8 @@ pub struct RecoverSettings {
     /// Continue alone, and accept that changes may be missing
     #[arg(long)]
     pub accept_loss: bool,
-    /// Join the cluster that another node has continued, and bring this node's content along
+    /// Join the cluster that another node has continued, and bring this node's content along. In a cluster that has its majority,
+    /// this rebuilds the node's log and metadata from the other nodes
     #[arg(long, conflicts_with = "accept_loss")]
     pub rejoin: bool,
     /// The settings with which the node is started

@@ -203,7 +203,16 @@ fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_con
     cluster.start_node(2);
     let members = || cluster.membership(1).map_or(0, |members| members.len());
     wait_for("it joins", LIMIT, || members() == 2);
-    let removed = cluster.quorumfs(&[1], &["members", "remove", "2"]);
+    // It is paused for longer than the leader waits for its answer.
+    cluster.signal(2, nix::sys::signal::Signal::SIGSTOP);
+    let removed = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            cluster.wait_log(1, "the removal of nodes has begun", LIMIT);
+            std::thread::sleep(std::time::Duration::from_secs(4));
+            cluster.signal(2, nix::sys::signal::Signal::SIGCONT);
+        });
+        cluster.quorumfs(&[1], &["members", "remove", "2"])
+    });
     wait_for(&format!("it is removed: {removed:?}"), LIMIT, || members() == 1);
     cluster.kill(2);
     assert_served(&cluster, 1, &files);

@@ -18,7 +18,7 @@ use quorumfs_proto::{Member, NodeId};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use super::{ChangeError, LOOK_INTERVAL_MS, MembershipChanges, slots_of};
+use super::{ChangeError, LOOK_INTERVAL_MS, MembershipChanges, SLOT_KEPT, slots_of};
 
 /// Longest wait of a request for a removal.
 const REMOVAL_WAIT_MS: u64 = 30_000;
@@ -274,13 +274,14 @@ impl MembershipChanges {
     }
 
     /// Checks that the learners among `leaving` have nothing that the voters still need. After a recovery by hand, a learner may have the
-    /// only copy of a chunk. One that does not answer cannot give it, and goes at once.
+    /// only copy of a chunk. A silent one may only be paused, so it is waited for while a voter lacks chunks, up to [`SLOT_KEPT`].
     async fn must_be_dispensable(
         &self,
         members: &[Member],
         voters: &BTreeSet<NodeId>,
         leaving: &BTreeSet<NodeId>,
     ) -> Result<(), ChangeError> {
+        let mut may_return = None;
         for learner in members.iter().filter(|member| leaving.contains(&member.id)) {
             if self
                 .who_is_at(&learner.addresses.grpc)
@@ -289,6 +290,16 @@ impl MembershipChanges {
             {
                 return self.must_be_whole(members, voters).await;
             }
+            if self.health.silence_of(learner.id) < SLOT_KEPT {
+                may_return = Some(learner.id.slot);
+            }
+        }
+        if let Some(slot) = may_return
+            && self.lacking(members, voters).await.values().any(Result::is_ok)
+        {
+            return self.must_be_whole(members, voters).await.map_err(|error| ChangeError::Unavailable(format!(
+     "node {slot} does not respond and may have the only replica of some data; start it, or wait until it has been silent \
+                     for {} minutes ({error})", SLOT_KEPT.as_secs() / 60)));
         }
         Ok(())
     }
