@@ -25,6 +25,14 @@ impl Pair {
         both.filter(|(wanted, other)| [wanted.kind, other.kind] == [FileKind::Directory; 2])
     }
 
+    /// Whether this is a file with several names that the restore of a tree leaves in place.
+    pub(super) fn is_kept_hard_link(&self) -> bool {
+        let both = self.wanted.as_ref().zip(self.other.as_ref());
+        both.is_some_and(|(wanted, present)| {
+            has_several_names(wanted) && (self.is_unchanged() || differs_only_in_names(wanted, present))
+        })
+    }
+
     pub(super) fn is_unchanged(&self) -> bool {
         self.wanted
             .as_ref()
@@ -36,6 +44,26 @@ impl Pair {
 pub(super) fn is_unchanged(one: &Attributes, other: Option<&Attributes>) -> bool {
     let state = |of: &Attributes| (of.inode.in_present(), of.ctime, of.content_version);
     other.is_some_and(|other| state(one) == state(other))
+}
+
+pub(super) fn has_several_names(inode: &Attributes) -> bool {
+    inode.kind != FileKind::Directory && inode.links > 1
+}
+
+/// Whether the two are one file that has at most gained or lost names. Extended attributes are not compared, so it must have none.
+fn differs_only_in_names(wanted: &Attributes, present: &Attributes) -> bool {
+    let state = |of: &Attributes| {
+        (
+            of.inode.in_present(),
+            of.content_version,
+            of.mtime,
+            of.mode,
+            of.uid,
+            of.gid,
+            of.xattr_count,
+        )
+    };
+    wanted.xattr_count == 0 && state(wanted) == state(present)
 }
 
 struct Listing {

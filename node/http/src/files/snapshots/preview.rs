@@ -1,10 +1,12 @@
 //! What a restore would change. It compares the trees as `rebuild` does, and changes nothing.
 
-use quorumfs_proto::{FileKind, Name};
+use std::collections::HashMap;
+
+use quorumfs_proto::{FileKind, InodeNumber, Name};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::pairs::{Pair, Pairs};
+use super::pairs::{Pair, Pairs, has_several_names};
 use crate::files::access::Access;
 use crate::files::error::CallError;
 use crate::files::locate::display_names;
@@ -44,6 +46,8 @@ pub(super) struct Preview {
     pub(super) removed: u64,
     /// The first changes.
     pub(super) changes: Vec<RestoreChange>,
+    /// The bytes that each file with several names adds: its size once, or nothing if one of its names still has it.
+    linked_bytes: HashMap<InodeNumber, u64>,
 }
 
 impl Preview {
@@ -55,12 +59,17 @@ impl Preview {
             Vec::from_iter(below(top).map(|pairs| (path.to_vec(), pairs, top.directories().is_some())));
         while let Some((mut path, mut pairs, is_listed)) = left.pop() {
             while let Some(pair) = pairs.next(access).await? {
+                if let Some(wanted) = pair.wanted.as_ref().filter(|_| pair.is_kept_hard_link()) {
+                    preview.linked_bytes.insert(wanted.inode, 0);
+                    continue;
+                }
                 path.push(pair.name.clone());
                 preview.count(&path, &pair, is_listed);
                 left.extend(below(&pair).map(|pairs| (path.clone(), pairs, pair.directories().is_some())));
                 path.pop();
             }
         }
+        preview.bytes += preview.linked_bytes.values().sum::<u64>();
         Ok(preview)
     }
 
@@ -77,11 +86,16 @@ impl Preview {
             None => self.removed += 1,
             Some(wanted) => {
                 self.entries += 1;
-                self.bytes += if wanted.kind == FileKind::File {
+                let bytes = if wanted.kind == FileKind::File {
                     wanted.size
                 } else {
                     0
                 };
+                if has_several_names(wanted) {
+                    self.linked_bytes.entry(wanted.inode).or_insert(bytes);
+                } else {
+                    self.bytes += bytes;
+                }
             }
         }
         if is_listed && self.changes.len() < CHANGES_MAX {

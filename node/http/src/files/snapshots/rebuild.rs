@@ -15,7 +15,7 @@ use quorumfs_proto::{
 };
 use tokio::sync::Mutex;
 
-use super::pairs::{Pair, Pairs, is_unchanged};
+use super::pairs::{Pair, Pairs, has_several_names, is_unchanged};
 use crate::files::access::Access;
 use crate::files::copying::{
     COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, kind_like, processed, share, share_rest,
@@ -58,26 +58,6 @@ pub(super) struct Rebuild {
     pub(super) removed: AtomicU64,
 }
 
-fn has_several_names(inode: &Attributes) -> bool {
-    inode.kind != FileKind::Directory && inode.links > 1
-}
-
-/// Whether the two are one file that has at most gained or lost names. Extended attributes are not compared, so it must have none.
-fn differs_only_in_names(wanted: &Attributes, present: &Attributes) -> bool {
-    let state = |of: &Attributes| {
-        (
-            of.inode.in_present(),
-            of.content_version,
-            of.mtime,
-            of.mode,
-            of.uid,
-            of.gid,
-            of.xattr_count,
-        )
-    };
-    wanted.xattr_count == 0 && state(wanted) == state(present)
-}
-
 impl Rebuild {
     /// Rebuilds one name. Returns the directory that it has then, if any, whose entries are not looked at yet.
     pub(super) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
@@ -116,8 +96,7 @@ impl Rebuild {
                 );
                 // The other names of a file that stays become links to it. Noted now, because removing one of them changes its ctime.
                 if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
-                    && has_several_names(wanted)
-                    && (pair.is_unchanged() || differs_only_in_names(wanted, present))
+                    && pair.is_kept_hard_link()
                 {
                     self.linked.lock().await.insert(wanted.inode, present.inode);
                 }
