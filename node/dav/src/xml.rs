@@ -134,6 +134,13 @@ pub fn push_text(out: &mut String, text: &str) {
     }
 }
 
+/// Like [`push_text`], for the value of an attribute, in which a parser would turn tabs and line breaks into spaces.
+fn push_attribute_value(out: &mut String, value: &str) {
+    let mut escaped = String::new();
+    push_text(&mut escaped, value);
+    out.push_str(&escaped.replace('\t', "&#9;").replace('\n', "&#10;"));
+}
+
 /// Adds an element with `content`, which is XML already.
 pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
     out.push('<');
@@ -144,7 +151,7 @@ pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
     out.push_str(&tag);
     if name.namespace != DAV {
         out.push_str(" xmlns=\"");
-        push_text(out, &name.namespace);
+        push_attribute_value(out, &name.namespace);
         out.push('"');
     }
     match content.is_empty() {
@@ -172,7 +179,7 @@ pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
     };
     copy(stored).or_else(|| {
         let mut element = format!("<{} xmlns=\"", name.local);
-        push_text(&mut element, &name.namespace);
+        push_attribute_value(&mut element, &name.namespace);
         element.push_str("\">");
         push_text(&mut element, stored);
         copy(&format!("{element}</{}>", name.local))
@@ -207,21 +214,21 @@ pub(crate) fn push_copy(out: &mut String, node: Node<'_, '_>) {
             out.push('<');
             out.push_str(&name.local);
             out.push_str(" xmlns=\"");
-            push_text(out, &name.namespace);
+            push_attribute_value(out, &name.namespace);
             out.push('"');
             for (number, attribute) in node.attributes().enumerate() {
                 let prefix = match attribute.namespace() {
                     None => String::new(),
-                    Some("http://www.w3.org/XML/1998/namespace") => "xml:".to_string(),
+                    Some(roxmltree::NS_XML_URI) => "xml:".to_string(),
                     Some(namespace) => {
                         out.push_str(&format!(" xmlns:a{number}=\""));
-                        push_text(out, namespace);
+                        push_attribute_value(out, namespace);
                         out.push('"');
                         format!("a{number}:")
                     }
                 };
                 out.push_str(&format!(" {prefix}{}=\"", attribute.name()));
-                push_text(out, attribute.value());
+                push_attribute_value(out, attribute.value());
                 out.push('"');
             }
             if !node.has_children() {
