@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 
 pub use base::Unusable;
 pub use unpack::Removal;
-use unpack::Tree;
+use unpack::{TEXT_BYTES_MAX, Tree};
+
+use crate::tar_members::TarStream;
 
 const COMPLETE: &str = "snapshot.json";
 const UNDER_WAY: &str = "receiving.json";
@@ -70,13 +72,14 @@ pub fn interrupted(folder: &Path) -> anyhow::Result<Option<String>> {
 
 /// Makes the backup in `folder` like the snapshot of `stream`. It is on the disk when this returns.
 pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Result<()> {
-    let mut archive = tar::Archive::new(io::BufReader::new(stream));
-    let mut members = archive.entries()?;
+    let mut archive = TarStream::new(io::BufReader::new(stream));
+    let mut members = archive.members()?;
     let first = members
         .next()
         .and_then(Result::ok)
         .filter(|first| *first.path_bytes() == *COMPLETE.as_bytes());
-    let mut about: About = serde_json::from_reader(first.context(NO_STREAM)?).context(NO_STREAM)?;
+    let mut about: About =
+        serde_json::from_reader(first.context(NO_STREAM)?.take(TEXT_BYTES_MAX)).context(NO_STREAM)?;
     ensure!(
         [FORMAT_WHOLE, FORMAT_REUSING].contains(&about.format),
         "the stream has format {}; a newer `quorumfs` takes it",
@@ -114,7 +117,7 @@ pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Re
     })?;
     fs::rename(folder.join(UNDER_WAY), folder.join(COMPLETE))?;
     // So that the sender does not find its pipe closed.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    io::copy(&mut archive.into_rest(), &mut io::sink())?;
     Ok(locked.sync_all()?)
 }
 

@@ -14,6 +14,7 @@ mod doctor;
 mod durability;
 mod files;
 mod listing;
+mod local_paths;
 mod local_time;
 mod members;
 mod node;
@@ -23,6 +24,7 @@ mod quota;
 mod settings;
 mod snapshot;
 mod status;
+mod tar_members;
 mod tls;
 mod token;
 mod top;
@@ -46,7 +48,18 @@ const ATTENTION: u8 = 1;
 const FAILED: u8 = 2;
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = match Arguments::try_parse() {
+        Ok(arguments) => arguments,
+        // The message repeats an argument, which may be a file name that the shell has expanded.
+        Err(error)
+            if error.use_stderr()
+                && std::env::args_os().any(|word| word.to_string_lossy().contains(char::is_control)) =>
+        {
+            complain!("{error}");
+            return ExitCode::from(FAILED);
+        }
+        Err(error) => error.exit(),
+    };
     match run(&arguments) {
         Ok(code) => code,
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
@@ -65,6 +78,7 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 
 fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let node = || Node::of(arguments);
+    local_paths::check(&arguments.command, node)?;
     match &arguments.command {
         Command::Status => return status::show(&node()?, arguments.json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), arguments.json)?,

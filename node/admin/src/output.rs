@@ -23,6 +23,14 @@ pub fn print_error(text: &str) {
     let _ = writeln!(std::io::stderr(), "quorumfs: {}", printable_lines(text));
 }
 
+/// Shows `warning`, and returns whether the user wants to continue.
+pub fn confirm(warning: &str) -> std::io::Result<bool> {
+    complain!("{warning} Type yes to continue.");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(answer.trim().eq_ignore_ascii_case("yes"))
+}
+
 /// Returns `text` for standard output: unchanged for a program, and without control characters for a terminal.
 pub fn for_stdout(text: &str) -> Cow<'_, str> {
     static IS_TERMINAL: std::sync::LazyLock<bool> =

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::local_time::{parse, shown};
 use crate::node::{Node, Unanswered, encoded, is_refusal};
-use crate::output::{complain, printable, say};
+use crate::output::{complain, confirm, printable, say};
 use crate::snapshot::Snapshot;
 use crate::status::size;
 
@@ -154,11 +154,30 @@ fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
 }
 
 /// Whether the first `count` names of `path`, of which the last is `.snapshots`, lead to a real directory.
-fn is_real(node: &Node, path: &str, count: usize) -> bool {
+fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
     let names = Vec::from_iter(path.split('/').filter(|name| !name.is_empty()).take(count));
-    // No snapshot contains the virtual directory. A real one that is in none has nothing to restore.
-    let past = node.get::<Past>(&format!("/versions/{}", encoded(names.join("/"))));
-    past.is_ok_and(|past| !past.versions.is_empty())
+    // Neither a listing nor a snapshot contains the virtual directory.
+    is_or_was_there(node, &names.join("/"))
+}
+
+/// Whether `path` is listed in its directory or is in a snapshot. Also true if the token may not look there, so that callers
+/// take the path literally.
+pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
+    let listed = node.get::<Vec<Entry>>(&format!(
+        "/files?recursive=false&limit=100&prefix={}",
+        encoded(path)
+    ));
+    let past = || node.get::<Past>(&format!("/versions/{}", encoded(path)));
+    let found = match listed {
+        Ok(entries) if entries.iter().any(|entry| entry.path == path) => Ok(true),
+        Ok(_) => past().map(|past| !past.versions.is_empty()),
+        Err(error) => Err(error),
+    };
+    match found {
+        Err(error) if is_refusal(&error, "not_found") || is_refusal(&error, "not_supported") => Ok(false),
+        Err(error) if is_refusal(&error, "not_permitted") => Ok(true),
+        found => found,
+    }
 }
 
 /// Asks whether the whole filesystem is really to go back; `preview` is missing if the node is too old to make one.
@@ -166,12 +185,10 @@ fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
     if let Some(preview) = preview {
         complain!("{}", preview.describe(CONFIRMED_CHANGES_MAX));
     }
-    complain!(
-        "this restores every file of every user, and removes all that was added since. Type yes to continue."
+    ensure!(
+        confirm("this restores every file of every user, and removes all that was added since.")?,
+        "nothing was restored"
     );
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    ensure!(answer.trim().eq_ignore_ascii_case("yes"), "nothing was restored");
     Ok(())
 }
 
@@ -184,9 +201,12 @@ pub fn restore(
     json: bool,
 ) -> anyhow::Result<()> {
     let is_absolute = path.starts_with('/');
-    let (path, seen) = without_snapshot(path)
-        .filter(|(_, (_, depth))| at.is_none() && !is_real(node, path, depth + 1))
-        .map_or((path.to_string(), None), |(path, seen)| (path, Some(seen)));
+    let (path, seen) = match without_snapshot(path) {
+        Some((present, (name, depth))) if at.is_none() && !is_real(node, path, depth + 1)? => {
+            (present, Some((name, depth)))
+        }
+        _ => (path.to_string(), None),
+    };
     let (path, (named, depth)) = (path.as_str(), seen.unzip());
     let is_root = to.is_none() && path.split('/').all(|name| matches!(name, "" | "."));
     ensure!(

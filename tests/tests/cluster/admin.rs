@@ -189,3 +189,22 @@ fn get_writes_through_no_link_and_copies_odd_directories_for_any_user() {
     );
     assert_eq!(modes, "555\n555\n");
 }
+
+#[test]
+fn a_path_inside_a_mount_is_not_taken_for_another_file_of_the_cluster() {
+    let sandbox = Sandbox::light("local-paths");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    quorumfs_tests::shell(&cluster.script_in(
+        mount.directory(),
+        r#"top=$PWD; ln -s "$top" ../link; mkdir work; echo root >x; echo work >work/x; test $(quorumfs get ./x) = root; cd work
+        for path in ./x ../work/x "$top/work/x" "${top%/*}/link/work/x"; do
+            for command in rm get ls du verify history restore 'restore /x --to' 'put x' 'quota set' 'token create t --directory'; do
+                fails "probably mean '/work/x'" quorumfs $command "$path"
+            done
+        done
+        echo no | timeout 60 script -qc 'quorumfs rm x' /dev/null | grep -q 'nothing was changed'
+        test $(quorumfs get x) = root; test $(quorumfs get /work/x) = work
+        mkdir -p "$top$top"; echo literal >"$top$top/x"; test $(quorumfs get "$top/x") = literal"#,
+    ));
+}

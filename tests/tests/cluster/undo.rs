@@ -394,3 +394,32 @@ fn a_token_does_not_reach_what_a_directory_contained_before_it_was_moved_in() {
     }
     ask("GET", "/download/public/report/.snapshots/later/text").expect(&[200]);
 }
+
+#[test]
+fn a_dry_run_counts_hard_links_as_the_restore_does() {
+    let sandbox = Sandbox::light("dry-run-links");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run(
+        "mkdir top; cd top; echo stays >a; ln a b; echo goes >c; ln c d; quorumfs snapshot create then; rm b c d",
+    );
+    for flag in ["--dry-run", ""] {
+        let result: Value =
+            serde_json::from_str(&run(&format!("quorumfs --json restore top --at then {flag}")))
+                .expect("JSON");
+        assert!(result["entries"] == 3 && result["bytes"] == 5, "{result}");
+    }
+}
+
+#[test]
+fn a_path_through_a_real_snapshots_directory_never_rolls_back_its_parent() {
+    let sandbox = Sandbox::light("restore-real");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount_with(quorumfs_tests::mount::MountOptions::options("nosnapdir"));
+    shell(&cluster.script_in(
+        mount.directory(),
+        "mkdir top; quorumfs snapshot create then; mkdir -p top/.snapshots/then; touch top/newer
+        fails 'no snapshot has' quorumfs restore top/.snapshots/then; test -e top/newer",
+    ));
+}

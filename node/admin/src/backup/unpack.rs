@@ -26,6 +26,8 @@ use crate::output::complain;
 
 /// Zeros of this length, at a multiple of it, become a hole.
 const BLOCK_BYTES: usize = 64 << 10;
+/// The maximum size of the description of a stream, and of a removed path.
+pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// The name of the entry that is being received, in the staging directory.
 const INCOMING: &str = "incoming";
 /// What a directory permits while it is changed.
@@ -112,9 +114,11 @@ impl Tree {
                 .with_context(|| format!("writing {}", path.display()));
         }
         let (mut list, mut line) = (io::BufReader::new(member), Vec::new());
-        while list.read_until(0, &mut line)? > 0 {
+        while (&mut list).take(TEXT_BYTES_MAX).read_until(0, &mut line)? > 0 {
             // The beginning of a path may be the path of something that stays.
-            let path = line.strip_suffix(&[0]).context("the stream ends too early")?;
+            let path = line
+                .strip_suffix(&[0])
+                .context("the stream ends too early, or has a path of more than 1 MiB")?;
             if !self.is_too_long(path) {
                 self.removed.push(path.to_vec());
             }
@@ -179,6 +183,10 @@ impl Tree {
 
     fn write(&mut self, path: &Path, member: &mut Entry<'_, impl Read>) -> anyhow::Result<()> {
         let (metadata, kind) = (Metadata::of(member)?, member.header().entry_type());
+        ensure!(
+            kind.is_dir() || path != self.folder.join("files"),
+            "the top of a snapshot must be a directory"
+        );
         let found = path.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
         if was_directory {
@@ -276,11 +284,17 @@ impl Tree {
     ) -> anyhow::Result<()> {
         let base = Base::of(member)?;
         let unusable = |base: &Base| Unusable(String::from_utf8_lossy(&base.path).into_owned());
-        let private = || fs::set_permissions(path, Permissions::from_mode(0o600));
         if let Some(base) = base.as_ref().filter(|base| base.kept.is_none()) {
             let linked = self.find(base).and_then(|place| Ok(fs::hard_link(place, path)?));
             linked.with_context(|| unusable(base))?;
-            return Ok(private()?);
+            // The inode is also that of the earlier backup, so it only gains what its owner needs to change extended attributes.
+            if !self.is_root {
+                fs::set_permissions(
+                    path,
+                    Permissions::from_mode(path.metadata()?.permissions().mode() | 0o200),
+                )?;
+            }
+            return Ok(());
         }
         let earlier = base.as_ref().map(|base| {
             let opened = self.find(base).and_then(|place| Ok(open_own(&place)?));
@@ -291,7 +305,7 @@ impl Tree {
             EntryType::GNUSparse => {
                 // Only this way of reading skips the holes.
                 member.unpack(path)?;
-                private()?;
+                fs::set_permissions(path, Permissions::from_mode(0o600))?;
                 File::options().write(true).open(path)?
             }
             _ => write_file(path, member.size(), member)?,

@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 
+use crate::tar_members::TarStream;
+
 const SET_GROUP_ID: u32 = 0o2000;
 const OWNER_ALL: u32 = 0o700;
 
@@ -64,7 +66,7 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
 /// Returns the directories, parents first.
 fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory>> {
     let (folder, mut directories) = (folder.canonicalize()?, Vec::new());
-    for member in tar::Archive::new(stream).entries()? {
+    for member in TarStream::new(stream).members()? {
         let mut member = member?;
         let path = member.path()?.into_owned();
         let place: PathBuf = folder.components().chain(path.components()).collect();
