@@ -64,7 +64,7 @@ install_runner() {
 
 # What only some of the whole clusters need: programs that use a mount, clients, conformance suites.
 install_tools() {
-  install_missing tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
+  install_missing mkfs.ext4:e2fsprogs tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
     /usr/libexec/gvfsd-dav:gvfs-backends \
     chromium:chromium chromedriver:chromium-driver
@@ -115,6 +115,7 @@ lints() {
   fi
   "$python/bin/ruff" check --quiet --no-cache tests/bench/lan.py
   "$python/bin/mypy" --strict --no-error-summary --cache-dir "$python/cache" tests/bench/lan.py
+  step "shellcheck"; install_missing shellcheck:shellcheck; shellcheck scripts/fuzz.sh
   step "cargo deny"
   if cargo deny --version >/dev/null 2>&1; then
     # Advisories are not asked for: they need the network, and a new one says nothing about this change.

@@ -1,0 +1,48 @@
+//! What must hold for any input of the parsers that we wrote.
+//!
+//! Each public module has `check`, which panics if a property is violated, and `seeds`, valid inputs from which mutations start.
+//! `tests/properties.rs` runs them briefly with a fixed seed, and `scripts/fuzz.sh` runs them under libFuzzer.
+//!
+//! Parsers that are private to their crate or program are included as source files, so that they need no public interface for this.
+
+pub mod log_frames;
+pub mod mount_options;
+pub mod paths_and_queries;
+pub mod segment_records;
+pub mod tar_intake;
+pub mod webdav;
+pub mod wire_messages;
+
+#[allow(
+    dead_code,
+    unused_imports,
+    unused_macros,
+    reason = "only the parsers are used"
+)]
+#[path = "../../../node/admin/src"]
+mod admin {
+    pub mod backup;
+    pub mod local_time;
+    pub mod output;
+    pub mod tar_members;
+    pub mod files {
+        pub mod unpack;
+    }
+}
+// The files of the command expect these at the root of their crate.
+use admin::{local_time, output, tar_members};
+const FAILED: u8 = 2;
+
+/// Writes `seeds` to the directory that `QUORUMFS_FUZZ_CORPUS` names, if it is set.
+pub fn write_seeds(seeds: &[Vec<u8>]) {
+    let Ok(corpus) = std::env::var("QUORUMFS_FUZZ_CORPUS") else {
+        return;
+    };
+    for (number, seed) in seeds.iter().enumerate() {
+        std::fs::write(format!("{corpus}/seed-{number}"), seed).expect("write a seed");
+    }
+}
+
+fn texts(seeds: &[&str]) -> Vec<Vec<u8>> {
+    seeds.iter().map(|seed| seed.as_bytes().to_vec()).collect()
+}
