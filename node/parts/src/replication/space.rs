@@ -10,6 +10,8 @@
 //! quorum of copies, which is ENOSPC. This applies only while a quorum answers; too few live voters is not a lack of
 //! space, and calls wait (P6). In the first seconds of a leader, voters without a report count as having space.
 
+mod quorum;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,9 +24,10 @@ use quorumfs_proto::{InodeNumber, Member, NodeId};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
+use self::quorum::{QuorumSpace, quorum_space};
 use super::placement::Placement;
 use super::recovery::Recovery;
-use quorumfs_consensus::{Consensus, VoterSets};
+use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Freeing, MetadataStore};
 use quorumfs_transport::{Peer, Purpose, Transport};
@@ -75,28 +78,6 @@ impl NodeSpace {
     }
 }
 
-/// Whether f + 1 voters have space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum QuorumSpace {
-    /// A quorum has space.
-    Available,
-    /// A quorum answers, and too few of its nodes have space.
-    Full,
-    /// Too few nodes answer.
-    Unknown,
-}
-
-/// Evaluates the recent reports of whether nodes have space: a majority of each active configuration must have space.
-fn quorum_space(voter_sets: &VoterSets, reports: &BTreeMap<NodeId, bool>) -> QuorumSpace {
-    if voter_sets.is_quorum(|voter| reports.get(voter) == Some(&true)) {
-        QuorumSpace::Available
-    } else if voter_sets.is_quorum(|voter| reports.contains_key(voter)) {
-        QuorumSpace::Full
-    } else {
-        QuorumSpace::Unknown
-    }
-}
-
 /// A report of a leader.
 #[derive(Debug)]
 struct LeaderReport {
@@ -123,6 +104,8 @@ pub struct SpaceMonitor {
     leading_since: Mutex<Option<Instant>>,
     /// The last report of a leader, on a follower.
     leader_report: Mutex<Option<LeaderReport>>,
+    /// Ends the idle state of a leader.
+    asked: tokio::sync::Notify,
 }
 
 impl SpaceMonitor {
@@ -153,6 +136,7 @@ impl SpaceMonitor {
             peers: Mutex::new(HashMap::new()),
             leading_since: Mutex::new(None),
             leader_report: Mutex::new(None),
+            asked: tokio::sync::Notify::new(),
         };
         monitor.check_own_disk();
         Arc::new(monitor)
@@ -165,7 +149,8 @@ impl SpaceMonitor {
             self.check_own_disk();
             let now = (self.metadata.position().index, self.own());
             let is_idle = before.replace(now) == Some(now)
-                && self.available_bytes_of_all()[0] >= IDLE_AVAILABLE_BYTES_MIN;
+                && self.available_bytes_of_all()[0]
+                    >= IDLE_AVAILABLE_BYTES_MIN.saturating_add(self.set_aside_bytes());
             let age_max = if is_idle {
                 IDLE_REPORT_AGE_MAX
             } else {
@@ -180,7 +165,18 @@ impl SpaceMonitor {
                 self.ask_leader(age_max).await;
             }
             self.peers.lock().retain(|_, (at, _)| is_fresh(*at));
-            tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
+            tokio::select! {
+                biased;
+                () = self.asked.notified(), if is_idle => before = None,
+                () = tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)) => {}
+            }
+        }
+    }
+
+    /// Notes that a node has asked for the free space. A follower does so when its own has changed, so an idle leader asks back.
+    pub fn note_asked(&self) {
+        if self.consensus.is_leader() {
+            self.asked.notify_one();
         }
     }
 
@@ -490,6 +486,8 @@ impl SpaceMonitor {
         request: wire::NodeStatusRequest,
     ) -> Result<wire::NodeStatusResponse, tonic::Status> {
         let accepted_before = self.accepted_bytes.load(Ordering::Relaxed);
+        // Two polls may overlap, and the answer to the earlier one must not replace the other.
+        let at = Instant::now();
         let status = peer.node_status(request).await?.into_inner();
         if node == self.consensus.id() {
             return Ok(status);
@@ -501,11 +499,16 @@ impl SpaceMonitor {
                 available_bytes: status.available_bytes,
                 has_room: status.has_room,
             };
-            self.peers.lock().insert(node, (Instant::now(), room));
+            let mut peers = self.peers.lock();
+            if peers.get(&node).is_none_or(|(known, _)| *known <= at) {
+                peers.insert(node, (at, room));
+            }
         } else if self.consensus.leader().is_some_and(|leader| leader.id == node) {
-            *self.leader_report.lock() = Some(LeaderReport {
+            let mut report = self.leader_report.lock();
+            report.take_if(|known| known.at <= at);
+            report.get_or_insert(LeaderReport {
                 leader: node,
-                at: Instant::now(),
+                at,
                 is_full: status.cluster_full,
                 available_bytes_of_all: status.available_bytes_of_all.clone(),
             });
@@ -516,70 +519,4 @@ impl SpaceMonitor {
 
 fn is_fresh(at: Instant) -> bool {
     at.elapsed() < Duration::from_millis(ANSWER_AGE_MS_MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::numbered::{node, nodes};
-
-    fn reports(with_room: &[u16], full: &[u16]) -> BTreeMap<NodeId, bool> {
-        let with_room = with_room.iter().map(|slot| (node(*slot), true));
-        with_room
-            .chain(full.iter().map(|slot| (node(*slot), false)))
-            .collect()
-    }
-
-    #[test]
-    fn too_few_nodes_with_space_in_an_answering_quorum_is_full() {
-        let three = VoterSets::from_iter([nodes(&[1, 2, 3])]);
-        assert_eq!(
-            quorum_space(&three, &reports(&[1, 2, 3], &[])),
-            QuorumSpace::Available
-        );
-        assert_eq!(
-            quorum_space(&three, &reports(&[1, 2], &[3])),
-            QuorumSpace::Available
-        );
-        assert_eq!(quorum_space(&three, &reports(&[1], &[2, 3])), QuorumSpace::Full);
-        assert_eq!(
-            quorum_space(&three, &reports(&[1, 3], &[])),
-            QuorumSpace::Available,
-            "one is down"
-        );
-        assert_eq!(
-            quorum_space(&three, &reports(&[1], &[2])),
-            QuorumSpace::Full,
-            "one is down, one full: no other node can take the second copy"
-        );
-        let five = VoterSets::from_iter([nodes(&[1, 2, 3, 4, 5])]);
-        assert_eq!(quorum_space(&five, &reports(&[1, 2], &[3])), QuorumSpace::Full);
-        assert_eq!(
-            quorum_space(&five, &reports(&[1, 2, 3], &[4])),
-            QuorumSpace::Available
-        );
-    }
-
-    #[test]
-    fn without_an_answering_quorum_the_space_is_unknown() {
-        let three = VoterSets::from_iter([nodes(&[1, 2, 3])]);
-        assert_eq!(quorum_space(&three, &reports(&[1], &[])), QuorumSpace::Unknown);
-        assert_eq!(quorum_space(&three, &reports(&[], &[1])), QuorumSpace::Unknown);
-        let five = VoterSets::from_iter([nodes(&[1, 2, 3, 4, 5])]);
-        assert_eq!(quorum_space(&five, &reports(&[1], &[2])), QuorumSpace::Unknown);
-    }
-
-    #[test]
-    fn every_active_configuration_needs_room() {
-        let joint = VoterSets::from_iter([nodes(&[1, 2, 3]), nodes(&[1, 4, 5])]);
-        assert_eq!(
-            quorum_space(&joint, &reports(&[1, 2, 4], &[])),
-            QuorumSpace::Available
-        );
-        assert_eq!(quorum_space(&joint, &reports(&[1, 2], &[4])), QuorumSpace::Full);
-        assert_eq!(
-            quorum_space(&joint, &reports(&[1, 2, 3], &[])),
-            QuorumSpace::Unknown
-        );
-    }
 }

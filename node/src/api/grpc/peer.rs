@@ -516,6 +516,7 @@ impl Peer for PeerService {
             ..wire::NodeStatusResponse::default()
         };
         if request.get_ref().brief {
+            parts.space.note_asked();
             return Ok(Response::new(brief));
         }
         // Before the numbers, so that they are at least as new.
