@@ -33,7 +33,7 @@ use crate::sources::{self, Health};
 /// Longest time without data from a node before the next is asked. With one of three nodes stopped, one read is
 /// delayed by this time.
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
-/// Maximum time for an answer after the node has answered a later request.
+/// Maximum time for an answer while the node keeps answering later requests.
 const ATTEMPT_MS_MAX: u64 = 10_000;
 /// Longest time for a failed node to answer a probe.
 const PROBE_TIMEOUT_MS: u64 = 1_000;
@@ -373,10 +373,18 @@ impl NodeReader {
     /// Returns when the request `number` seems stuck on the node, and not merely queued behind earlier answers on a slow link.
     async fn overtaken(&self, number: u64) {
         let limit = Duration::from_millis(ATTEMPT_MS_MAX);
-        while self.answered.load(Ordering::Relaxed) < number {
-            tokio::time::sleep(limit / 10).await;
-        }
-        tokio::time::sleep(limit).await;
+        let answered_after = async |number| {
+            while self.answered.load(Ordering::Relaxed) <= number {
+                tokio::time::sleep(limit / 10).await;
+            }
+        };
+        answered_after(number).await;
+        // The node reads concurrent requests in any order, and this answer may need longer than the limit on the link. It cannot be
+        // behind the answer to a request that is sent from now on.
+        tokio::join!(
+            tokio::time::sleep(limit),
+            answered_after(self.asked.load(Ordering::Relaxed))
+        );
     }
 
     /// Probes a failed node in the background if a probe is due, so that no read has to try it.
