@@ -35,6 +35,9 @@ pub const NODE_KEY: &str = "quorumfs-node";
 /// two seconds, and a connection that carries those polls should need no pings.
 const PING_INTERVAL: Duration = Duration::from_millis(2_600);
 const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// The same for bulk connections, which are many and mostly idle. A transfer notices a stall by itself, and sooner.
+const BULK_PING_INTERVAL: Duration = Duration::from_millis(4_500);
+const BULK_SILENCE_MAX: Duration = Duration::from_secs(8);
 /// Windows for bulk transfer: with the defaults 1 MiB messages reach half the throughput (measured).
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
@@ -201,9 +204,14 @@ impl Transport {
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
+        let (ping_interval, silence_max) = if purpose == Purpose::Bulk {
+            (BULK_PING_INTERVAL, BULK_SILENCE_MAX)
+        } else {
+            (PING_INTERVAL, SILENCE_MAX)
+        };
         // With `https` tonic would do the handshake itself.
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .http2_keep_alive_interval(PING_INTERVAL)
+            .http2_keep_alive_interval(ping_interval)
             .keep_alive_timeout(Watched::PING_TIMEOUT)
             .keep_alive_while_idle(true);
         if purpose == Purpose::Bulk {
@@ -219,7 +227,7 @@ impl Transport {
             async move {
                 let host = uri.host().unwrap_or_default();
                 let stream = connect(host, uri.port_u16().unwrap_or(80)).await?;
-                let stream = Watched::new(stream, SILENCE_MAX, arrivals);
+                let stream = Watched::new(stream, silence_max, arrivals);
                 std::io::Result::Ok(TokioIo::new(match tls {
                     Some(tls) => Either::Left(tls.connect(host, stream).await?),
                     None => Either::Right(stream),

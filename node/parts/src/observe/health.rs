@@ -208,7 +208,7 @@ impl HealthMonitor {
             .map_err(|error| format!("its address is not valid: {error}"))?;
         let request = wire::ProbeRequest {
             from: Some(self.own.into()),
-            views: self.views_for(Some(member.id)),
+            views: self.views_for(Some(member.id), Message::Probe),
             confirm_leader: leadership == Leadership::Confirm,
         };
         let timeout = Duration::from_millis(PROBE_TIMEOUT_MS);
@@ -241,7 +241,7 @@ impl HealthMonitor {
         wire::ProbeResponse {
             node: Some(self.own.into()),
             wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
-            views: self.views_for(from),
+            views: self.views_for(from, Message::Answer),
             not_leading,
         }
     }
@@ -358,13 +358,16 @@ impl HealthMonitor {
         heard.chain([(self.own, own)]).collect()
     }
 
-    /// Returns the views to send to `receiver`: this node's, and those that the receiver is not known to get from their observers.
-    fn views_for(&self, receiver: Option<NodeId>) -> Vec<wire::HealthView> {
+    /// Returns the views to send to `receiver`: those that it is not known to get by probing their observers. The answer to its
+    /// probe always has the view of this node.
+    fn views_for(&self, receiver: Option<NodeId>, message: Message) -> Vec<wire::HealthView> {
         let mut views = self.views(Instant::now());
         views.retain(|_, aged| aged.age <= self.fresh());
         let of_receiver = receiver.and_then(|receiver| views.remove(&receiver));
         for belief in of_receiver.iter().flat_map(|aged| &aged.view.beliefs) {
-            if belief.state == HealthState::Healthy && belief.subject != self.own {
+            if belief.state == HealthState::Healthy
+                && (belief.subject != self.own || message == Message::Probe)
+            {
                 views.remove(&belief.subject);
             }
         }
@@ -425,6 +428,13 @@ impl HealthMonitor {
         }
         self.stamps.is_compared()
     }
+}
+
+/// A message that carries views.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Message {
+    Probe,
+    Answer,
 }
 
 /// Whether the probed node must confirm that it leads.
