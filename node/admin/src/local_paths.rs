@@ -4,12 +4,13 @@
 //! and its directory may have been renamed.
 //!
 //! Invariants: a plain relative path always begins at the root, as scripts expect. An absolute one does so if the cluster has a directory
-//! at the path of the mount point. No mount is accessed, so a mount that hangs does not stop the command.
+//! at the path of the mount point. Only a mount with the option `fsname` is ever accessed, so other mounts that hang stop no command.
 
 use std::io::{self, IsTerminal as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 
 use crate::arguments::{Command, QuotaAction, TokenAction};
 use crate::node::Node;
@@ -23,64 +24,77 @@ const LINKS_MAX: usize = 40;
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     point: PathBuf,
-    /// The directory of the cluster that it shows. With the option `fsname`, a subdirectory is taken for the root.
-    directory: PathBuf,
+    /// The directory of the cluster that it shows; `None` if the option `fsname` hides that.
+    directory: Option<PathBuf>,
 }
 
 /// A local path that leads into a mount.
-struct Inside {
+struct Inside<'a> {
+    mount: &'a Mount,
     /// The beginning of the path that reaches the mount.
     entrance: PathBuf,
-    /// Its path from the root of the filesystem.
-    meant: PathBuf,
+    /// Its path from the mount point.
+    below: PathBuf,
 }
 
 /// Checks all paths of the cluster in `command`.
 pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyhow::Result<()> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mounts = Vec::from_iter(String::from_utf8_lossy(&table).lines().filter_map(Mount::parse));
-    let current = std::env::current_dir().unwrap_or_default();
-    for path in paths_of(command)
-        .into_iter()
-        .filter(|path| !path.is_empty() && !mounts.is_empty())
-    {
-        let from_root = normalized(Path::new(path));
-        let Some(Inside { entrance, meant }) =
-            locate(&mounts, &current.join(path), LINKS_MAX).filter(|inside| inside.meant != from_root)
+    let (current, is_watched) = (
+        std::env::current_dir().unwrap_or_default(),
+        io::stderr().is_terminal(),
+    );
+    for path in paths_of(command) {
+        let is_plain = matches!(Path::new(path).components().next(), Some(Component::Normal(_)));
+        if path.is_empty() || mounts.is_empty() || (is_plain && !is_watched) {
+            continue;
+        }
+        let Some(Inside {
+            mount,
+            entrance,
+            below,
+        }) = locate(&mounts, &current.join(path), LINKS_MAX)
         else {
             continue;
         };
-        let (meant, from_root) = (meant.display(), from_root.display());
-        let is_local = match Path::new(path).components().next() {
-            Some(Component::Normal(_)) => false,
-            Some(Component::RootDir) => {
-                !is_or_was_there(&node()?, entrance.to_string_lossy().trim_start_matches('/'))?
-            }
-            _ => true,
+        let directory = match &mount.directory {
+            None if mount.shows_root(&node()?) => Some(Path::new("/")),
+            known => known.as_deref(),
         };
-        if is_local {
-            bail!(
-                "'{path}' is in a mount, but paths begin at the root of the filesystem, not at the current directory or the root \
-                 of this machine; you probably mean '{meant}'"
-            );
+        let from_root = normalized(Path::new(path));
+        let advice = match directory.map(|directory| normalized(&directory.join(below))) {
+            Some(meant) if meant == from_root => continue,
+            Some(meant) => format!("you probably mean '{}'", meant.display()),
+            None => format!("{} shows another directory", mount.point.display()),
+        };
+        let literal = from_root.strip_prefix("/")?.display();
+        let warning = format!("'{path}' means '/{literal}' of the filesystem; {advice}.");
+        // A token may be for a directory that does not exist yet, and changes no file.
+        if path.starts_with('/') && matches!(command, Command::Token { .. }) {
+            complain!("{warning}");
+            continue;
         }
-        if io::stdin().is_terminal() && io::stderr().is_terminal() {
-            let warning = format!(
-                "'{path}' means '{from_root}' of the filesystem, not '{meant}', which the mount shows there."
-            );
-            if matches!(
-                command,
-                Command::Rm { .. }
-                    | Command::Restore {
-                        dry_run: false,
-                        to: None,
-                        ..
-                    }
-            ) {
-                ensure!(confirm(&warning)?, "nothing was changed");
-            } else {
-                complain!("{warning}");
-            }
+        ensure!(
+            is_plain
+                || (path.starts_with('/')
+                    && is_or_was_there(&node()?, entrance.to_string_lossy().trim_start_matches('/'))?),
+            "'{path}' is in a mount, but paths begin at the root of the filesystem, not at the current directory or the root of this \
+             machine; {advice} (for '/{literal}' of the filesystem, write '{literal}')"
+        );
+        let destroys = matches!(
+            command,
+            Command::Rm { .. }
+                | Command::Restore {
+                    dry_run: false,
+                    to: None,
+                    ..
+                }
+        );
+        if is_watched && destroys && io::stdin().is_terminal() {
+            ensure!(confirm(&warning)?, "nothing was changed");
+        } else if is_watched {
+            complain!("{warning}");
         }
     }
     Ok(())
@@ -108,6 +122,19 @@ fn paths_of(command: &Command) -> Vec<&String> {
 }
 
 impl Mount {
+    /// Whether the mount point contains the first entry of the cluster's root, judged by its inode number.
+    fn shows_root(&self, node: &Node) -> bool {
+        let is_here = |entry: &serde_json::Value| {
+            let found = self
+                .point
+                .join(entry["path"].as_str().unwrap_or_default())
+                .symlink_metadata();
+            found.is_ok_and(|found| entry["inode"] == found.ino())
+        };
+        node.get::<Vec<_>>("/files?dir=&limit=1")
+            .is_ok_and(|first| first.iter().all(is_here))
+    }
+
     /// Parses a line of proc_pid_mountinfo(5); `None` for other filesystems.
     fn parse(line: &str) -> Option<Mount> {
         let unescaped = |field: &str| {
@@ -118,34 +145,44 @@ impl Mount {
         };
         let (place, filesystem) = line.split_once(" - fuse.quorumfs ")?;
         let source = filesystem.split(' ').next()?.trim_start_matches("quorumfs://");
-        let subdirectory = source.split_once('/').map_or("", |(_, path)| path);
+        let (members, subdirectory) = source.split_once('/').unwrap_or((source, ""));
+        let has_port = members
+            .trim_end_matches([':', ','])
+            .rsplit_once(':')
+            .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         let mut fields = place.split(' ').skip(3);
         // A bind mount shows only a part of its source.
         let directory = unescaped(&format!("{subdirectory}{}", fields.next()?));
         Some(Mount {
-            directory: normalized(Path::new(&directory)),
+            directory: has_port.then(|| normalized(Path::new(&directory))),
             point: unescaped(fields.next()?).into(),
         })
     }
 }
 
 /// Follows the absolute `path` until it enters a mount.
-fn locate(mounts: &[Mount], path: &Path, links_left: usize) -> Option<Inside> {
+fn locate<'a>(mounts: &'a [Mount], path: &Path, links_left: usize) -> Option<Inside<'a>> {
     let path = normalized(path);
     // Of several mounts at one point, the last one is visible.
     let around = mounts.iter().filter(|mount| path.starts_with(&mount.point));
     if let Some(mount) = around.max_by_key(|mount| mount.point.as_os_str().len()) {
         return Some(Inside {
             entrance: mount.point.clone(),
-            meant: normalized(&mount.directory.join(path.strip_prefix(&mount.point).ok()?)),
+            mount,
+            below: path.strip_prefix(&mount.point).ok()?.into(),
         });
     }
     let mut beginnings = Vec::from_iter(path.ancestors()).into_iter().rev();
     let (link, target) = beginnings.find_map(|link| Some((link, link.read_link().ok()?)))?;
     let followed = link.parent()?.join(target).join(path.strip_prefix(link).ok()?);
     let inside = locate(mounts, &followed, links_left.checked_sub(1)?)?;
+    // The link leads either to a directory above the mount point, or into the mount.
+    let point = path.ancestors().nth(inside.below.iter().count());
     Some(Inside {
-        entrance: link.to_path_buf(),
+        entrance: point
+            .filter(|point| point.starts_with(link))
+            .unwrap_or(link)
+            .into(),
         ..inside
     })
 }
@@ -172,9 +209,10 @@ mod tests {
         for source in ["a:1,[::1]:2:/my\\040work", "quorumfs://a:1/my\\040work/"] {
             let line = format!("40 22 0:57 /bound /mnt/a\\040b rw shared:5 - fuse.quorumfs {source} rw");
             let mounts = [Mount::parse(&line).unwrap()];
-            let meant = |path| locate(&mounts, Path::new(path), 0).map(|inside| inside.meant);
-            assert_eq!(meant("/mnt/a b/x/../y"), Some("/my work/bound/y".into()));
-            assert_eq!(meant("/mnt/a bc"), None);
+            assert_eq!(mounts[0].directory, Some("/my work/bound".into()));
+            let below = |path| locate(&mounts, Path::new(path), 0).map(|inside| inside.below);
+            assert_eq!(below("/mnt/a b/x/../y"), Some("y".into()));
+            assert_eq!(below("/mnt/a bc"), None);
         }
         assert_eq!(Mount::parse("22 1 8:1 / / rw - ext4 /dev/root rw"), None);
     }

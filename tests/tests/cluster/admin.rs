@@ -199,7 +199,7 @@ fn a_path_inside_a_mount_is_not_taken_for_another_file_of_the_cluster() {
         mount.directory(),
         r#"top=$PWD; ln -s "$top" ../link; mkdir work; echo root >x; echo work >work/x; test $(quorumfs get ./x) = root; cd work
         for path in ./x ../work/x "$top/work/x" "${top%/*}/link/work/x"; do
-            for command in rm get ls du verify history restore 'restore /x --to' 'put x' 'quota set' 'token create t --directory'; do
+            for command in rm get ls du verify history restore 'restore /x --to' 'put x' 'quota set'; do
                 fails "probably mean '/work/x'" quorumfs $command "$path"
             done
         done
@@ -207,4 +207,17 @@ fn a_path_inside_a_mount_is_not_taken_for_another_file_of_the_cluster() {
         test $(quorumfs get x) = root; test $(quorumfs get /work/x) = work
         mkdir -p "$top$top"; echo literal >"$top$top/x"; test $(quorumfs get "$top/x") = literal"#,
     ));
+    // The name of such a mount does not say which directory it shows.
+    for (directory, script) in [
+        ("/", "test $(quorumfs get ./x) = root"),
+        ("/work", "fails 'another directory' quorumfs rm ./x"),
+    ] {
+        let options = quorumfs_tests::mount::MountOptions::options("fsname=store/shared");
+        let named = quorumfs_tests::mount::Mount::start(
+            &sandbox,
+            &format!("{}:{directory}", cluster.members()),
+            options,
+        );
+        quorumfs_tests::shell(&cluster.script_in(named.directory(), script));
+    }
 }
