@@ -4,6 +4,7 @@
 //! is interrupted, `files` is a mixture, and only the same changes, with whole files, make it whole.
 
 mod base;
+mod metadata;
 mod unpack;
 
 use std::fs::{self, File};

@@ -102,3 +102,21 @@ pub(super) fn copy_ranges(mut from: &File, mut to: &File, ranges: &[Range<u64>])
     }
     Ok(())
 }
+
+/// Copies a whole file to an empty one, and keeps its holes.
+pub(super) fn copy_sparse(from: &File, to: &File) -> io::Result<()> {
+    use rustix::fs::{
+        SeekFrom::{Data, Hole},
+        seek,
+    };
+
+    let mut end = 0;
+    loop {
+        let start = match seek(from, Data(end)) {
+            Err(rustix::io::Errno::NXIO) => return to.set_len(from.metadata()?.len()),
+            start => start?,
+        };
+        end = seek(from, Hole(start))?;
+        copy_ranges(from, to, std::slice::from_ref(&(start..end)))?;
+    }
+}

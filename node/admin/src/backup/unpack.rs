@@ -11,17 +11,18 @@ use std::fs::{self, File, Permissions};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead as _, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, bail, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorumfs_proto::limits::XATTR_LIST_BYTES_MAX;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use tar::{Entry, EntryType};
 
-use super::base::{Base, Unusable, copy_ranges};
+use super::base::{Base, Unusable, copy_ranges, copy_sparse};
+use super::metadata::{Metadata, replaceable_xattrs};
 use crate::output::complain;
 
 /// Zeros of this length, at a multiple of it, become a hole.
@@ -40,15 +41,6 @@ pub enum Removal {
     Last,
     /// As early as possible, for a disk that cannot hold both versions.
     First,
-}
-
-/// What an entry has besides its content.
-struct Metadata {
-    /// `None` for a symbolic link.
-    mode: Option<u32>,
-    owner: (u32, u32),
-    mtime: Timespec,
-    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// The folder of a backup while it is changed.
@@ -275,26 +267,36 @@ impl Tree {
         Ok(place)
     }
 
+    /// Creates a file at `path` with the content of `base`, to which `metadata` will be given.
+    fn reuse(&self, base: &Base, path: &Path, metadata: &Metadata) -> anyhow::Result<()> {
+        let place = self.find(base)?;
+        let found = place.metadata()?;
+        // Its other names may be in older generations of the backup, made by `cp -al`, which must not change.
+        if found.nlink() > 1 && !metadata.is_at(&place, self.is_root)? {
+            let copy = write_file(path, 0, &mut io::empty())?;
+            copy_sparse(&open_own(&place)?, &copy)?;
+            return Ok(copy.sync_data()?);
+        }
+        fs::hard_link(place, path)?;
+        // An ordinary user can change extended attributes only with write permission.
+        if !self.is_root {
+            fs::set_permissions(path, Permissions::from_mode(found.mode() | 0o200))?;
+        }
+        Ok(())
+    }
+
     /// Creates the regular file `member` at `path`.
     fn create_file(
         &self,
         path: &Path,
         member: &mut Entry<'_, impl Read>,
+        metadata: &Metadata,
         replaces: bool,
     ) -> anyhow::Result<()> {
         let base = Base::of(member)?;
         let unusable = |base: &Base| Unusable(String::from_utf8_lossy(&base.path).into_owned());
         if let Some(base) = base.as_ref().filter(|base| base.kept.is_none()) {
-            let linked = self.find(base).and_then(|place| Ok(fs::hard_link(place, path)?));
-            linked.with_context(|| unusable(base))?;
-            // The inode is also that of the earlier backup, so it only gains what its owner needs to change extended attributes.
-            if !self.is_root {
-                fs::set_permissions(
-                    path,
-                    Permissions::from_mode(path.metadata()?.permissions().mode() | 0o200),
-                )?;
-            }
-            return Ok(());
+            return self.reuse(base, path, metadata).with_context(|| unusable(base));
         }
         let earlier = base.as_ref().map(|base| {
             let opened = self.find(base).and_then(|place| Ok(open_own(&place)?));
@@ -341,7 +343,9 @@ impl Tree {
                 return Ok(true);
             }
             EntryType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&target), path)?,
-            EntryType::Regular | EntryType::GNUSparse => self.create_file(path, member, replaces)?,
+            EntryType::Regular | EntryType::GNUSparse => {
+                self.create_file(path, member, metadata, replaces)?
+            }
             EntryType::Char | EntryType::Block if !self.is_root => return Ok(false),
             EntryType::Fifo => rustix::fs::mknodat(CWD, path, FileType::Fifo, Mode::empty(), 0)?,
             EntryType::Char | EntryType::Block => {
@@ -364,28 +368,16 @@ impl Tree {
         if self.is_root {
             std::os::unix::fs::lchown(path, Some(metadata.owner.0), Some(metadata.owner.1))?;
         }
-        // Those of an earlier snapshot, and lists that the directory has handed down. Labels of this machine stay.
-        let mut names = [0; XATTR_LIST_BYTES_MAX];
-        let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
-        for name in names[..length].split(|byte| *byte == 0) {
-            if [&b"user."[..], b"trusted.", b"system.posix_acl_"]
-                .iter()
-                .any(|own| name.starts_with(own))
-            {
-                rustix::fs::lremovexattr(path, name)?;
-            }
+        for name in replaceable_xattrs(path) {
+            rustix::fs::lremovexattr(path, name)?;
         }
         // From the last name on: an access control list may forbid the owner to set `user.` attributes.
         for (name, value) in metadata.xattrs.iter().rev() {
             self.left_out +=
                 u64::from(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()).is_err());
         }
-        if let Some(mode) = metadata.mode {
-            // Without its owner a set-id program would run as whoever makes the backup.
-            fs::set_permissions(
-                path,
-                Permissions::from_mode(if self.is_root { mode } else { mode & 0o1777 }),
-            )?;
+        if let Some(mode) = metadata.mode_for(self.is_root) {
+            fs::set_permissions(path, Permissions::from_mode(mode))?;
         }
         let times = Timestamps {
             last_access: Timespec {
@@ -400,38 +392,6 @@ impl Tree {
             &times,
             AtFlags::SYMLINK_NOFOLLOW,
         )?)
-    }
-}
-
-impl Metadata {
-    fn of(member: &mut Entry<'_, impl Read>) -> anyhow::Result<Metadata> {
-        const NS_PER_S: i128 = 1_000_000_000;
-        let header = member.header();
-        let mut metadata = Metadata {
-            mode: Some(header.mode()?).filter(|_| !header.entry_type().is_symlink()),
-            owner: (header.uid()?.try_into()?, header.gid()?.try_into()?),
-            mtime: Timespec {
-                tv_sec: header.mtime()?.try_into()?,
-                tv_nsec: 0,
-            },
-            xattrs: Vec::new(),
-        };
-        for record in member.pax_extensions()?.into_iter().flatten() {
-            let record = record?;
-            if let Some(name) = record.key_bytes().strip_prefix(b"LIBARCHIVE.xattr.") {
-                let name = percent_encoding::percent_decode(name).collect();
-                metadata
-                    .xattrs
-                    .push((name, BASE64_STANDARD.decode(record.value_bytes())?));
-            } else if let (b"mtime", Some((seconds, part))) =
-                (record.key_bytes(), record.value()?.split_once('.'))
-            {
-                let all_ns: i128 = format!("{seconds}{part:0<9.9}").parse()?;
-                metadata.mtime.tv_sec = all_ns.div_euclid(NS_PER_S).try_into()?;
-                metadata.mtime.tv_nsec = all_ns.rem_euclid(NS_PER_S).try_into()?;
-            }
-        }
-        Ok(metadata)
     }
 }
 
