@@ -4,7 +4,8 @@
 //! disk. On a frozen one those threads stop, and a supervisor that probes the node would kill it for no gain.
 //!
 //! Invariant: only the handler of the probe runs on these threads. Every other handler may wait for a lock that a stopped thread holds,
-//! so it runs on the node's runtime.
+//! so it runs on the node's runtime. The bodies of responses are produced here; they get their data through the node's client, which
+//! does not write to the disk.
 
 use std::io;
 use std::time::Duration;

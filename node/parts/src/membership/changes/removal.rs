@@ -296,10 +296,13 @@ impl MembershipChanges {
         }
         if let Some(slot) = may_return
             && self.lacking(members, voters).await.values().any(Result::is_ok)
+            && let Err(error) = self.must_be_whole(members, voters).await
         {
-            return self.must_be_whole(members, voters).await.map_err(|error| ChangeError::Unavailable(format!(
-     "node {slot} does not respond and may have the only replica of some data; start it, or wait until it has been silent \
-                     for {} minutes ({error})", SLOT_KEPT.as_secs() / 60)));
+            return Err(ChangeError::Unavailable(format!(
+                "node {slot} does not respond and may have the only replica of some data; start it, or wait until it has been \
+                 silent for {} minutes ({error})",
+                SLOT_KEPT.as_secs() / 60
+            )));
         }
         Ok(())
     }
