@@ -108,6 +108,7 @@ fn overwrite(field: &mut [u8], bytes: &[u8]) {
 /// Returns valid inputs.
 pub fn seeds() -> Vec<Vec<u8>> {
     crate::texts(&[
+        "5|files\n2|files/l|../../out\n5|other\n5|other/l",
         "6|files\n0|end",
         "5|files\n5|files/d|||20000000\n0|files/d/x||text\n2|files/l|../../out\n1|files/h|files/d/x\n2|files/m|../../out/x\n6|files/p\n0|end",
         "5|files\n2|files/l|../../out\n5|files/d\n5|files/d/x\n2|files/e|../../out\n0|removed/1||files/d/x\0files/l\0\n0|end",

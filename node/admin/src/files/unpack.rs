@@ -65,15 +65,20 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
 
 /// Returns the directories, parents first.
 fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory>> {
-    let (folder, mut directories) = (folder.canonicalize()?, Vec::new());
+    let (folder, mut directories) = (folder.canonicalize()?, Vec::<Directory>::new());
     for member in TarStream::new(stream).members()? {
         let mut member = member?;
         let path = member.path()?.into_owned();
         let place: PathBuf = folder.components().chain(path.components()).collect();
         let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
+        // The directories get their attributes by their paths below the first one, so no other top may follow.
+        let is_in_top = match directories.first() {
+            Some(top) => path.starts_with(&top.path),
+            None => member.header().entry_type().is_dir() && path.components().count() == 1,
+        };
         let parent = place
             .parent()
-            .filter(|parent| is_plain && parent.starts_with(&folder));
+            .filter(|parent| is_plain && is_in_top && parent.starts_with(&folder));
         let parent = parent.with_context(|| format!("{} is not in the copy", path.display()))?;
         ensure!(
             parent.canonicalize()? == parent,
