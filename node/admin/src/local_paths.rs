@@ -64,7 +64,7 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
         };
         let from_root = normalized(Path::new(path));
         let advice = match directory.map(|directory| normalized(&directory.join(below))) {
-            Some(meant) if meant == from_root => continue,
+            Some(meant) if meant == from_root && !path.starts_with("../") => continue,
             Some(meant) => format!("you probably mean '{}'", meant.display()),
             None => format!("{} shows another directory", mount.point.display()),
         };
