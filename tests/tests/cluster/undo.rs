@@ -430,7 +430,7 @@ fn a_backup_does_not_change_generations_that_share_its_files_by_hard_links() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
-    run("truncate -s 5M mode; echo text | tee -a mode time label moved; truncate -s 9M mode; ln mode twin; cp -a . ../original
+    run("truncate -s 5M mode; seq 2000 | tee -a mode time label moved; truncate -s 9M mode; ln mode twin; cp -a . ../original
         quorumfs snapshot send $(quorumfs snapshot create one) --to ../backup; cp -al ../backup/files ../older
         chmod 600 mode; touch -d 2001-01-01 time; setfattr -n user.a -v b label; mv moved there
         quorumfs snapshot send $(quorumfs snapshot create two) --to ../backup
