@@ -435,6 +435,8 @@ fn a_backup_does_not_change_generations_that_share_its_files_by_hard_links() {
         chmod 600 mode; touch -d 2001-01-01 time; setfattr -n user.a -v b label; mv moved there
         quorumfs snapshot send $(quorumfs snapshot create two) --to ../backup
         test ../older/moved -ef ../backup/files/there; test ! ../older/label -ef ../backup/files/label");
-    tree::assert_equal(&sandbox.path("original"), &sandbox.path("older"));
+    // The renamed file is still shared, which its link count would show.
+    run("cp -a ../older ../unshared; rm -r ../older");
+    tree::assert_equal(&sandbox.path("original"), &sandbox.path("unshared"));
     tree::assert_equal(mount.directory(), &sandbox.path("backup/files"));
 }
