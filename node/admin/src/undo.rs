@@ -155,7 +155,9 @@ fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
 
 /// Whether the first `count` names of `path`, of which the last is `.snapshots`, lead to a real directory.
 fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
-    let names = Vec::from_iter(path.split('/').filter(|name| !name.is_empty()).take(count));
+    let names = path.split('/').filter(|name| !name.is_empty()).take(count);
+    // The HTTP library drops `.` from the path of a URL, but not from its query.
+    let names = Vec::from_iter(names.filter(|name| *name != "."));
     // Neither a listing nor a snapshot contains the virtual directory.
     is_or_was_there(node, &names.join("/"))
 }

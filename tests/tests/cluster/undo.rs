@@ -75,6 +75,7 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
     run(
         "mkdir now next; echo old >now/x; echo new >next/x; mkdir .snapshots/both; rm -r now next/x; mv next now",
     );
+    run("quorumfs restore ./.snapshots/both/now --dry-run");
     run("quorumfs restore now/.snapshots/both/x");
     assert_eq!(
         run("cat now/x; quorumfs restore now/x --at both >/dev/null; cat now/x"),
