@@ -25,6 +25,23 @@ impl Sha256 {
         }
     }
 
+    /// Returns the digest of each of `payloads`. A CPU without instructions for SHA-256 hashes up to 16 of them in the lanes of its
+    /// vector registers, in the time that it would need for two or three. They should therefore have similar lengths.
+    pub fn of_each(payloads: &[&[u8]]) -> Vec<Sha256> {
+        const LANES_USED_MIN: usize = 3;
+        if has_sha_instructions() || payloads.len() < LANES_USED_MIN || !has_wide_vectors() {
+            payloads.iter().map(|payload| Sha256::of(payload)).collect()
+        } else {
+            Sha256::of_each_in_lanes(payloads)
+        }
+    }
+
+    fn of_each_in_lanes(payloads: &[&[u8]]) -> Vec<Sha256> {
+        let mut digests = vec![[0; 32]; payloads.len()];
+        tape_sha256::hash_many(payloads, &mut digests);
+        digests.into_iter().map(Sha256).collect()
+    }
+
     /// Like [`Sha256::of`], for processors without instructions for SHA-256, where it takes two thirds of the time.
     fn of_by_vectors(payload: &[u8]) -> Sha256 {
         let mut digest = [0; 32];
@@ -44,6 +61,14 @@ fn has_sha_instructions() -> bool {
     return std::is_x86_feature_detected!("sha");
     #[cfg(not(target_arch = "x86_64"))]
     true
+}
+
+/// Whether the CPU has vector registers of at least eight 32-bit lanes.
+fn has_wide_vectors() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return std::is_x86_feature_detected!("avx2");
+    #[cfg(not(target_arch = "x86_64"))]
+    false
 }
 
 /// 64 hexadecimal digits, in small letters.
@@ -346,6 +371,21 @@ impl Extent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn payloads_that_are_hashed_together_get_the_digests_that_they_have_alone() {
+        let bytes = Vec::from_iter((0..CHUNK_BYTES_MAX + 40).map(|at| (at % 251) as u8));
+        let lengths = [CHUNK_BYTES_MAX as usize, 1, 55, 56, 63, 64, 65, 119, 120, 300_001];
+        for count in [0, 1, 3, 8, 9, 16, 17] {
+            let payloads = Vec::from_iter((0..count).map(|at| &bytes[at..at + lengths[at % lengths.len()]]));
+            let alone = payloads
+                .iter()
+                .map(|payload| Sha256(sha2::Sha256::digest(payload).into()));
+            let alone = Vec::from_iter(alone);
+            assert_eq!(Sha256::of_each(&payloads), alone);
+            assert_eq!(Sha256::of_each_in_lanes(&payloads), alone);
+        }
+    }
 
     #[test]
     fn digests_do_not_depend_on_the_processor() {

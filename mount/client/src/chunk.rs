@@ -6,12 +6,13 @@
 //! Does not know connections.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::layout::Layout;
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Chunk, ChunkBody, ChunkId, NewChunk, SessionId, Sha256};
 use quorumfs_wire as wire;
 
@@ -111,31 +112,44 @@ pub struct FreshChunk {
 
 #[derive(Debug)]
 struct Fresh {
-    chunk: Chunk,
+    id: ChunkId,
+    payload: Bytes,
+    /// The payload with its checksums, which are computed when they are first needed.
+    checked: OnceLock<Chunk>,
     /// Where the content will be, if that is known.
     place: Option<FilePlace>,
     /// Keeps the low-water mark at or below the chunk.
     _claim: Claim,
 }
 
+/// A reference to a [`FreshChunk`] that keeps neither its payload nor its claim.
+pub(crate) struct WeakChunk(Weak<Fresh>);
+
+impl WeakChunk {
+    pub(crate) fn upgrade(&self) -> Option<FreshChunk> {
+        self.0.upgrade().map(|fresh| FreshChunk { fresh })
+    }
+}
+
 impl FreshChunk {
-    /// Assigns a chunk id to `payload`, which will be at `place`, and computes its checksums. With a `layout`, the id is chosen to
-    /// balance the load of its nodes.
+    /// Assigns a chunk id to `payload`, which will be at `place`. With a `layout`, the id is chosen to balance the load of its nodes.
     pub(crate) fn new(
         chunks: &Arc<SessionChunks>,
         payload: Bytes,
         place: Option<FilePlace>,
         layout: Option<&Layout>,
     ) -> FreshChunk {
+        assert!((1..=CHUNK_BYTES_MAX as usize).contains(&payload.len()));
         let claim = chunks.claim_new(payload.len() as u64, layout);
         let id = ChunkId {
             session: chunks.session,
             counter: claim.counter,
         };
-        let chunk = Chunk::new(id, payload).unwrap_or_else(|bad| panic!("{bad}"));
         FreshChunk {
             fresh: Arc::new(Fresh {
-                chunk,
+                id,
+                payload,
+                checked: OnceLock::new(),
                 place,
                 _claim: claim,
             }),
@@ -144,17 +158,44 @@ impl FreshChunk {
 
     /// Returns the id of the chunk.
     pub fn id(&self) -> ChunkId {
-        self.fresh.chunk.id()
+        self.fresh.id
     }
 
     /// Returns the content.
     pub fn payload(&self) -> &Bytes {
-        self.fresh.chunk.payload()
+        &self.fresh.payload
     }
 
     /// Returns the SHA-256 of the content.
     pub fn sha256(&self) -> Sha256 {
-        self.fresh.chunk.sha256()
+        self.checked().sha256()
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakChunk {
+        WeakChunk(Arc::downgrade(&self.fresh))
+    }
+
+    pub(crate) fn has_checksums(&self) -> bool {
+        self.fresh.checked.get().is_some()
+    }
+
+    /// Computes the checksums of `chunks`, which is faster for several at once.
+    pub(crate) fn compute_checksums(chunks: &[FreshChunk]) {
+        let payloads = Vec::from_iter(chunks.iter().map(|chunk| &chunk.payload()[..]));
+        for (chunk, sha256) in chunks.iter().zip(Sha256::of_each(&payloads)) {
+            chunk.checked_with(|| sha256);
+        }
+    }
+
+    fn checked(&self) -> &Chunk {
+        self.checked_with(|| Sha256::of(self.payload()))
+    }
+
+    fn checked_with(&self, sha256: impl FnOnce() -> Sha256) -> &Chunk {
+        self.fresh.checked.get_or_init(|| {
+            Chunk::with_sha256(self.id(), sha256(), self.payload().clone())
+                .expect("`new` has checked the length")
+        })
     }
 
     /// Returns how a command names the chunk after [`crate::Client::put_chunk`] has returned.
@@ -171,7 +212,7 @@ impl FreshChunk {
     fn named(&self, body: ChunkBody) -> NewChunk {
         NewChunk {
             id: self.id(),
-            length: self.fresh.chunk.length(),
+            length: self.checked().length(),
             sha256: self.sha256(),
             body,
         }
@@ -182,13 +223,13 @@ impl FreshChunk {
         wire::PutChunkRequest {
             inode: place.map_or(0, |place| place.inode.0),
             file_offset: place.map_or(0, |place| place.offset),
-            ..(&self.fresh.chunk).into()
+            ..self.checked().into()
         }
     }
 
     /// Returns the message that tells the leader which nodes a stand-in has stored the chunk on.
     pub(crate) fn report(&self, holders: Vec<wire::NodeRef>) -> wire::PutChunkRequest {
-        let length = self.fresh.chunk.length();
+        let length = self.checked().length();
         wire::PutChunkRequest {
             payload: Bytes::new(),
             block_crcs: Vec::new(),

@@ -14,6 +14,7 @@ use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
+use crate::checksums::Checksums;
 use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
 use crate::connector::Purpose;
@@ -68,6 +69,7 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
 pub(crate) struct ChunkWriter {
     pub(crate) bulk: LeaderLink<Puts<true>>,
     pub(crate) small: LeaderLink<Puts<false>>,
+    pub(crate) checksums: Checksums,
     stand_ins: StandIns,
     window: Window,
 }
@@ -77,6 +79,7 @@ impl ChunkWriter {
         ChunkWriter {
             bulk: LeaderLink::new(cluster.clone()),
             small: LeaderLink::new(cluster.clone()),
+            checksums: Checksums::default(),
             stand_ins: StandIns::new(cluster),
             window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
         }
@@ -94,6 +97,7 @@ impl ChunkWriter {
     /// client is being closed or the chunk is damaged.
     pub(crate) async fn put(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let room = self.window.admit(chunk.payload().len()).await;
+        self.checksums.compute(chunk).await;
         let transfer = self.bulk.cluster().uploads.begin(chunk.payload().len());
         if !Box::pin(self.put_through_stand_in(chunk)).await {
             self.put_through_leader(chunk).await?;

@@ -390,8 +390,8 @@ impl Client {
         covered(answered.await)
     }
 
-    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes, and computes its
-    /// checksums. Takes about a millisecond for 1 MiB. `place`: where the content will be, if that is known; a full disk
+    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its checksums are
+    /// computed when it is put or named. `place`: where the content will be, if that is known; a full disk
     /// accepts what goes where space was set aside.
     ///
     /// # Panics
@@ -399,12 +399,14 @@ impl Client {
     pub fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
         let layout = (payload.len() >= quorumfs_flow::BULK_BYTES_MIN)
             .then(|| self.inner.cluster.nodes(|nodes| nodes.spread_layout().cloned()));
-        FreshChunk::new(
+        let chunk = FreshChunk::new(
             &self.inner.mutator.sessions.current().chunks,
             payload,
             place,
             layout.flatten().as_ref(),
-        )
+        );
+        self.inner.mutator.chunk_writer.checksums.expect(&chunk);
+        chunk
     }
 
     /// Stores `chunk` in the cluster; returns when f + 1 voters have it on disk.

@@ -135,7 +135,7 @@ pub trait Cluster: Send + Sync + 'static {
         async move { take_answer(take, answer.await?) }
     }
 
-    /// Assigns a chunk id to `payload` and computes its checksums.
+    /// Assigns a chunk id to `payload`. Chunks that exist before an earlier one is put may be hashed together with it, which is faster.
     fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> Self::Chunk;
 
     /// Stores the content; returns when it is durable on f + 1 voters.

@@ -36,6 +36,7 @@
 
 mod balance;
 mod calls;
+mod checksums;
 mod chunk;
 mod chunk_file;
 mod chunk_reader;

@@ -255,9 +255,11 @@ impl<C: Cluster> Filesystem<C> {
             let earlier = state.puts.values().nth_back(FILE_PUTS_MAX - 1).cloned();
             let limit = self.options.call_timeout.filter(|_| earlier.is_some());
             let in_turn = async move {
-                OptionFuture::from(earlier).await;
-                let (began, bytes) = (Instant::now(), payload.len() as u64);
+                let bytes = payload.len() as u64;
+                // Before the wait, so that it can be hashed together with earlier chunks.
                 let chunk = cluster.new_chunk(payload, place);
+                OptionFuture::from(earlier).await;
+                let began = Instant::now();
                 cluster.put_chunk(&chunk).await?;
                 drain_limit.measured(bytes, 0, began.elapsed());
                 Ok(chunk)
