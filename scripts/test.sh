@@ -52,7 +52,7 @@ install_missing() {
 
 # What each run of the tests needs.
 install_runner() {
-  install_missing cc:gcc curl:curl rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 mkfs.btrfs:btrfs-progs
+  install_missing cc:gcc curl:curl rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 mkfs.btrfs:btrfs-progs tc:iproute2
   cargo nextest --version >/dev/null 2>&1 && return
   step "installing cargo-nextest"
   mkdir -p "$target/tools/bin"

@@ -2,7 +2,7 @@
 //!
 //! - [`Activity`] records when bytes last moved, so that timeouts can measure silence instead of duration.
 //! - [`connect()`] opens a TCP connection although packets are lost.
-//! - [`Watched`] is a TCP connection for HTTP/2 that ends after a time of silence, and keeps the queues of a wired network short.
+//! - [`Watched`] is a TCP connection for HTTP/2 that ends after a time of silence, and keeps the queues of the network short.
 //! - [`Window`] limits the bytes in flight by the measured throughput.
 //! - [`LinkMeter`] measures the speed and the queue of the link to one peer.
 //!
@@ -12,8 +12,11 @@ mod activity;
 mod connect;
 mod listening;
 mod meter;
+mod paced;
 mod path;
 mod receive_window;
+mod send_window;
+mod socket;
 mod watched;
 mod window;
 

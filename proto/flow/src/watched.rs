@@ -15,7 +15,9 @@ use tokio::time::{Instant, Sleep};
 
 use crate::Activity;
 use crate::listening::Listening;
+use crate::paced::Paced;
 use crate::receive_window::ReceiveWindow;
+use crate::socket::RemoteSocket;
 
 /// The silence is counted in this many periods. A pause of this process counts as one period, however long it was.
 const PERIODS: u32 = 4;
@@ -26,7 +28,7 @@ const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// A connection whose operations fail with [`io::ErrorKind::TimedOut`] after a time without a sign of life.
 #[derive(Debug)]
 pub struct Watched<S = TcpStream> {
-    stream: Listening<S>,
+    stream: Listening<Paced<S>>,
     arrivals: Activity,
     window: Option<ReceiveWindow>,
     period: Duration,
@@ -56,19 +58,16 @@ impl<S> Watched<S> {
         // Both only improve latency, and they fail if the peer has already reset the connection.
         let _ = stream.set_nodelay(true);
         let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-        let window = ReceiveWindow::of(&stream);
-        Watched {
-            window,
-            ..Watched::any(wrap(stream), silence_max, arrivals)
-        }
+        let socket = RemoteSocket::of(&stream);
+        Watched::any(wrap(stream), socket, silence_max, arrivals)
     }
 
-    fn any(stream: S, silence_max: Duration, arrivals: Activity) -> Watched<S> {
+    fn any(stream: S, socket: Option<RemoteSocket>, silence_max: Duration, arrivals: Activity) -> Watched<S> {
         let period = silence_max / PERIODS;
         Watched {
-            stream: Listening::new(stream),
+            stream: Listening::new(Paced::new(stream, socket.clone())),
             arrivals,
-            window: None,
+            window: socket.map(ReceiveWindow::new),
             period,
             timer: Box::pin(tokio::time::sleep(period)),
             silent_periods: 0,
@@ -171,7 +170,7 @@ mod tests {
     #[tokio::test(crate = "quorumfs_machines")]
     async fn a_connection_that_only_writes_ends_in_silence_too() {
         let (near, _far) = tokio::io::duplex(1);
-        let mut near = Watched::any(near, SILENCE, Activity::default());
+        let mut near = Watched::any(near, None, SILENCE, Activity::default());
         let error = loop {
             if let Err(error) = near.write_all(&vec![0; 1 << 20]).await {
                 break error;
@@ -183,7 +182,8 @@ mod tests {
     #[tokio::test(crate = "quorumfs_machines")]
     async fn a_connection_lives_while_bytes_trickle_in_either_direction_and_ends_in_silence() {
         let (near, mut far) = tokio::io::duplex(1);
-        let (mut reader, mut writer) = tokio::io::split(Watched::any(near, SILENCE, Activity::default()));
+        let (mut reader, mut writer) =
+            tokio::io::split(Watched::any(near, None, SILENCE, Activity::default()));
         let began = Instant::now();
         let peer = async {
             for step in 0..20 {

@@ -1,0 +1,155 @@
+//! Keeps the queue of a slow link short by limiting the bytes that a connection has sent and its peer has not acknowledged.
+//!
+//! TCP fills whatever buffer it finds, and the buffer of a slow link holds seconds. Heartbeats and progress reports would wait there
+//! until the leader is replaced and healthy peers count as stalled. So the window shrinks while the round trip exceeds its minimum by
+//! [`QUEUE_TIME`], and grows otherwise. On a fast link it soon grows beyond what TCP uses.
+//!
+//! A queue that stays long although the window is at its minimum belongs to other programs. The connection then tolerates a longer
+//! queue for a while, so that those programs do not get the whole link.
+//!
+//! Pure: samples and the time are arguments.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::socket::Sample;
+
+/// The queueing delay at which a link counts as congested: far below the shortest silence that causes an election or counts as a stall.
+const QUEUE_TIME: Duration = Duration::from_millis(150);
+/// Enough packets for TCP to notice the loss of one without a timeout.
+const BYTES_MIN: usize = 6 << 10;
+const INITIAL_BYTES: usize = 16 << 10;
+const BYTES_MAX: usize = 32 << 20;
+/// The round trip from which the window doubles with each round trip, as TCP's does at the start.
+const LONG_ROUND_TRIP: Duration = Duration::from_millis(5);
+/// If the link is still congested after this time at the minimum, the tolerated delay is multiplied by [`TOLERANCE_FACTOR`].
+const AT_MINIMUM_TIME_MAX: Duration = Duration::from_secs(4);
+const TOLERANCE_FACTOR: u32 = 4;
+/// The time for which congestion, and a raised tolerance, are remembered.
+const MEMORY: Duration = Duration::from_secs(60);
+
+/// The window of one connection.
+#[derive(Debug)]
+pub(crate) struct SendWindow {
+    bytes: usize,
+    congested_at: Option<Instant>,
+    /// The start of the present congestion with the window at its minimum.
+    at_minimum_since: Option<Instant>,
+    /// The tolerated queueing delay, and when it was raised above [`QUEUE_TIME`].
+    raised: Option<(Duration, Instant)>,
+}
+
+impl SendWindow {
+    pub(crate) const INITIAL: SendWindow = SendWindow {
+        bytes: INITIAL_BYTES,
+        congested_at: None,
+        at_minimum_since: None,
+        raised: None,
+    };
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adjusts the window after the peer has acknowledged `acknowledged` of the `in_flight` bytes.
+    pub(crate) fn adjust(&mut self, acknowledged: usize, in_flight: usize, sample: &Sample, now: Instant) {
+        self.raised.take_if(|(_, at)| now - *at > MEMORY);
+        let tolerated = self.raised.map_or(QUEUE_TIME, |(delay, _)| delay);
+        if sample.round_trip <= sample.min_round_trip + tolerated {
+            self.at_minimum_since = None;
+            self.bytes = (self.bytes + acknowledged / self.growth_divisor(sample, now)).min(BYTES_MAX);
+            return;
+        }
+        self.congested_at = Some(now);
+        // This halves the window with each round trip. A connection that had little in flight has not caused the queue.
+        let used = self.bytes.min(in_flight.max(INITIAL_BYTES));
+        self.bytes = used.saturating_sub(acknowledged / 2).max(BYTES_MIN);
+        if self.bytes == BYTES_MIN && now - *self.at_minimum_since.get_or_insert(now) > AT_MINIMUM_TIME_MAX {
+            self.at_minimum_since = None;
+            self.raised = Some((tolerated * TOLERANCE_FACTOR, now));
+        }
+    }
+
+    /// Returns how many acknowledged bytes make the window grow by one. A traffic shaper lets a burst of some hundred kilobytes pass
+    /// without any delay, and a window that had grown by that much would then fill its queue.
+    fn growth_divisor(&self, sample: &Sample, now: Instant) -> usize {
+        if self.congested_at.is_some_and(|at| now - at < MEMORY) {
+            16
+        } else if sample.min_round_trip < LONG_ROUND_TRIP {
+            4
+        } else {
+            1
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The throughput of all connections in bytes per second, and the longest queueing delay after the first ten seconds.
+    struct Outcome {
+        bytes_per_s: f64,
+        delay_max_s: f64,
+    }
+
+    /// Runs `connections` for five minutes over a link of `mbit`, in whose queue other programs keep `foreign_s`.
+    fn share_link(connections: usize, mbit: f64, base_s: f64, foreign_s: f64) -> Outcome {
+        let mut windows = Vec::from_iter((0..connections).map(|_| SendWindow::INITIAL));
+        let (began, step, rate) = (Instant::now(), Duration::from_millis(10), mbit * 1e6 / 8.0);
+        let (mut total, mut delay_max_s) = (0.0, 0.0_f64);
+        for number in 0..30_000 {
+            let in_flight: usize = windows.iter().map(SendWindow::bytes).sum();
+            let round_trip_s = (in_flight as f64 / rate + foreign_s).max(base_s + foreign_s);
+            let sample = Sample {
+                min_round_trip: Duration::from_secs_f64(base_s),
+                round_trip: Duration::from_secs_f64(round_trip_s),
+                acknowledged_bytes: 0,
+                segment_bytes: 1_448,
+            };
+            for window in &mut windows {
+                let acknowledged = window.bytes() as f64 * step.as_secs_f64() / round_trip_s;
+                total += acknowledged;
+                window.adjust(
+                    acknowledged as usize,
+                    window.bytes(),
+                    &sample,
+                    began + step * number,
+                );
+            }
+            if number > 1_000 {
+                delay_max_s = delay_max_s.max(round_trip_s - base_s);
+            }
+        }
+        Outcome {
+            bytes_per_s: total / 300.0,
+            delay_max_s,
+        }
+    }
+
+    #[test]
+    fn a_link_is_used_fully_with_a_short_queue_at_any_speed_and_distance() {
+        for mbit in [2.0, 10.0, 100.0, 1_000.0] {
+            for (connections, base_s) in [(1, 0.000_2), (5, 0.000_2), (1, 0.04), (5, 0.04)] {
+                let outcome = share_link(connections, mbit, base_s, 0.0);
+                let case = format!("{connections} connections, {mbit} Mbit/s, {base_s} s");
+                assert!(outcome.bytes_per_s > 0.99 * mbit * 1e6 / 8.0, "{case}");
+                assert!(outcome.delay_max_s < 0.2, "{case}: {}", outcome.delay_max_s);
+            }
+        }
+    }
+
+    #[test]
+    fn other_programs_that_keep_a_long_queue_do_not_get_the_whole_link() {
+        for foreign_s in [0.05, 0.3, 1.0] {
+            let share = share_link(1, 10.0, 0.002, foreign_s).bytes_per_s / 1.25e6;
+            assert!(share > 0.2, "{foreign_s} s: {share}");
+        }
+    }
+
+    #[test]
+    fn many_connections_on_a_slow_link_do_not_raise_each_others_tolerance_without_end() {
+        assert!(share_link(12, 2.0, 0.000_2, 0.0).delay_max_s < 0.7);
+    }
+}
