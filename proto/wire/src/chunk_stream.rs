@@ -17,6 +17,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use parking_lot::Mutex;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
+use quorumfs_flow::LinkMeter;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -87,12 +88,14 @@ pub fn server_layer() -> MapRequestLayer<Rewrite> {
     })
 }
 
-/// Returns the chunks of `request`. On a server without [`server_layer`], tonic's codec decodes them.
+/// Returns the chunks of `request`, and measures their arrival with `meter`. On a server without [`server_layer`], tonic's codec
+/// decodes them, and nothing is measured.
 pub fn receive(
     mut request: Request<Streaming<PutChunkRequest>>,
+    meter: LinkMeter,
 ) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
     match take_detached(request.extensions_mut()) {
-        Some(body) => decode(body),
+        Some(body) => decode(body, meter),
         None => request.into_inner().boxed(),
     }
 }
@@ -118,9 +121,10 @@ fn encode(mut chunk: PutChunkRequest) -> impl Iterator<Item = Bytes> {
     std::iter::once(head.into()).chain(payload)
 }
 
-fn decode(body: Body) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
+fn decode(body: Body, meter: LinkMeter) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
     let reader = Reader {
         body,
+        meter,
         unread: Bytes::new(),
     };
     let next =
@@ -130,6 +134,7 @@ fn decode(body: Body) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
 
 struct Reader {
     body: Body,
+    meter: LinkMeter,
     /// The rest of the latest frame.
     unread: Bytes,
 }
@@ -164,7 +169,9 @@ impl Reader {
         let mut buffer: Vec<u8> = Vec::with_capacity(length + alignment - 1);
         let start = (buffer.as_ptr().addr() + length).wrapping_neg() % alignment;
         buffer.resize(start, 0);
+        let transfer = self.meter.begin(length);
         self.append(&mut buffer, length).await?;
+        transfer.complete();
         Ok(Some(Bytes::from(buffer).slice(start..)))
     }
 
@@ -224,7 +231,8 @@ mod tests {
 
     fn decoded(bytes: &[u8], frame_bytes: usize) -> Result<Vec<PutChunkRequest>, Code> {
         let frames = Vec::from_iter(bytes.chunks(frame_bytes).map(Bytes::copy_from_slice));
-        block_on(decode(body_of(stream::iter(frames))).try_collect()).map_err(|status| status.code())
+        block_on(decode(body_of(stream::iter(frames)), LinkMeter::default()).try_collect())
+            .map_err(|status| status.code())
     }
 
     #[test]

@@ -83,7 +83,7 @@ fn chunks_in(input: &[u8], method: &str) -> Vec<PutChunkRequest> {
     let server = tower::service_fn(|request: axum::http::Request<Body>| async {
         let request = request
             .map(|body| Streaming::new_request(tonic_prost::ProstDecoder::default(), body, None, None));
-        let mut received = chunk_stream::receive(Request::from_http(request));
+        let mut received = chunk_stream::receive(Request::from_http(request), Default::default());
         let mut chunks = Vec::new();
         while let Some(Ok(chunk)) = received.next().await {
             chunks.push(chunk);

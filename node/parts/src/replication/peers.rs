@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorumfs_flow::{Activity, BULK_BYTES_MIN};
+use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter};
 use quorumfs_proto::statistics::LinkStatistics;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Member, NodeId, Sha256};
 use quorumfs_wire::calls::{CallError, NodeCalls, NodeLimits};
@@ -126,6 +126,8 @@ pub struct PeerChunks {
     push_progress: Activity,
     /// The chunks of clients that wait for their first push.
     pub outbox: Outbox,
+    /// Measures the arrival of the chunks that clients and peers send to this node.
+    pub inbound: LinkMeter,
     /// Bulk transfers for clients on this node, and on the peers that it fetches from.
     foreground: Activity,
     peer_foreground: Activity,
@@ -146,6 +148,7 @@ impl PeerChunks {
             progress_timeout,
             push_progress: Activity::default(),
             outbox: Outbox::default(),
+            inbound: LinkMeter::default(),
             foreground: Activity::default(),
             peer_foreground: Activity::default(),
             streams: Mutex::new(HashMap::new()),

@@ -113,11 +113,11 @@ impl FileSystemService {
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
     ) -> AnswerStream<wire::PutChunkResponse> {
-        let pushes = self
-            .node
-            .parts()
-            .map(|parts| parts.read_path.peers.push_progress());
-        let reports = reports_for(&request, pushes.unwrap_or_default());
+        let peers = self.node.parts().map(|parts| &parts.read_path.peers);
+        let (pushes, inbound) = peers
+            .map(|peers| (peers.push_progress(), peers.inbound.clone()))
+            .unwrap_or_default();
+        let reports = reports_for(&request, pushes);
         let node = self.node.clone();
         let answer = move |request: wire::PutChunkRequest| {
             let node = node.clone();
@@ -140,7 +140,7 @@ impl FileSystemService {
             }
         };
         Box::pin(answer_calls_with_reports(
-            wire::chunk_stream::receive(request),
+            wire::chunk_stream::receive(request, inbound),
             CHUNKS_PER_STREAM_MAX,
             PutBudget {
                 bytes: self.transfers.stream(put_bytes),

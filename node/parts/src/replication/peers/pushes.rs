@@ -247,16 +247,20 @@ impl PeerChunks {
         })
     }
 
-    /// Returns how long to wait for a small answer from any peer, if `patience` is the limit on a fast link. It is longer if even the
-    /// fastest measured link is slow, because the answers of all peers then wait in the queues of this node's own link.
-    pub fn patience(&self, patience: Duration) -> Duration {
+    /// Returns the meter that says most about the link of this node: that of the fastest recent pushes. Without any, the speed at which
+    /// chunks arrive here is the only evidence.
+    fn own_link(&self) -> LinkMeter {
         let all = self.streams.lock();
         let meters = all.values().map(|streams| &streams.pushes.meter);
-        let measured = meters.filter(|meter| meter.reading().bytes_per_s.is_some());
-        measured
-            .map(|meter| meter.patience(patience))
-            .min()
-            .unwrap_or(patience)
+        let measured = meters.filter_map(|meter| Some((meter.reading().bytes_per_s?, meter)));
+        let fastest = measured.max_by_key(|(bytes_per_s, _)| *bytes_per_s);
+        fastest.map_or(&self.inbound, |(_, meter)| meter).clone()
+    }
+
+    /// Returns how long to wait for a small answer from any peer, if `patience` is the limit on a fast link. It is longer if the link of
+    /// this node is slow, because the answers of all peers then wait in its queues.
+    pub fn patience(&self, patience: Duration) -> Duration {
+        self.own_link().patience(patience)
     }
 
     /// Returns how long to wait for a small answer that passes the link to `node`, if `patience` is the limit on a fast link.
@@ -266,14 +270,10 @@ impl PeerChunks {
             .map_or(patience, |streams| streams.pushes.meter.patience(patience))
     }
 
-    /// Whether even the fastest recent pushes were slow, so that the link of this node is probably the limit.
+    /// Whether the link of this node is probably slow.
     pub fn is_own_link_slow(&self) -> bool {
-        let fastest = self
-            .links()
-            .into_iter()
-            .filter_map(|(_, link)| link.bytes_per_s)
-            .max();
-        fastest.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
+        let bytes_per_s = self.own_link().reading().bytes_per_s;
+        bytes_per_s.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
     }
 
     /// Whether this node would deliver a chunk much faster than a relay that has been forwarding it for `waited`, and its link has

@@ -38,7 +38,7 @@ pub(super) fn store(
     };
     let reports = reports_for(&request, Activity::default());
     Box::pin(answer_calls_with_reports(
-        wire::chunk_stream::receive(request),
+        wire::chunk_stream::receive(request, parts.read_path.peers.inbound.clone()),
         CHUNKS_PER_STREAM_MAX,
         (),
         reports,
