@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -86,7 +87,17 @@ impl<C: Cluster> Filesystem<C> {
             let end = snapshot.range.end;
             let assembled = match self.cached(&snapshot) {
                 Some(bytes) => Ok(bytes),
-                None => Box::pin(interruptible(self.assemble(snapshot, observation.pattern))).await,
+                None => {
+                    let mut assembling =
+                        Box::pin(interruptible(self.assemble(snapshot, observation.pattern)));
+                    match futures::poll!(&mut assembling) {
+                        Poll::Ready(assembled) => assembled,
+                        Poll::Pending => {
+                            file.readahead.lock().note_wait();
+                            assembling.await
+                        }
+                    }
+                }
             };
             match assembled {
                 Ok(bytes) if end < range.end => {

@@ -1,14 +1,16 @@
 //! Distinguishes sequential from random readers, and decides what to fetch ahead.
 //!
 //! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to
-//! its limit, or is full at once if the end of the reader is known. Pure: this module must not know extents, caches or
-//! the cluster.
+//! its limit, or is full at once if the end of the reader is known. The limit is doubled while a long reader has to wait for
+//! its chunks. Only such a reader gains from that, and many slower ones would push each other's chunks out of the cache.
+//!
+//! Pure: this module must not know extents, caches or the cluster.
 
 use std::ops::Range;
 
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
-/// Most chunks fetched ahead of a reader: a few concurrent requests to each of three nodes.
+/// Maximum number of chunks fetched ahead of a reader that does not have to wait: a few concurrent requests to each of three nodes.
 pub const READAHEAD_CHUNKS_MAX: u64 = 8;
 
 const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
@@ -55,6 +57,10 @@ impl Default for ReadaheadLimits {
 /// The state of one reader of one file.
 #[derive(Debug, Default)]
 pub struct Readahead {
+    /// The start of the current run.
+    began_at: u64,
+    /// The offset up to which the limit of the window is doubled.
+    doubled_to: u64,
     /// The end of the farthest read of the current run.
     read_to: u64,
     /// The end of the range already requested.
@@ -64,6 +70,14 @@ pub struct Readahead {
 }
 
 impl Readahead {
+    /// Notes that the latest read has to wait for a chunk. Every reader does so at the start of a run, which does not count.
+    pub fn note_wait(&mut self) {
+        let window_bytes = READAHEAD_CHUNKS_MAX * CHUNK;
+        if self.read_to - self.began_at > window_bytes {
+            self.doubled_to = self.read_to.saturating_add(2 * window_bytes);
+        }
+    }
+
     /// Observes a read of `length` bytes at `offset`.
     pub fn observe(&mut self, offset: u64, length: u64, limits: ReadaheadLimits) -> Observation {
         let end = offset.saturating_add(length);
@@ -74,6 +88,8 @@ impl Readahead {
         let follows = offset == self.read_to || (self.window_chunks > 0 && near) || is_long;
         if !follows {
             *self = Readahead {
+                began_at: offset,
+                doubled_to: 0,
                 read_to: end,
                 fetched_to: end,
                 window_chunks: 0,
@@ -84,8 +100,9 @@ impl Readahead {
             };
         }
         self.read_to = self.read_to.max(end);
+        let chunks_max = limits.chunks * if self.read_to < self.doubled_to { 2 } else { 1 };
         let first_chunks = if limits.end.is_some() { limits.chunks } else { 1 };
-        self.window_chunks = self.window_chunks.clamp(first_chunks, limits.chunks);
+        self.window_chunks = self.window_chunks.clamp(first_chunks, chunks_max);
         // Only when half of the window is used up, so that fetches come in groups.
         let wanted_to = (self.read_to / CHUNK + 1 + self.window_chunks) * CHUNK;
         let from = self.fetched_to.max(self.read_to);
@@ -96,7 +113,7 @@ impl Readahead {
             };
         }
         self.fetched_to = wanted_to;
-        self.window_chunks = (self.window_chunks * 2).min(limits.chunks);
+        self.window_chunks = (self.window_chunks * 2).min(chunks_max);
         Observation {
             pattern: Pattern::Sequential,
             ahead: from..wanted_to.min(limits.end.unwrap_or(u64::MAX)).max(from),
@@ -147,6 +164,27 @@ mod tests {
         let end = Some(6 * CHUNK + 4096);
         let short = Readahead::default().observe(6 * CHUNK, 4096, ReadaheadLimits { chunks: 4, end });
         assert_eq!(short.pattern, Pattern::Random, "a short part");
+    }
+
+    #[test]
+    fn the_window_is_larger_only_while_a_long_reader_waits() {
+        let (mut readahead, mut at) = (Readahead::default(), 0);
+        let mut chunks_ahead_max = |chunks: u64, waits: bool| {
+            let read = |_| {
+                let seen = readahead.observe(at, CHUNK, ReadaheadLimits::default());
+                if waits {
+                    readahead.note_wait();
+                }
+                at += CHUNK;
+                (seen.ahead.end - at) / CHUNK
+            };
+            (0..chunks).map(read).max().unwrap()
+        };
+        assert_eq!(chunks_ahead_max(8, true), 9);
+        assert_eq!(chunks_ahead_max(30, false), 9);
+        assert_eq!(chunks_ahead_max(30, true), 17);
+        chunks_ahead_max(30, false);
+        assert_eq!(chunks_ahead_max(30, false), 9);
     }
 
     #[test]
