@@ -5,7 +5,11 @@ Every node and every mount has a network namespace of its own, and a link to one
 direction. Throughput is printed as a share of the most that these links can carry with three replicas. The last row is
 the latency of synced 4 KiB writes on one mount while the other mounts write large files.
 
+With --transfer, which suits slow links, one mount writes a fixed amount and another reads it, in 1 and in 12 streams.
+The time and the bytes on the wire are printed as multiples of what is necessary.
+
 Needs root and iproute2, and for MooseFS the Debian packages moosefs-master, moosefs-chunkserver and moosefs-client.
+--round-trip-ms needs vde-switch and vde-wirefilter, which delay the packets in user space.
 """
 
 import argparse
@@ -43,14 +47,16 @@ def run(*words: object) -> None:
 class Lan:
     """A switch with its hosts and their processes. `cleanup` removes all of it."""
 
-    def __init__(self, mbit: int, cleanup: ExitStack) -> None:
+    def __init__(self, mbit: int, round_trip_ms: float, cleanup: ExitStack) -> None:
         self.mbit = mbit
+        self.round_trip_ms = round_trip_ms
         self.cleanup = cleanup
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="quorumfs-lan.")))
         self.data = self.directory / "data"
         self.data.mkdir()
         self.processes: list[subprocess.Popen[bytes]] = []
         self.mounts: list[Path] = []
+        self.hosts: list[str] = []
         # Each mount is made in a mount namespace that hides the nodes' data, and must propagate back to this one.
         for directory in (self.directory, self.data):
             run("mount", "--bind", directory, directory)
@@ -68,14 +74,37 @@ class Lan:
     def add_host(self, number: int) -> str:
         host, port = self.add_namespace(number), f"port{number}"
         run("ip", "-n", self.switch, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", host)
-        run("ip", "-n", self.switch, "link", "set", port, "master", "br0", "up")
+        bridge = self.add_delay(number) if self.round_trip_ms else "br0"
+        run("ip", "-n", self.switch, "link", "set", port, "master", bridge, "up")
         run("ip", "-n", host, "address", "add", f"{NET}.{number}/24", "dev", "eth0")
         for device in ("eth0", "lo"):
             run("ip", "-n", host, "link", "set", device, "up")
         shape = ("root", "tbf", "rate", f"{self.mbit}mbit", "burst", "256kb", "latency", "10ms")
         for namespace, device in ((host, "eth0"), (self.switch, port)):
             run("tc", "-n", namespace, "qdisc", "add", "dev", device, *shape)
+        self.hosts.append(host)
         return host
+
+    def add_delay(self, number: int) -> str:
+        """Returns a new bridge, from which packets take a quarter of the round trip to the switch and as long back."""
+        bridge, near, far = f"bridge{number}", f"near{number}", f"far{number}"
+        hub = self.directory / f"hub-{number}"
+        run("ip", "-n", self.switch, "link", "add", bridge, "up", "type", "bridge")
+        for tap, master in ((near, bridge), (far, "br0")):
+            run("ip", "-n", self.switch, "tuntap", "add", tap, "mode", "tap")
+            run("ip", "-n", self.switch, "link", "set", tap, "master", master, "up")
+        self.start_tool("vde_switch", "--hub", "--tap", near, "--sock", hub)
+        self.wait_for("the hub", (hub / "ctl").exists)
+        self.start_tool("wirefilter", "-v", f"{hub}:tap://{far}", "-d", self.round_trip_ms / 4)
+        return bridge
+
+    def start_tool(self, *words: object) -> None:
+        """Runs a part of the switch, which ends when its standard input does."""
+        command = ["nsenter", f"--net=/run/netns/{self.switch}", *map(str, words)]
+        with open(self.directory / "switch.log", "a") as log:
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
+        self.cleanup.enter_context(process)
+        self.cleanup.callback(process.kill)
 
     def start(self, host: str, *words: object) -> None:
         command = ["nsenter", f"--net=/run/netns/{host}", *map(str, words)]
@@ -93,15 +122,18 @@ class Lan:
         point.mkdir()
         hide = 'mount --make-private "$0" && mount -t tmpfs none "$0" && exec "$@"'
         self.start(host, "unshare", "-m", "--propagation", "unchanged", "sh", "-c", hide, self.data, *words, point)
-        deadline = time.monotonic() + START_S_MAX
-        while not point.is_mount():
-            if time.monotonic() > deadline:
-                logs = "".join(log.read_text()[-600:] for log in sorted(self.directory.glob("*.log")))
-                sys.exit(f"{logs}\nnot mounted after {START_S_MAX} s")
-            time.sleep(0.1)
+        self.wait_for("the mount", point.is_mount)
         self.cleanup.callback(run, "umount", "--internal-only", "--lazy", point)
         self.mounts.append(point)
         return host
+
+    def wait_for(self, what: str, is_ready: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + START_S_MAX
+        while not is_ready():
+            if time.monotonic() > deadline:
+                logs = "".join(log.read_text()[-600:] for log in sorted(self.directory.glob("*.log")))
+                sys.exit(f"{logs}\n{what} is not ready after {START_S_MAX} s")
+            time.sleep(0.1)
 
     def cpu_s(self) -> float:
         """Returns the CPU time that all processes have used."""
@@ -109,11 +141,20 @@ class Lan:
         ticks = sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:13])
         return ticks / os.sysconf("SC_CLK_TCK")
 
+    def payload_bytes_per_s(self) -> float:
+        """Returns the throughput of one link without the headers of its packets."""
+        return self.mbit * 1e6 / 8 * PAYLOAD_SHARE
+
+    def sent_bytes(self) -> int:
+        """Returns the bytes that all hosts have sent, including headers and acknowledgements."""
+        commands = (["tc", "-n", host, "-s", "-j", "qdisc", "show", "dev", "eth0"] for host in self.hosts)
+        return sum(json.loads(subprocess.check_output(command))[0]["bytes"] for command in commands)
+
 
 @contextmanager
-def network(mbit: int) -> Iterator[Lan]:
+def network(mbit: int, round_trip_ms: float = 0) -> Iterator[Lan]:
     with ExitStack() as cleanup:
-        yield Lan(mbit, cleanup)
+        yield Lan(mbit, round_trip_ms, cleanup)
 
 
 def start_quorumfs(programs: Path, lan: Lan, nodes: int) -> None:
@@ -152,18 +193,19 @@ def start_moosefs(lan: Lan, nodes: int) -> None:
 
 
 def write_large(path: Path, seconds: float) -> int:
-    noise, deadline = os.urandom(MIB), time.monotonic() + seconds
+    noise, deadline = bytearray(os.urandom(MIB)), time.monotonic() + seconds
     with open(path, "wb", buffering=0) as file:
         while time.monotonic() < deadline:
-            file.write(os.urandom(16) + noise[16:])
+            noise[:16] = os.urandom(16)
+            file.write(noise)
         os.fsync(file.fileno())
         return file.tell()
 
 
 def read_large(path: Path, seconds: float) -> int:
-    deadline = time.monotonic() + seconds
+    buffer, deadline = bytearray(MIB), time.monotonic() + seconds
     with open(path, "rb", buffering=0) as file:
-        while time.monotonic() < deadline and file.read(MIB):
+        while time.monotonic() < deadline and file.readinto(buffer):
             pass
         return file.tell()
 
@@ -191,7 +233,7 @@ def together(jobs: list[Callable[[], int]]) -> tuple[int, float]:
 def measure(lan: Lan, nodes: int, seconds: float) -> dict[str, float]:
     def share(links: float, jobs: list[Callable[[], int]]) -> float:
         total, took = together(jobs)
-        return total / took / (links * lan.mbit * 1e6 / 8 * PAYLOAD_SHARE)
+        return total / took / (links * lan.payload_bytes_per_s())
 
     mounts, cpu_before = lan.mounts, lan.cpu_s()
     rows = {"one mount writes": share(1, [partial(write_large, mounts[0] / "one", seconds)])}
@@ -210,13 +252,43 @@ def measure(lan: Lan, nodes: int, seconds: float) -> dict[str, float]:
     return rows
 
 
+def measure_transfers(lan: Lan, mib: int) -> dict[str, float]:
+    def write(name: str, content: bytes) -> int:
+        with open(lan.mounts[0] / name, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        return len(content)
+
+    def read(name: str, content: bytes) -> int:
+        if (lan.mounts[1] / name).read_bytes() != content:
+            sys.exit(f"{name} was read with other content than was written")
+        return len(content)
+
+    rows = {}
+    for streams in (1, 12):
+        files = {f"{streams}-{number}": os.urandom(mib * MIB // streams) for number in range(streams)}
+        for work, replicas in ((write, REPLICAS), (read, 1)):
+            before = lan.sent_bytes()
+            total, took = together([partial(work, name, content) for name, content in files.items()])
+            row = f"{work.__name__} {streams}"
+            rows[f"{row}: time"] = took * lan.payload_bytes_per_s() / total
+            if work is write:
+                # A write returns before the last link of a chain has carried the last chunks.
+                time.sleep(2 * MIB / lan.payload_bytes_per_s())
+            rows[f"{row}: bytes"] = (lan.sent_bytes() - before) * PAYLOAD_SHARE / (replicas * total)
+    return rows
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", type=Path, required=True, help="directory of quorumfs-node and quorumfs-mount")
     parser.add_argument("--systems", nargs="+", choices=["quorumfs", "moosefs"], default=["quorumfs", "moosefs"])
     parser.add_argument("--nodes", nargs="+", type=int, default=[3, 5])
     parser.add_argument("--mbit", type=int, default=400)
+    parser.add_argument("--round-trip-ms", type=float, default=0)
     parser.add_argument("--seconds", type=float, default=6, help="duration of a row")
+    parser.add_argument("--transfer", type=int, metavar="MIB", help="measure transfers of this size instead")
     parser.add_argument("--runs", type=int, default=1)
     arguments = parser.parse_args()
     if os.geteuid() != 0:
@@ -230,9 +302,13 @@ def main() -> None:
     for _ in range(arguments.runs):
         for nodes in arguments.nodes:
             for system in arguments.systems:
-                with network(arguments.mbit) as lan:
+                with network(arguments.mbit, arguments.round_trip_ms) as lan:
                     starters[system](lan, nodes)
-                    rows = {name: round(value, 2) for name, value in measure(lan, nodes, arguments.seconds).items()}
+                    if arguments.transfer:
+                        measured = measure_transfers(lan, arguments.transfer)
+                    else:
+                        measured = measure(lan, nodes, arguments.seconds)
+                rows = {name: round(value, 2) for name, value in measured.items()}
                 print(json.dumps({"system": system, "nodes": nodes, **rows}), flush=True)
 
 
