@@ -68,6 +68,8 @@ impl SendWindow {
         if self.bytes == BYTES_MIN && now - *self.at_minimum_since.get_or_insert(now) > AT_MINIMUM_TIME_MAX {
             self.at_minimum_since = None;
             self.raised = Some((tolerated * TOLERANCE_FACTOR, now));
+            // With round trips this long, cautious growth would not get far before the tolerance expires.
+            self.congested_at = None;
         }
     }
 
