@@ -5,7 +5,8 @@
 //!
 //! A machine's uplink and downlink may have a limited bandwidth. The queue of each then holds one segment of each connection, so connections share the
 //! bandwidth fairly, and a small message waits behind the earlier bytes of its own connection. Small packets that wait together share
-//! a segment; otherwise a connection would get one of them through for each full segment of the others.
+//! a segment; otherwise a connection would get one of them through for each full segment of the others. On such a link a socket honours
+//! `TCP_NOTSENT_LOWAT`, by which a sender sees its progress.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -43,6 +44,8 @@ impl Socket {
             backlog: None,
             received: VecDeque::new(),
             unread_bytes: 0,
+            window_bytes: WINDOW_BYTES,
+            unsent_bytes_max: None,
             is_at_end: false,
             error: None,
             blocks: false,
@@ -54,7 +57,10 @@ impl Socket {
         let is_called = self.backlog.as_ref().is_some_and(|backlog| !backlog.is_empty());
         let cases = [
             (is_called || !self.received.is_empty(), EPOLLIN),
-            (self.peer.is_some() && self.unread_bytes < WINDOW_BYTES, EPOLLOUT),
+            (
+                self.peer.is_some() && self.unread_bytes < self.window_bytes,
+                EPOLLOUT,
+            ),
             (self.is_at_end, EPOLLIN | EPOLLRDHUP),
             (self.error.is_some(), EPOLLIN | EPOLLOUT | EPOLLERR | EPOLLHUP),
         ];
@@ -125,17 +131,20 @@ impl World {
         if socket.error.is_some() {
             return Err(libc::EPIPE);
         }
+        let peer = socket.peer;
+        let in_transit_bytes = peer.and_then(|peer| self.bytes_in_transit_max(descriptor, peer));
+        let socket = self.socket(descriptor)?;
+        let limits = socket.unsent_bytes_max.zip(in_transit_bytes);
+        socket.window_bytes = limits.map_or(WINDOW_BYTES, |(unsent, in_transit)| {
+            WINDOW_BYTES.min(unsent + in_transit)
+        });
         if socket.events() & EPOLLOUT == 0 {
             return Err(libc::EAGAIN);
         }
-        bytes.truncate(WINDOW_BYTES - socket.unread_bytes);
+        bytes.truncate(socket.window_bytes - socket.unread_bytes);
         let length = bytes.len();
         socket.unread_bytes += length;
-        let peer = socket.peer.and_then(|peer| self.descriptors.get(&peer));
-        let uplink = self.hosts[self.descriptors[&descriptor].host].uplink;
-        if uplink.bits_per_s.is_some()
-            || peer.is_some_and(|peer| self.hosts[peer.host].downlink.bits_per_s.is_some())
-        {
+        if in_transit_bytes.is_some() {
             for segment in bytes.chunks(SEGMENT_BYTES) {
                 self.send_packet(descriptor, Packet::Data(segment.to_vec()))?;
             }
@@ -143,6 +152,22 @@ impl World {
             self.send_packet(descriptor, Packet::Data(bytes))?;
         }
         Ok(length)
+    }
+
+    /// Returns the bytes that the way from one socket to another carries in a round trip; `None` if its bandwidth has no limit.
+    fn bytes_in_transit_max(&self, from: c_int, to: c_int) -> Option<usize> {
+        let sender = self.descriptors[&from].host;
+        let receiver = self.descriptors.get(&to).map(|peer| peer.host);
+        let downlink = receiver.and_then(|receiver| self.hosts[receiver].downlink.bits_per_s);
+        let bits_per_s = self.hosts[sender]
+            .uplink
+            .bits_per_s
+            .into_iter()
+            .chain(downlink)
+            .min()?;
+        let link = receiver.and_then(|receiver| self.links.get(&(sender, receiver)));
+        let round_trip = 2 * link.copied().unwrap_or_default().delay;
+        Some((bits_per_s as f64 / 8.0 * round_trip.as_secs_f64()) as usize)
     }
 
     pub fn receive(&mut self, descriptor: c_int, buffer: &mut [u8]) -> Answer {
@@ -158,9 +183,9 @@ impl World {
         if let Some(peer) = socket.peer
             && let Ok(sender) = self.socket(peer)
         {
-            let was_full = sender.unread_bytes == WINDOW_BYTES;
+            let was_full = sender.unread_bytes >= sender.window_bytes;
             sender.unread_bytes -= length;
-            if was_full {
+            if was_full && sender.unread_bytes < sender.window_bytes {
                 self.notify(peer, EPOLLOUT);
             }
         }

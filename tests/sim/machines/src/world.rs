@@ -143,6 +143,10 @@ pub struct Socket {
     pub received: VecDeque<u8>,
     /// Bytes that it has sent and the other end has not read.
     pub unread_bytes: usize,
+    /// The maximum of `unread_bytes`, as of the latest send.
+    pub window_bytes: usize,
+    /// The option `TCP_NOTSENT_LOWAT`.
+    pub unsent_bytes_max: Option<usize>,
     /// The other end sends no more.
     pub is_at_end: bool,
     pub error: Option<c_int>,

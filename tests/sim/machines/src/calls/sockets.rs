@@ -52,8 +52,12 @@ replace! {
         |call| tell(Some(call.socket(socket)?.local), address, length);
     fn getpeername(socket: c_int, address: *mut sockaddr_in, length: *mut socklen_t) -> c_int where is_simulated(socket) =>
         |call| tell(call.socket(socket)?.remote, address, length);
-    fn setsockopt(socket: c_int, level: c_int, name: c_int, value: *const c_void, length: socklen_t) -> c_int where is_simulated(socket) =>
-        |_| Ok(0);
+    fn setsockopt(socket: c_int, level: c_int, name: c_int, value: *const c_void, length: socklen_t) -> c_int where is_simulated(socket) => |call| {
+        if (level, name) == (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT) {
+            call.socket(socket)?.unsent_bytes_max = Some(*value.cast::<u32>() as usize);
+        }
+        Ok(0)
+    };
     fn ioctl(socket: c_int, request: u64, argument: usize) -> c_int where is_simulated(socket) && request == libc::FIONBIO => |call| {
         call.socket(socket)?.blocks = *(argument as *const c_int) == 0;
         Ok(0)
