@@ -114,6 +114,21 @@ impl LinkMeter {
         time_s >= OUTPACED_S_PER_MIB && is_known && state.s_per_mib() * OUTPACED_FACTOR < time_s
     }
 
+    /// Whether this link is slow, and its latest completed transfers were much faster than the present one.
+    pub fn has_slowed_down(&self) -> bool {
+        let state = self.0.lock();
+        let known = state.recent().filter(|measured| !measured.is_lower_bound);
+        known.is_some_and(|known| {
+            state.pending_s() >= OUTPACED_S_PER_MIB.max(OUTPACED_FACTOR * known.s_per_mib)
+        })
+    }
+
+    /// Whether the speed of the link is unknown, and no transfer that would show it is in flight.
+    pub fn is_untried(&self) -> bool {
+        let state = self.0.lock();
+        state.recent().is_none() && state.bulk_in_flight == 0
+    }
+
     /// Whether no bulk transfer is in flight.
     pub fn is_idle(&self) -> bool {
         self.0.lock().bulk_in_flight == 0
@@ -237,6 +252,18 @@ mod tests {
             !slow.outpaces(100 * SECOND),
             "an abandoned transfer does not show that a link is fast"
         );
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn a_link_has_slowed_down_if_a_transfer_takes_much_longer_than_those_before_it() {
+        let (meter, always_slow) = (LinkMeter::default(), LinkMeter::default());
+        assert!(meter.is_untried());
+        carry(&meter, 1, SECOND / 10).await;
+        carry(&always_slow, 1, SECOND).await;
+        let _transfers = [meter.begin(1 << 20), always_slow.begin(1 << 20)];
+        assert!(!meter.has_slowed_down() && !meter.is_untried());
+        tokio::time::sleep(2 * SECOND).await;
+        assert!(meter.has_slowed_down() && !always_slow.has_slowed_down());
     }
 
     #[tokio::test(crate = "quorumfs_machines")]

@@ -126,7 +126,8 @@ pub struct PeerChunks {
     push_progress: Activity,
     /// The chunks of clients that wait for their first push.
     pub outbox: Outbox,
-    /// Measures the arrival of the chunks that clients and peers send to this node.
+    /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes it look slow too, so it
+    /// is only a reason to be patient.
     pub inbound: LinkMeter,
     /// Bulk transfers for clients on this node, and on the peers that it fetches from.
     foreground: Activity,

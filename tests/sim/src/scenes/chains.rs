@@ -124,6 +124,30 @@ fn p6_writes_outlast_a_relay_whose_link_gets_slow() {
 }
 
 #[test]
+fn a_long_write_leaves_its_only_relay_when_that_gets_slow() {
+    const MBIT: u64 = 40;
+    const BYTES: usize = 240 * MIB;
+    let sandbox = stage("chains-long");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 1);
+    lan.shape(MBIT, 0);
+    let job = lan.write(0, "file", 1, BYTES);
+    // Longer than the leader remembers the speed of a link that it does not use.
+    sleep(Duration::from_secs(40));
+    let followers = cluster
+        .followers()
+        .into_iter()
+        .map(|slot| machine_of(&cluster, slot));
+    let relay = followers.max_by_key(|machine| machine.sent_bytes());
+    relay.expect("a follower").set_bandwidth(Some(2_000_000));
+    let took = job.wait();
+    assert!(
+        took <= link_time(MBIT, BYTES).mul_f64(1.05) + SLOWDOWN_PAUSE_MAX,
+        "{took:?}"
+    );
+}
+
+#[test]
 fn p6_a_mount_follows_the_members_until_none_that_it_was_given_is_left() {
     let sandbox = stage("chains-members");
     let cluster = Cluster::builder(&sandbox).nodes(4).founders(1).start();

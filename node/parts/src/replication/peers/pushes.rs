@@ -236,31 +236,35 @@ impl PeerChunks {
         }
     }
 
-    /// Whether the pushes to `node` have stalled, or are much slower than those to another peer.
+    /// Whether the pushes to `node` have stalled, or are much slower than those to another peer. A long write may have used only one
+    /// relay, so that nothing is known about the others; then the relay is compared with its own earlier speed.
     pub fn is_lagging(&self, node: NodeId) -> bool {
         let silence_min = self.patience(STALL_TIME);
         let all = self.streams.lock();
         all.get(&node).is_some_and(|streams| {
             let Pushes { calls, meter, .. } = &*streams.pushes;
+            let others = || all.values().map(|other| &other.pushes.meter);
             (calls.silence() >= silence_min && meter.is_stalled(calls.silence(), STALL_TIME))
-                || meter.is_outpaced(all.values().map(|other| &other.pushes.meter))
+                || meter.is_outpaced(others())
+                || (meter.has_slowed_down() && others().any(LinkMeter::is_untried))
         })
     }
 
-    /// Returns the meter that says most about the link of this node: that of the fastest recent pushes. Without any, the speed at which
-    /// chunks arrive here is the only evidence.
-    fn own_link(&self) -> LinkMeter {
+    /// Returns the meter of the fastest recent pushes, which says most about the link of this node.
+    fn fastest_link(&self) -> Option<LinkMeter> {
         let all = self.streams.lock();
         let meters = all.values().map(|streams| &streams.pushes.meter);
         let measured = meters.filter_map(|meter| Some((meter.reading().bytes_per_s?, meter)));
         let fastest = measured.max_by_key(|(bytes_per_s, _)| *bytes_per_s);
-        fastest.map_or(&self.inbound, |(_, meter)| meter).clone()
+        fastest.map(|(_, meter)| meter.clone())
     }
 
-    /// Returns how long to wait for a small answer from any peer, if `patience` is the limit on a fast link. It is longer if the link of
-    /// this node is slow, because the answers of all peers then wait in its queues.
+    /// Returns how long to wait for a small answer from any peer, if `patience` is the limit on a fast link. It is longer if even the
+    /// fastest measured link is slow, because the answers of all peers then wait in the queues of this node's own link. Before a push
+    /// has been measured, the speed at which chunks arrive here is the only evidence.
     pub fn patience(&self, patience: Duration) -> Duration {
-        self.own_link().patience(patience)
+        let fastest = self.fastest_link();
+        fastest.as_ref().unwrap_or(&self.inbound).patience(patience)
     }
 
     /// Returns how long to wait for a small answer that passes the link to `node`, if `patience` is the limit on a fast link.
@@ -270,9 +274,10 @@ impl PeerChunks {
             .map_or(patience, |streams| streams.pushes.meter.patience(patience))
     }
 
-    /// Whether the link of this node is probably slow.
+    /// Whether even the fastest recent pushes were slow, so that the link of this node is probably the limit. Without any, the next chunk
+    /// goes directly to all peers, which measures each link.
     pub fn is_own_link_slow(&self) -> bool {
-        let bytes_per_s = self.own_link().reading().bytes_per_s;
+        let bytes_per_s = self.fastest_link().and_then(|meter| meter.reading().bytes_per_s);
         bytes_per_s.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
     }
 
