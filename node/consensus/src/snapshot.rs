@@ -22,8 +22,9 @@ use super::position::decode_position;
 use super::types::{SnapshotMeta, TypeConfig};
 use quorumfs_metadata::{MetadataStore, Received, Row, Snapshot, StorageFault};
 
-/// Bytes of rows in one part: large enough to make the cost of a message negligible, small enough to measure progress.
-const PIECE_BYTES: usize = 1 << 20;
+/// Bytes of rows in one part: large enough to make the cost of a message negligible, and small enough to arrive within
+/// [`PROGRESS_TIMEOUT`] over a link of 2 Mbit/s that a dozen other transfers share.
+const PIECE_BYTES: usize = 256 << 10;
 /// Pieces read ahead of the network.
 const PIECES_AHEAD: usize = 4;
 /// Bytes before each row's key: table, length of key, length of value.
