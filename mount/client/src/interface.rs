@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorumfs_flow::Activity;
 
 use crate::{Client, FreshChunk};
 use quorumfs_proto::chunk::FilePlace;
@@ -144,6 +145,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// [`FsError::ChunkDead`] if the session of the chunk has ended: create it again.
     fn put_chunk(&self, chunk: &Self::Chunk) -> impl Future<Output = Result<(), FsError>> + Send;
 
+    /// Returns the record of when puts last made progress.
+    fn put_progress(&self) -> Activity {
+        Activity::default()
+    }
+
     /// Returns exactly `length` bytes of a chunk from `offset` on, verified.
     ///
     /// # Errors
@@ -245,6 +251,10 @@ impl Cluster for Client {
 
     async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         Box::pin(Client::put_chunk(self, chunk)).await
+    }
+
+    fn put_progress(&self) -> Activity {
+        Client::put_progress(self).clone()
     }
 
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {

@@ -78,7 +78,8 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         Self::Learned::default()
     }
 
-    /// Called for each answer with a decision, and for each progress report of a leader that has refused nothing since its last decision.
+    /// Called for each answer with a decision, and for each progress report about outstanding requests from a leader that has refused
+    /// nothing since its last decision.
     fn progressed(_cluster: &Cluster) {}
 
     /// Called when a stream has ended, before the next one is opened.
@@ -347,7 +348,8 @@ impl<P: Protocol> Stream<'_, P> {
         let (cluster, calls) = (&self.link.cluster, &self.link.calls);
         if let Some(pending_from) = answer.pending_from() {
             calls.note_progress(pending_from);
-            if !self.is_refusing {
+            // The pings of an idle connection add up to a report now and then.
+            if !self.is_refusing && calls.silent_since().is_some() {
                 P::progressed(cluster);
             }
             return None;

@@ -97,6 +97,9 @@ impl StandIns {
             let is_slow = || began.elapsed() > STALL_TIME && node.is_outpaced(&self.nodes.lock());
             while !(node.has_failed() || self.is_overtaken(node, began) || is_slow()) {
                 tokio::time::sleep(CHECK_INTERVAL).await;
+                if node.calls.silence() < CHECK_INTERVAL {
+                    self.cluster.put_progress.advance();
+                }
             }
         };
         let reason = tokio::select! {

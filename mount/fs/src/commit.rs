@@ -16,7 +16,6 @@ use futures::FutureExt as _;
 use futures::future::{OptionFuture, Shared, join_all};
 use quorumfs_client::without_time_limit;
 use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
-use tokio::time::timeout;
 
 use super::{Cluster, Durability, Filesystem, OpenInode, Put};
 use crate::commit_lock::{lock_after_append, lock_in_background};
@@ -254,24 +253,28 @@ impl<C: Cluster> Filesystem<C> {
             let (place, drain_limit) = (pack.place(inode), Arc::clone(&self.commits.limit));
             let earlier = state.puts.values().nth_back(FILE_PUTS_MAX - 1).cloned();
             let limit = self.options.call_timeout.filter(|_| earlier.is_some());
-            let in_turn = async move {
+            let put = async move {
                 let bytes = payload.len() as u64;
                 // Before the wait, so that it can be hashed together with earlier chunks.
                 let chunk = cluster.new_chunk(payload, place);
-                OptionFuture::from(earlier).await;
-                let began = Instant::now();
-                cluster.put_chunk(&chunk).await?;
-                drain_limit.measured(bytes, 0, began.elapsed());
+                let in_turn = async {
+                    OptionFuture::from(earlier).await;
+                    let began = Instant::now();
+                    cluster.put_chunk(&chunk).await?;
+                    drain_limit.measured(bytes, 0, began.elapsed());
+                    Ok(())
+                };
+                match limit {
+                    // The wait for its turn counts.
+                    Some(limit) => {
+                        let done = cluster.put_progress().timeout(limit, in_turn).await;
+                        done.unwrap_or(Err(FsError::TimedOut))?;
+                    }
+                    None => in_turn.await?,
+                }
                 Ok(chunk)
             };
-            let put: Put<C> = match limit {
-                // The wait for its turn counts.
-                Some(limit) => timeout(limit, in_turn)
-                    .map(|put| put.unwrap_or(Err(FsError::TimedOut)))
-                    .boxed(),
-                None => in_turn.boxed(),
-            }
-            .shared();
+            let put: Put<C> = put.boxed().shared();
             quorumfs_tasks::spawn(put.clone());
             state.puts.insert(pack.sequence, put);
         }

@@ -10,6 +10,7 @@ use quorumfs_tests::healing::assert_same_metadata;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::prober::Prober;
 use quorumfs_tests::random::Content;
+use quorumfs_tests::slow_link::SlowLink;
 use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, scaled, shell};
 
@@ -161,6 +162,20 @@ fn p6_with_a_timeout_calls_fail_in_time_and_work_again_later() {
         fs::create_dir_all(mount.path("after")).is_ok()
     });
     mount.unmount();
+}
+
+#[test]
+fn p6_a_timeout_does_not_end_a_write_that_makes_progress_over_a_slow_link() {
+    let sandbox = Sandbox::light("p6-timeout-slow");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let link = SlowLink::start(&sandbox, cluster.grpc_address(1), 2_000_000);
+    let options = MountOptions::options("durability=fsync,timeout=8");
+    let slow = Mount::start(&sandbox, link.address(), options);
+    // The link needs twice the timeout for this.
+    let content = Random::announced().bytes(4 << 20);
+    write_and_sync(&slow.path("large"), &content).expect("write");
+    let other = cluster.mount_by_default();
+    assert!(fs::read(other.path("large")).expect("read") == content);
 }
 
 /// What timed out must not come back: a program that was told of the failure and wrote the file anew keeps what it

@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use quorumfs_client::{JournalHolder, has_time_limit};
 use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{FsError, InodeNumber, Operation};
-use tokio::time::timeout;
 
 use super::drain_limit::DrainLimit;
 use super::recovery::FileNames;
@@ -178,7 +177,8 @@ impl<C: Cluster> Filesystem<C> {
         committed
     }
 
-    /// Waits for `work`, which may be dropped, as long as a call may take.
+    /// Waits for `work`, which may be dropped, as long as a call may take. The time counts from the latest progress of a put, so that a
+    /// slow link is not taken for a lost quorum.
     ///
     /// # Errors
     /// [`FsError::TimedOut`] after that.
@@ -187,7 +187,11 @@ impl<C: Cluster> Filesystem<C> {
         work: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
         match self.options.call_timeout.filter(|_| has_time_limit()) {
-            Some(limit) => timeout(limit, work).await.unwrap_or(Err(FsError::TimedOut)),
+            Some(limit) => {
+                let progress = self.cluster.put_progress();
+                let done = Box::pin(progress.timeout(limit, work)).await;
+                done.unwrap_or(Err(FsError::TimedOut))
+            }
             None => work.await,
         }
     }
