@@ -86,7 +86,7 @@ mod tests {
         checksums.compute(&chunks[3]).await;
         assert_eq!(unhashed(), [15, 16, 17, 19]);
         checksums.compute(&chunks[15]).await;
-        assert_eq!(unhashed(), []);
+        assert!(unhashed().is_empty());
         for chunk in &chunks {
             assert_eq!(chunk.sha256(), Sha256::of(chunk.payload()));
         }
