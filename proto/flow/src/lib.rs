@@ -17,6 +17,7 @@ mod path;
 mod receive_window;
 mod send_window;
 mod socket;
+mod trimming;
 mod watched;
 mod window;
 

@@ -2,7 +2,8 @@
 //!
 //! TCP fills whatever buffer it finds, and the buffer of a slow link holds seconds. Heartbeats and progress reports would wait there
 //! until the leader is replaced and healthy peers count as stalled. So the window shrinks while the round trip exceeds its minimum by
-//! [`QUEUE_TIME`], and grows otherwise. On a fast link it soon grows beyond what TCP uses.
+//! [`QUEUE_TIME`], and grows otherwise. On a fast link it soon grows beyond what TCP uses. Below that delay, a busy connection on a
+//! slow link still gives up the part of its window that brings no throughput ([`Trimming`]).
 //!
 //! A queue that stays long although the window is at its minimum belongs to other programs. The connection then tolerates a longer
 //! queue for a while, so that those programs do not get the whole link.
@@ -14,9 +15,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::socket::Sample;
+use crate::trimming::Trimming;
 
 /// The queueing delay at which a link counts as congested: far below the shortest silence that causes an election or counts as a stall.
 const QUEUE_TIME: Duration = Duration::from_millis(150);
+/// A window is trimmed from this queueing delay on, unless so much is in flight that the link cannot be slow.
+const TRIMMED_QUEUE_TIME: Duration = Duration::from_millis(30);
+const TRIMMED_BYTES_MAX: usize = 512 << 10;
 /// Enough packets for TCP to notice the loss of one without a timeout.
 const BYTES_MIN: usize = 6 << 10;
 const INITIAL_BYTES: usize = 16 << 10;
@@ -38,6 +43,7 @@ pub(crate) struct SendWindow {
     at_minimum_since: Option<Instant>,
     /// The tolerated queueing delay, and when it was raised above [`QUEUE_TIME`].
     raised: Option<(Duration, Instant)>,
+    trimming: Option<Trimming>,
 }
 
 impl SendWindow {
@@ -46,6 +52,7 @@ impl SendWindow {
         congested_at: None,
         at_minimum_since: None,
         raised: None,
+        trimming: None,
     };
 
     pub(crate) fn bytes(&self) -> usize {
@@ -58,10 +65,21 @@ impl SendWindow {
         let tolerated = self.raised.map_or(QUEUE_TIME, |(delay, _)| delay);
         if sample.round_trip <= sample.min_round_trip + tolerated {
             self.at_minimum_since = None;
-            self.bytes = (self.bytes + acknowledged / self.growth_divisor(sample, now)).min(BYTES_MAX);
+            let bytes = if self.is_to_be_trimmed(in_flight, sample) {
+                let trimming = self.trimming.get_or_insert_with(|| Trimming::new(now));
+                let window = self.bytes.min(TRIMMED_BYTES_MAX);
+                // A step must not cause congestion, even if all connections on the link make it together.
+                let factor_max = (sample.min_round_trip + tolerated).div_duration_f64(sample.round_trip);
+                let adjusted = trimming.adjust(window, acknowledged, sample.round_trip, now);
+                adjusted.min((window as f64 * factor_max) as usize)
+            } else {
+                self.trimming = None;
+                self.bytes + acknowledged / self.growth_divisor(sample, now)
+            };
+            self.bytes = bytes.clamp(BYTES_MIN, BYTES_MAX);
             return;
         }
-        self.congested_at = Some(now);
+        (self.congested_at, self.trimming) = (Some(now), None);
         // This halves the window with each round trip. A connection that had little in flight has not caused the queue.
         let used = self.bytes.min(in_flight.max(INITIAL_BYTES));
         self.bytes = used.saturating_sub(acknowledged / 2).max(BYTES_MIN);
@@ -71,6 +89,14 @@ impl SendWindow {
             // With round trips this long, cautious growth would not get far before the tolerance expires.
             self.congested_at = None;
         }
+    }
+
+    fn is_to_be_trimmed(&self, in_flight: usize, sample: &Sample) -> bool {
+        // The throughput of a connection that has little to send says nothing about its window.
+        let busy_bytes_min = self.bytes.min(TRIMMED_BYTES_MAX / 2) / 2;
+        (busy_bytes_min..TRIMMED_BYTES_MAX).contains(&in_flight)
+            && sample.round_trip > sample.min_round_trip + TRIMMED_QUEUE_TIME
+            && self.raised.is_none()
     }
 
     /// Returns how many acknowledged bytes make the window grow by one. A traffic shaper lets a burst of some hundred kilobytes pass
@@ -139,6 +165,18 @@ mod tests {
                 assert!(outcome.bytes_per_s > 0.99 * mbit * 1e6 / 8.0, "{case}");
                 assert!(outcome.delay_max_s < 0.2, "{case}: {}", outcome.delay_max_s);
             }
+        }
+    }
+
+    #[test]
+    fn a_connection_that_has_a_slow_link_to_itself_leaves_room_for_two_such_queues_in_the_round_trip_of_another()
+     {
+        for mbit in [2.0, 10.0] {
+            let delay_max_s = share_link(1, mbit, 0.000_2, 0.0).delay_max_s;
+            assert!(
+                2.0 * delay_max_s < QUEUE_TIME.as_secs_f64(),
+                "{mbit} Mbit/s: {delay_max_s}"
+            );
         }
     }
 
