@@ -85,9 +85,11 @@ async fn a_write_that_waits_for_its_window_learns_of_a_reset() {
             .expect("read");
         drop(far);
     };
-    let content = vec![0; 4 << 20];
-    let error = tokio::join!(near.write_all(&content), reset)
-        .0
-        .expect_err("the peer is gone");
+    let send = async {
+        near.write_all(&vec![0; 4 << 20]).await?;
+        // Sends the bytes that the write has only accepted.
+        near.shutdown().await
+    };
+    let error = tokio::join!(send, reset).0.expect_err("the peer is gone");
     assert_ne!(error.kind(), std::io::ErrorKind::TimedOut);
 }
