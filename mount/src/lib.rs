@@ -33,6 +33,3 @@ pub mod quota_text;
 pub mod serve;
 pub mod statistics;
 pub mod unmount;
-
-#[doc = include_str!("../SEMANTICS.md")]
-pub mod semantics {}

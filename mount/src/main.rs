@@ -15,7 +15,7 @@ use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
 use quorumfs_mount::options::{Effect, MountRequest, ProcessMode, Usage, Verbosity};
 use quorumfs_mount::serve::{ServeError, serve};
 use quorumfs_mount::unmount::UnmountRequest;
-use quorumfs_tls::Certificates;
+use quorumfs_runtime::tls::Certificates;
 use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
 
@@ -170,7 +170,7 @@ fn start_logging(request: &MountRequest, file: Option<File>) {
             .with_writer(std::io::stderr)
             .init(),
     }
-    quorumfs_tasks::log_panics();
+    quorumfs_runtime::log_panics();
 }
 
 fn open_log(path: &Path) -> anyhow::Result<File> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::{ArgAction, Parser};
 use nix::mount::MsFlags;
 use quorumfs_fs::Synchronous;
-use quorumfs_tls::{IdentityFiles, TlsFiles};
+use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 
 mod mount_options;
 mod spec;

@@ -18,8 +18,8 @@ use futures::FutureExt as _;
 use nix::mount::MsFlags;
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
-use quorumfs_tasks::Tasks;
-use quorumfs_tls::Certificates;
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::tls::Certificates;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -189,7 +189,7 @@ fn stop_requests() -> Result<mpsc::Receiver<()>, ServeError> {
     ] {
         let mut signals = signal(kind).map_err(ServeError::system("listen for signals"))?;
         let sender = sender.clone();
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             while signals.recv().await.is_some() && sender.send(()).await.is_ok() {}
         });
     }
@@ -476,7 +476,7 @@ fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Dur
 /// Unmounts; returns `None` after an error, which is logged.
 async fn unmount(mounted: &Mounted, urgency: Urgency) -> Option<Unmounting> {
     let mounted = mounted.clone();
-    match quorumfs_tasks::blocking(move || mounted.unmount(urgency)).await {
+    match quorumfs_runtime::blocking(move || mounted.unmount(urgency)).await {
         Ok(Ok(done)) => Some(done),
         Ok(Err(error)) => {
             tracing::error!(%error, "cannot unmount");

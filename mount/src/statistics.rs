@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_measure::{CallCounter, Ending};
 use quorumfs_proto::statistics::{CacheStatistics, ClientStatistics, FailedTask, VerbStatistics};
-use quorumfs_tasks::Tasks;
+use quorumfs_runtime::Tasks;
 
 /// The extended attribute of a mount's root that contains its statistics as JSON. It is not listed, so that copies of
 /// the tree do not include it.

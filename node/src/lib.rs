@@ -35,18 +35,15 @@
 //!
 //! This crate is the upper part of the daemon: [`server`] builds the parts of a node and connects them, [`api`] serves them to
 //! mounts, other nodes and administrators. Both import only downwards, in this order. The parts themselves are the crate
-//! [`quorumfs_node_parts`], where `leader`, `replication` and `integrity` above are. Nothing that decides about content or
+//! [`quorumfs_node_core`], where `leader`, `replication` and `integrity` above are. Nothing that decides about content or
 //! metadata belongs here.
 //!
-//! [`leader::write::WritePath::put_chunk`]: quorumfs_node_parts::leader::write::WritePath::put_chunk
-//! [`replication::PeerChunks::push`]: quorumfs_node_parts::replication::PeerChunks::push
-//! [`leader::write::WritePath::mutate`]: quorumfs_node_parts::leader::write::WritePath::mutate
-//! [`integrity`]: quorumfs_node_parts::integrity
-//! [`leader::read::ReadPath::query`]: quorumfs_node_parts::leader::read::ReadPath::query
-//! [`leader::read::ReadPath::chunk`]: quorumfs_node_parts::leader::read::ReadPath::chunk
+//! [`leader::write::WritePath::put_chunk`]: quorumfs_node_core::leader::write::WritePath::put_chunk
+//! [`replication::PeerChunks::push`]: quorumfs_node_core::replication::PeerChunks::push
+//! [`leader::write::WritePath::mutate`]: quorumfs_node_core::leader::write::WritePath::mutate
+//! [`integrity`]: quorumfs_node_core::integrity
+//! [`leader::read::ReadPath::query`]: quorumfs_node_core::leader::read::ReadPath::query
+//! [`leader::read::ReadPath::chunk`]: quorumfs_node_core::leader::read::ReadPath::chunk
 
 pub mod api;
 pub mod server;
-
-#[doc = include_str!("../ARCHITECTURE.md")]
-pub mod architecture {}

@@ -10,11 +10,11 @@ use anyhow::Context as _;
 use clap::Parser as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorumfs_node::server::{self, StartAgain};
-use quorumfs_node_parts::config::{Config, RecoverSettings, Settings};
-use quorumfs_node_parts::logging::Limited;
-use quorumfs_node_parts::membership::identity::DataFolder;
-use quorumfs_node_parts::membership::recover::{Consent, recover, rejoin};
-use quorumfs_node_parts::private_files;
+use quorumfs_node_core::config::{Config, RecoverSettings, Settings};
+use quorumfs_node_core::logging::Limited;
+use quorumfs_node_core::membership::identity::DataFolder;
+use quorumfs_node_core::membership::recover::{Consent, recover, rejoin};
+use quorumfs_node_core::private_files;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -74,7 +74,7 @@ fn main() -> ExitCode {
                 .with_writer(std::io::stderr),
         )
         .init();
-    quorumfs_tasks::log_panics();
+    quorumfs_runtime::log_panics();
     raise_open_files_limit();
     match run(config) {
         Ok(()) => ExitCode::SUCCESS,

@@ -33,43 +33,43 @@ use self::watching::keep_history;
 use quorumfs_consensus::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
-use quorumfs_node_http::files::ClientHandle;
-use quorumfs_node_parts::config::Config;
-use quorumfs_node_parts::disk_reads::DiskReads;
-use quorumfs_node_parts::incoming::require_role_of_node;
-use quorumfs_node_parts::integrity::audit::Auditor;
-use quorumfs_node_parts::integrity::repair::{Repair, RepairOptions, RepairParts};
-use quorumfs_node_parts::integrity::sweep::Sweeper;
-use quorumfs_node_parts::leader::calls::LeaderCalls;
-use quorumfs_node_parts::leader::eviction::Evictor;
-use quorumfs_node_parts::leader::leadership::Leadership;
-use quorumfs_node_parts::leader::leases::Leases;
-use quorumfs_node_parts::leader::names::NamesInUse;
-use quorumfs_node_parts::leader::read::ReadPath;
-use quorumfs_node_parts::leader::rewrite::Rewriter;
-use quorumfs_node_parts::leader::sessions::SessionTracker;
-use quorumfs_node_parts::leader::snapshots::SnapshotKeeper;
-use quorumfs_node_parts::leader::write::WritePath;
-use quorumfs_node_parts::membership::bootstrap::{find_membership, watch_members};
-use quorumfs_node_parts::membership::changes::MembershipChanges;
-use quorumfs_node_parts::membership::features;
-use quorumfs_node_parts::membership::formats::{
+use quorumfs_node_core::config::Config;
+use quorumfs_node_core::disk_reads::DiskReads;
+use quorumfs_node_core::incoming::require_role_of_node;
+use quorumfs_node_core::integrity::audit::Auditor;
+use quorumfs_node_core::integrity::repair::{Repair, RepairOptions, RepairParts};
+use quorumfs_node_core::integrity::sweep::Sweeper;
+use quorumfs_node_core::leader::calls::LeaderCalls;
+use quorumfs_node_core::leader::eviction::Evictor;
+use quorumfs_node_core::leader::leadership::Leadership;
+use quorumfs_node_core::leader::leases::Leases;
+use quorumfs_node_core::leader::names::NamesInUse;
+use quorumfs_node_core::leader::read::ReadPath;
+use quorumfs_node_core::leader::rewrite::Rewriter;
+use quorumfs_node_core::leader::sessions::SessionTracker;
+use quorumfs_node_core::leader::snapshots::SnapshotKeeper;
+use quorumfs_node_core::leader::write::WritePath;
+use quorumfs_node_core::membership::bootstrap::{find_membership, watch_members};
+use quorumfs_node_core::membership::changes::MembershipChanges;
+use quorumfs_node_core::membership::features;
+use quorumfs_node_core::membership::formats::{
     LOG_FOLDER, METADATA_FILE, note_program, require_known_formats,
 };
-use quorumfs_node_parts::membership::identity::DataFolder;
-use quorumfs_node_parts::membership::relocation::Relocations;
-use quorumfs_node_parts::membership::renounce::{Leave, Renounced, Renouncing};
-use quorumfs_node_parts::node::{Node, Parts};
-use quorumfs_node_parts::observe::clock::{ClockMonitor, StampClock};
-use quorumfs_node_parts::observe::health::HealthMonitor;
-use quorumfs_node_parts::observe::metrics::{Metrics, summary};
-use quorumfs_node_parts::observe::survey::Survey;
-use quorumfs_node_parts::replication::PeerChunks;
-use quorumfs_node_parts::replication::placement::Placement;
-use quorumfs_node_parts::replication::recovery::Recovery;
-use quorumfs_node_parts::replication::space::SpaceMonitor;
-use quorumfs_tasks::Tasks;
-use quorumfs_tls::Certificates;
+use quorumfs_node_core::membership::identity::DataFolder;
+use quorumfs_node_core::membership::relocation::Relocations;
+use quorumfs_node_core::membership::renounce::{Leave, Renounced, Renouncing};
+use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::observe::clock::{ClockMonitor, StampClock};
+use quorumfs_node_core::observe::health::HealthMonitor;
+use quorumfs_node_core::observe::metrics::{Metrics, summary};
+use quorumfs_node_core::observe::survey::Survey;
+use quorumfs_node_core::replication::PeerChunks;
+use quorumfs_node_core::replication::placement::Placement;
+use quorumfs_node_core::replication::recovery::Recovery;
+use quorumfs_node_core::replication::space::SpaceMonitor;
+use quorumfs_node_gateway::files::ClientHandle;
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::tls::Certificates;
 use quorumfs_transport::Transport;
 
 /// Most batches of applied entries that wait for recovery and sweeper; those that do not fit are found by their passes.
@@ -164,8 +164,8 @@ async fn serve_with(
         reason: "the node is starting".to_string(),
     });
     let grpc_server = serve_grpc(config.clone(), tls.clone(), node.clone(), grpc, stopped.clone());
-    let grpc_server = quorumfs_tasks::spawn(grpc_server);
-    let mut http_server = quorumfs_tasks::spawn(serve_http(
+    let grpc_server = quorumfs_runtime::spawn(grpc_server);
+    let mut http_server = quorumfs_runtime::spawn(serve_http(
         config.clone(),
         tls,
         node.clone(),

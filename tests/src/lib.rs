@@ -66,6 +66,3 @@ pub use random::Random;
 pub use sandbox::Sandbox;
 pub use shell::shell;
 pub use stopwatch::Stopwatch;
-
-#[doc = include_str!("../PROMISES.md")]
-pub mod promises {}

@@ -8,11 +8,11 @@ use quorumfs_tests::sources::sources;
 /// The modules of `node`, top to bottom: one may use only what comes after it.
 const NODE_LAYERS: &[&str] = &["server", "api"];
 
-/// The modules of `node/http`, top to bottom.
-const HTTP_LAYERS: &[&str] = &["files", "connections"];
+/// The modules of `node/gateway`, top to bottom.
+const GATEWAY_LAYERS: &[&str] = &["files", "webdav", "connections"];
 
-/// The modules of `node/parts`, top to bottom.
-const PARTS_LAYERS: &[&str] = &[
+/// The modules of `node/core`, top to bottom.
+const CORE_LAYERS: &[&str] = &[
     "node",
     "leader",
     "integrity",
@@ -130,8 +130,8 @@ fn wrong_uses(crate_folder: &str, layers: &[&str]) -> Vec<String> {
 #[test]
 fn imports_point_down_the_layers() {
     let mut wrong = wrong_uses("node", NODE_LAYERS);
-    wrong.extend(wrong_uses("node/http", HTTP_LAYERS));
-    wrong.extend(wrong_uses("node/parts", PARTS_LAYERS));
+    wrong.extend(wrong_uses("node/gateway", GATEWAY_LAYERS));
+    wrong.extend(wrong_uses("node/core", CORE_LAYERS));
     wrong.extend(wrong_uses("mount", MOUNT_LAYERS));
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
@@ -140,8 +140,8 @@ fn imports_point_down_the_layers() {
 fn every_module_of_the_node_has_its_layer() {
     for (folder, layers) in [
         ("node", NODE_LAYERS),
-        ("node/http", HTTP_LAYERS),
-        ("node/parts", PARTS_LAYERS),
+        ("node/gateway", GATEWAY_LAYERS),
+        ("node/core", CORE_LAYERS),
     ] {
         let known: BTreeSet<&str> = layers.iter().copied().chain(["lib", "main"]).collect();
         let modules: BTreeSet<String> = sources(&format!("{folder}/src"))

@@ -114,7 +114,7 @@ impl Protocol for Calls {
         drop(lease.journal().map(JournalHolder::commit));
         let forgotten = holder.forget_all();
         let cluster = Arc::clone(cluster);
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             cluster.lease().forget(given_up, forgotten).await;
             // The next leader is told of it.
             cluster.request_keep_alive();
@@ -256,7 +256,7 @@ impl LeaderLink<Calls> {
         };
         match (&mut forgotten).now_or_never() {
             Some(released) => answer(released),
-            None => drop(quorumfs_tasks::spawn(async move { answer(forgotten.await) })),
+            None => drop(quorumfs_runtime::spawn(async move { answer(forgotten.await) })),
         }
     }
 

@@ -48,7 +48,7 @@ impl Checksums {
         if !chunk.has_checksums() {
             let batch = self.batch_with(chunk);
             // Fails only if the runtime is shutting down.
-            let _ = quorumfs_tasks::blocking(move || FreshChunk::compute_checksums(&batch)).await;
+            let _ = quorumfs_runtime::blocking(move || FreshChunk::compute_checksums(&batch)).await;
         }
     }
 

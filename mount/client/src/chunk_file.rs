@@ -126,7 +126,7 @@ impl ChunkFile {
         let mut payload = Vec::with_capacity(bytes);
         match fill(&file, &mut payload, bytes, position, Patience::None) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let reading = quorumfs_tasks::blocking(move || {
+                let reading = quorumfs_runtime::blocking(move || {
                     fill(&file, &mut payload, bytes, position, Patience::Disk).map(|()| payload)
                 });
                 payload = reading.await.map_err(io::Error::other)??;

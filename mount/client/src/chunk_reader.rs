@@ -393,7 +393,7 @@ impl NodeReader {
             return;
         }
         let reader = self.clone();
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             let back = match reader.connector.client(&reader.address, Purpose::Control) {
                 Ok(mut client) => {
                     let limit = Duration::from_millis(PROBE_TIMEOUT_MS);

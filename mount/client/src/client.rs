@@ -13,8 +13,8 @@ use quorumfs_proto::{
     Answer, ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Outcome, Query,
     Refusal, SessionId, SessionSecret, Timestamp, codec,
 };
-use quorumfs_tasks::Tasks;
-use quorumfs_tls::Certificates;
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::tls::Certificates;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};

@@ -19,7 +19,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
-use quorumfs_tls::{Certificates, demands_tls};
+use quorumfs_runtime::tls::{Certificates, demands_tls};
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use tokio_util::either::Either;

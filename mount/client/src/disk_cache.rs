@@ -105,7 +105,7 @@ impl DiskCache {
     pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
         self.files.get(&id)?;
         let path = path_of(&self.folder, id);
-        let reading = quorumfs_tasks::blocking(move || read(&path, id, offset, length));
+        let reading = quorumfs_runtime::blocking(move || read(&path, id, offset, length));
         match reading.await {
             Ok(Ok(bytes)) => Some(bytes),
             Ok(Err(error)) => {
@@ -126,7 +126,7 @@ impl DiskCache {
             return;
         };
         let cache = Arc::clone(self);
-        drop(quorumfs_tasks::blocking(move || {
+        drop(quorumfs_runtime::blocking(move || {
             let _permit = permit;
             // Dropped before the permit: who has all permits knows that nobody uses the cache.
             let cache = cache;

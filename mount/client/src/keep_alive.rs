@@ -175,7 +175,7 @@ impl KeepAlive {
 
     fn release_unlinked(&self, inodes: Vec<InodeNumber>, has_more: bool) -> JoinHandle<()> {
         let mutator = self.mutator.clone();
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             let command = Command::single(Operation::ReleaseUnlinked { inodes });
             match mutator.mutate(command, &[]).await.value {
                 Ok(_) if has_more => mutator.calls.cluster().request_keep_alive(),

@@ -142,8 +142,8 @@ impl<C: Cluster> Filesystem<C> {
             filesystem.open.remove_if_idle(&node);
         };
         match self.keeps_bytes() {
-            true => quorumfs_tasks::spawn(without_time_limit(committing)),
-            false => quorumfs_tasks::spawn(committing),
+            true => quorumfs_runtime::spawn(without_time_limit(committing)),
+            false => quorumfs_runtime::spawn(committing),
         };
     }
 
@@ -275,7 +275,7 @@ impl<C: Cluster> Filesystem<C> {
                 Ok(chunk)
             };
             let put: Put<C> = put.boxed().shared();
-            quorumfs_tasks::spawn(put.clone());
+            quorumfs_runtime::spawn(put.clone());
             state.puts.insert(pack.sequence, put);
         }
     }
@@ -356,7 +356,7 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, FsError>> + Send + 'static,
 {
-    quorumfs_tasks::spawn(without_time_limit(committing)).map(|ended| ended.unwrap_or(Err(FsError::Io)))
+    quorumfs_runtime::spawn(without_time_limit(committing)).map(|ended| ended.unwrap_or(Err(FsError::Io)))
 }
 
 /// Whether the cluster refused the command because of what it requests.

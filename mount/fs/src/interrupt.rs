@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorumfs_proto::FsError;
-use quorumfs_tasks::Tasks;
+use quorumfs_runtime::Tasks;
 
 use caller::SignalState;
 
@@ -208,7 +208,7 @@ async fn watch(callers: Weak<Callers>) {
             return;
         };
         // Not on a thread that serves requests: reading `/proc` may wait for one of them.
-        let checked = quorumfs_tasks::blocking(move || callers.check(last)).await;
+        let checked = quorumfs_runtime::blocking(move || callers.check(last)).await;
         last = checked.unwrap_or(last);
     }
 }

@@ -132,7 +132,7 @@ impl<C: Cluster> LeaseHolder for Holder<C> {
     fn commit_all(&self) -> BoxFuture<'static, ()> {
         let filesystem = self.0.upgrade();
         // In a task of its own: a commit must not be dropped half way.
-        let committing = quorumfs_tasks::spawn(async move {
+        let committing = quorumfs_runtime::spawn(async move {
             let filesystem = filesystem?;
             // The response tells the leader that all closed files are committed, so the timeout of calls must not end this wait.
             filesystem.drain_journal().await;

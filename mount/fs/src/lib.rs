@@ -74,7 +74,7 @@ use parking_lot::Mutex;
 use quorumfs_client::LeaseHolder;
 use quorumfs_proto::statistics::CacheStatistics;
 use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Outcome};
-use quorumfs_tasks::Tasks;
+use quorumfs_runtime::Tasks;
 use tokio::sync::Semaphore;
 use tokio::time::{Interval, MissedTickBehavior};
 

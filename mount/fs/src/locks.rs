@@ -225,7 +225,7 @@ impl<C: Cluster> Filesystem<C> {
             let file = self.locked_file(*inode);
             file.news.notify_waiters();
             let filesystem = Arc::clone(self);
-            quorumfs_tasks::spawn(async move {
+            quorumfs_runtime::spawn(async move {
                 let mut state = file.state_in(filesystem.cluster.session()).await;
                 if state.decider != Decider::Cluster {
                     // If that fails, the mount that wants a lock makes the cluster ask again.
@@ -265,7 +265,7 @@ impl<C: Cluster> Filesystem<C> {
         let (file, unused) = self.locks.file(inode);
         if !unused.is_empty() {
             let filesystem = Arc::clone(self);
-            quorumfs_tasks::spawn(async move {
+            quorumfs_runtime::spawn(async move {
                 let mut unused = unused;
                 for unused in unused.chunks_mut(limits::COMMAND_OPERATIONS_MAX) {
                     unused
@@ -381,7 +381,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Takes a lock out of the queue, whose caller has gone, as soon as the cluster can be told.
     fn stop_waiting(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) {
         let (filesystem, file) = (Arc::clone(self), Arc::clone(file));
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             while let Err(FsError::TimedOut) = filesystem.try_stop_waiting(&file, lock).await {
                 tokio::time::sleep(STATE_PAUSE).await;
             }
@@ -495,7 +495,7 @@ impl<C: Cluster> Filesystem<C> {
         state.decider = Decider::Unknown;
         let (filesystem, file) = (Arc::clone(self), Arc::clone(file));
         let session = self.cluster.session();
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             while session == filesystem.cluster.session() {
                 let mut state = file.state_in(session).await;
                 if filesystem.state_locks(&file, &mut state).await.is_ok() {

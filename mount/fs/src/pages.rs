@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_proto::lease::{ContentChange, RecalledInode};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Query};
-use quorumfs_tasks::Blocking;
+use quorumfs_runtime::Blocking;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::{Cluster, Filesystem, OpenInode};
@@ -104,7 +104,7 @@ impl<C: Cluster> Filesystem<C> {
             return;
         }
         let (filesystem, node) = (Arc::clone(self), Arc::clone(node));
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             tokio::time::sleep(Duration::from_millis(UNLEASED_PAGES_MS)).await;
             {
                 let mut state = node.state.lock();
@@ -243,7 +243,7 @@ impl<C: Cluster> Filesystem<C> {
         async move {
             for node in open {
                 let filesystem = Arc::clone(&filesystem);
-                let dropped = quorumfs_tasks::spawn(async move { filesystem.drop_pages(&node, 0).await });
+                let dropped = quorumfs_runtime::spawn(async move { filesystem.drop_pages(&node, 0).await });
                 // The drop goes on.
                 let _ = tokio::time::timeout(Duration::from_millis(RECALLED_TIMEOUT_MS), dropped).await;
             }
@@ -263,7 +263,7 @@ impl<C: Cluster> Filesystem<C> {
             return;
         };
         let inode = node.inode;
-        let _ = quorumfs_tasks::blocking(move || page_cache.drop_from(inode, from)).await;
+        let _ = quorumfs_runtime::blocking(move || page_cache.drop_from(inode, from)).await;
     }
 }
 
@@ -291,7 +291,7 @@ struct PageDrop {
 fn spawn_drop<C: Cluster>(node: &OpenInode<C>, page_drop: PageDrop) -> (oneshot::Receiver<()>, Blocking<()>) {
     let node = Arc::clone(node);
     let (dropped, is_dropped) = oneshot::channel();
-    let done = quorumfs_tasks::blocking(move || {
+    let done = quorumfs_runtime::blocking(move || {
         let PageDrop {
             lock,
             page_cache,

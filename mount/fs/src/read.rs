@@ -370,7 +370,7 @@ impl<C: Cluster> Filesystem<C> {
             return;
         }
         let (filesystem, node) = (Arc::clone(self), Arc::clone(node));
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             // At most one query: with very many extents, read-ahead does not pay.
             let known = snapshot_of(&node.state.lock(), range.clone());
             let known = match known {

@@ -236,7 +236,7 @@ impl<C: Cluster> Filesystem<C> {
             None => [by_this_mount, by_others].concat(),
             // The check waits for a last user that is just releasing the inode. After a panic nothing is released.
             Some(kernel) => {
-                let checked = quorumfs_tasks::blocking(move || {
+                let checked = quorumfs_runtime::blocking(move || {
                     let (mut own, mut others) = (by_this_mount, by_others);
                     own.retain(|inode| !kernel.uses(*inode, UnlinkedBy::ThisMount));
                     others.retain(|inode| !kernel.uses(*inode, UnlinkedBy::Another));

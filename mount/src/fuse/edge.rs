@@ -15,7 +15,7 @@ use quorumfs_client::LeaseHolder;
 use quorumfs_measure::Ending;
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, SessionId};
-use quorumfs_tasks::Tasks;
+use quorumfs_runtime::Tasks;
 
 use super::answer::{View, answer_xattr};
 use super::convert;
@@ -347,7 +347,7 @@ pub(super) fn new_file((mode, umask): (u32, u32), request: &Request) -> NewFile 
 
 /// Closes a file that the kernel does not know to be open.
 pub(super) fn close<C: Cluster>(filesystem: Arc<Filesystem<C>>, opened: Opened) {
-    quorumfs_tasks::spawn(async move {
+    quorumfs_runtime::spawn(async move {
         // It was opened a moment ago, so the handle exists.
         let _ = filesystem.release(opened.handle).await;
     });

@@ -96,7 +96,7 @@ impl KernelCaches {
         kernel: Arc<Notices>,
     ) -> Vec<InodeNumber> {
         let caches = Arc::clone(&self);
-        let attributes = quorumfs_tasks::blocking(move || {
+        let attributes = quorumfs_runtime::blocking(move || {
             // Answers that were computed before the recall have been written.
             drop(caches.answering.write());
             let (mut names, mut released) = (Vec::new(), Vec::new());
@@ -141,7 +141,7 @@ impl KernelCaches {
             let parents = names.iter().map(|(parent, ..)| *parent);
             self.name_times.lock().recalled(parents, Instant::now())
         };
-        let forgotten = quorumfs_tasks::blocking(move || {
+        let forgotten = quorumfs_runtime::blocking(move || {
             for (parent, name, is_directory) in names {
                 match is_directory {
                     true => kernel.expire_name(parent, &name),
@@ -162,7 +162,7 @@ impl KernelCaches {
     /// Makes the kernel forget all names and attributes. Returns false if it may keep some until they expire.
     pub async fn forget_all(self: Arc<Self>, places: Arc<Places>, kernel: Arc<Notices>) -> bool {
         let caches = Arc::clone(&self);
-        let forgotten = quorumfs_tasks::blocking(move || {
+        let forgotten = quorumfs_runtime::blocking(move || {
             // Answers that were computed before have been written.
             drop(caches.answering.write());
             let Some(told) = caches.attributes.lock().all(Instant::now()) else {

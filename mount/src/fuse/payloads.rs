@@ -142,7 +142,7 @@ impl Payload {
         };
         let permit = self.memory.acquire_many_owned(self.bytes).await.ok();
         let length = self.bytes as usize;
-        let read = quorumfs_tasks::blocking(move || slot.read(length)).await;
+        let read = quorumfs_runtime::blocking(move || slot.read(length)).await;
         match read.map_err(io::Error::other).flatten() {
             Ok(bytes) => Ok((bytes, permit)),
             Err(error) => {

@@ -29,7 +29,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::mount::{MntFlags, MsFlags};
 use quorumfs_proto::InodeNumber;
-use quorumfs_tasks::Tasks;
+use quorumfs_runtime::Tasks;
 use quorumfs_tests::environment::HANG;
 
 use super::{FuseEdge, serve_kernel};

@@ -14,7 +14,7 @@ pub(super) async fn with_rest(mut position: WritePosition, thread: u32, bytes: u
         && may_be_first_part(bytes)
     {
         // Not on a thread of the runtime: reading that file may block.
-        let whole = quorumfs_tasks::blocking(move || bytes_of_write(thread)).await;
+        let whole = quorumfs_runtime::blocking(move || bytes_of_write(thread)).await;
         *more_bytes = whole
             .ok()
             .flatten()

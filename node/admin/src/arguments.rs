@@ -11,7 +11,7 @@ use serde::Serialize;
 /// Asks and changes a QuorumFS cluster.
 ///
 /// Exit code: 0 if all is well, 1 if `status` or `verify` found something that needs attention, 2 if the command failed or the
-/// cluster cannot be used. The manual is /usr/share/doc/quorumfs-node/ADMINISTRATION.md on a node.
+/// cluster cannot be used. The manual is /usr/share/doc/quorumfs-node/administration.md on a node.
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs", version, max_term_width = 100)]
 pub struct Arguments {

@@ -143,7 +143,7 @@ impl Askers {
         for (peer, addresses) in peers {
             if !self.tasks.contains_key(&peer) {
                 let network = self.network.new_client(peer, &addresses).await;
-                let task = quorumfs_tasks::spawn(answer_for(peer, network, self.question.subscribe()));
+                let task = quorumfs_runtime::spawn(answer_for(peer, network, self.question.subscribe()));
                 self.tasks.insert(peer, (addresses, AbortOnDropHandle::new(task)));
             }
         }

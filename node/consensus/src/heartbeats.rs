@@ -99,7 +99,7 @@ impl Heartbeats {
     ) -> Answer {
         let (sender, mut answer) = oneshot::channel();
         let (link, slow_links) = (Arc::clone(&self.link), self.slow_links.clone());
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             let sent = Instant::now();
             let answer = timeout(ROUND_TRIP_MAX, exchange).await;
             let arrived = Instant::now();

@@ -16,9 +16,6 @@
 //!
 //! This layer does not know files or names, of chunks only those inside commands, nor who proposes what and why.
 
-#[doc = include_str!("../FORMAT.md")]
-pub mod format {}
-
 mod aside;
 mod barrier;
 mod blocking;
@@ -89,7 +86,7 @@ use self::succession::Succession;
 use self::types::{TypeConfig, VoterId, member};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, StorageFault, View};
-use quorumfs_tasks::ToEnd;
+use quorumfs_runtime::ToEnd;
 use quorumfs_transport::Transport;
 
 pub use self::aside::SteppedAside;
@@ -192,7 +189,7 @@ impl Consensus {
     ) -> Result<Consensus, ConsensusError> {
         let log = {
             let (directory, wal, fatal) = (options.directory.clone(), options.wal.clone(), fatal.clone());
-            let open = quorumfs_tasks::blocking(move || LogStore::open(&directory, &wal, fatal));
+            let open = quorumfs_runtime::blocking(move || LogStore::open(&directory, &wal, fatal));
             open.await.map_err(std::io::Error::other)??
         };
         let durable = metadata.durable_position();
@@ -211,7 +208,7 @@ impl Consensus {
             let (metadata, log, fatal) = (metadata.clone(), log.clone(), fatal.clone());
             let directory = options.directory.clone();
             let start = move || Flusher::start(metadata, content, log, fatal, age_max, &directory);
-            let started = quorumfs_tasks::blocking(start).await;
+            let started = quorumfs_runtime::blocking(start).await;
             started.map_err(std::io::Error::other)??
         };
         let started = Consensus::take_part(
@@ -230,7 +227,7 @@ impl Consensus {
                 flusher.stop();
                 log.close();
             };
-            quorumfs_tasks::blocking(stop)
+            quorumfs_runtime::blocking(stop)
                 .await
                 .map_err(std::io::Error::other)?;
         }
@@ -534,7 +531,7 @@ impl Consensus {
         }
         self.0.barrier.close();
         let (flusher, log) = (self.0.flusher.clone(), self.0.log.clone());
-        let stopped = quorumfs_tasks::blocking(move || {
+        let stopped = quorumfs_runtime::blocking(move || {
             flusher.stop();
             log.close();
         });

@@ -374,7 +374,7 @@ impl LogStore {
         if found.iter().all(|held| matches!(held, Held::InMemory(_))) {
             return found.iter().map(read_held).collect();
         }
-        let read = quorumfs_tasks::blocking(move || found.iter().map(read_held).collect());
+        let read = quorumfs_runtime::blocking(move || found.iter().map(read_held).collect());
         match read.await {
             Ok(result) => result,
             Err(panicked) => Err(io::Error::other(panicked)),

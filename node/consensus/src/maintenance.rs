@@ -71,11 +71,11 @@ impl Consensus {
         if !status.reserve_held {
             // Not awaited: creating the reserve takes long on a slow disk, and a lack of space is noticed at once.
             let log = self.0.log.clone();
-            drop(quorumfs_tasks::blocking(move || log.look_after_reserve()));
+            drop(quorumfs_runtime::blocking(move || log.look_after_reserve()));
         }
         let directory = self.0.options.directory.clone();
         let needed_bytes = ROOM_FILES_MIN * self.0.options.wal.file_bytes;
-        let free = quorumfs_tasks::blocking(move || {
+        let free = quorumfs_runtime::blocking(move || {
             nix::sys::statvfs::statvfs(&directory).map(|v| v.blocks_available() * v.fragment_size())
         });
         // If the free space is unknown, a full disk is noticed by a failed write, for which there is the reserve.

@@ -546,7 +546,7 @@ async fn next_answer(
 /// Resolves when a snapshot makes no progress any more, with the time since the last progress.
 async fn stalled(
     sent: Arc<AtomicU64>,
-    reading: &mut quorumfs_tasks::Blocking<Result<(), quorumfs_metadata::StorageFault>>,
+    reading: &mut quorumfs_runtime::Blocking<Result<(), quorumfs_metadata::StorageFault>>,
     fatal: &FatalSignal,
 ) -> Duration {
     let mut before = 0;

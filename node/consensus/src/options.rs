@@ -10,7 +10,7 @@ use quorumfs_proto::{ClusterId, InodeNumber, NodeId, SessionId};
 
 use super::wal::{Place, WalOptions};
 use quorumfs_metadata::Position;
-use quorumfs_tasks::Tasks;
+use quorumfs_runtime::Tasks;
 
 /// Entries in one message to a follower; its bytes are bounded by the log reader.
 const REPLICATION_ENTRIES_MAX: u64 = 1024;

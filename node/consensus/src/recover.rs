@@ -86,7 +86,7 @@ impl Remains {
         type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
         let ConsensusOptions { directory, wal, .. } = self.options;
         let opened =
-            quorumfs_tasks::blocking(move || LogStore::open(&directory, &wal, FatalSignal::default()));
+            quorumfs_runtime::blocking(move || LogStore::open(&directory, &wal, FatalSignal::default()));
         let mut log = opened.await.map_err(std::io::Error::other)??;
         fit_log(&log, &self.state).await?;
         let id = VoterId(own.id);
@@ -108,7 +108,7 @@ impl Remains {
         log.save_committed(Some(log_id)).await?;
         // This writes the vote, and with it the changes above.
         log.save_vote(&Vote::new_committed(term, id)).await?;
-        let closed = quorumfs_tasks::blocking(move || log.close()).await;
+        let closed = quorumfs_runtime::blocking(move || log.close()).await;
         Ok(closed.map_err(std::io::Error::other)?)
     }
 }

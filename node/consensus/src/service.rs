@@ -202,7 +202,7 @@ impl Consensus {
     /// Stores the content that `state` refers to and the log has.
     async fn rescue(&self, state: View) -> Result<Rescued, Status> {
         let (flusher, log) = (self.0.flusher.clone(), self.0.log.clone());
-        let rescued = quorumfs_tasks::blocking(move || rescue_content(flusher.content(), &log, &state, 0));
+        let rescued = quorumfs_runtime::blocking(move || rescue_content(flusher.content(), &log, &state, 0));
         let rescued = rescued
             .await
             .map_err(|panicked| Status::internal(panicked.to_string()))?;

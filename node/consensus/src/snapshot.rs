@@ -75,7 +75,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
         let (metadata, flusher) = (self.metadata.clone(), self.flusher.clone());
-        let built = quorumfs_tasks::blocking(move || {
+        let built = quorumfs_runtime::blocking(move || {
             match flusher.flush() {
                 // A full disk is no fault: the snapshot has the last durable state.
                 Ok(_) | Err(super::flusher::FlushError::NoSpace(_)) => {}
@@ -152,7 +152,7 @@ pub struct Sending {
     /// Number of parts that the network has taken.
     pub sent: Arc<AtomicU64>,
     /// Task that reads the rows; its result tells whether reading succeeded.
-    pub reading: quorumfs_tasks::Blocking<Result<(), StorageFault>>,
+    pub reading: quorumfs_runtime::Blocking<Result<(), StorageFault>>,
 }
 
 /// Returns the parts of `snapshot`, after `header`.
@@ -162,7 +162,7 @@ pub fn parts(
 ) -> (Sending, impl Stream<Item = wire::SnapshotPart> + Send + 'static) {
     use wire::snapshot_part::Part;
     let (sender, receiver) = mpsc::channel(PIECES_AHEAD);
-    let reading = quorumfs_tasks::blocking(move || {
+    let reading = quorumfs_runtime::blocking(move || {
         let mut rows = 0;
         let mut crc = 0;
         let mut buffer = BytesMut::with_capacity(PIECE_BYTES);
@@ -242,7 +242,7 @@ where
     S: Stream<Item = Result<wire::SnapshotPart, tonic::Status>> + Unpin,
 {
     use wire::snapshot_part::Part;
-    let mut installation = quorumfs_tasks::blocking(move || metadata.begin_install()).await??;
+    let mut installation = quorumfs_runtime::blocking(move || metadata.begin_install()).await??;
     let mut row_count = 0;
     let mut crc = 0;
     loop {
@@ -252,14 +252,14 @@ where
                 crc = crc32c::crc32c_append(crc, &bytes);
                 let rows = take_rows(bytes).ok_or(ReceiveError::Malformed("a broken row"))?;
                 row_count += rows.len() as u64;
-                let added = quorumfs_tasks::blocking(move || {
+                let added = quorumfs_runtime::blocking(move || {
                     installation.add(&rows)?;
                     Ok::<_, StorageFault>(installation)
                 });
                 installation = added.await??;
             }
             Part::End(end) if end.rows == row_count && end.crc == crc => {
-                return Ok(quorumfs_tasks::blocking(move || installation.finish()).await??);
+                return Ok(quorumfs_runtime::blocking(move || installation.finish()).await??);
             }
             Part::End(_) => {
                 return Err(ReceiveError::Malformed(

@@ -38,6 +38,3 @@ pub use place::ChunkPlace;
 pub use reclaim::{Quarantined, Rewritten};
 pub use space::Space;
 pub use store::{ContentStore, FlushCounts, OpenReport};
-
-#[doc = include_str!("../FORMAT.md")]
-pub mod format {}

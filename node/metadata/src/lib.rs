@@ -81,6 +81,3 @@ pub use unlinked::{Freeing, UnlinkedPage};
 pub use usage::{CountedTrees, Usage};
 pub use view::View;
 pub use write_leases::RecordedLeases;
-
-#[doc = include_str!("../FORMAT.md")]
-pub mod format {}

@@ -1,4 +1,4 @@
-# Alerts for Prometheus: add this file to `rule_files`, and the nodes as a job (node/ADMINISTRATION.md, "Watch").
+# Alerts for Prometheus: add this file to `rule_files`, and the nodes as a job (node/docs/administration.md, "Watch").
 groups:
   - name: quorumfs
     rules:

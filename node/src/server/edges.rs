@@ -24,12 +24,12 @@ use crate::api::http::metrics::with_request_metrics;
 use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, pages, status};
 use quorumfs_metadata::level;
-use quorumfs_node_http::connections::{self, Limits, Tls};
-use quorumfs_node_http::files::{self, ClientHandle, RestState};
-use quorumfs_node_parts::config::Config;
-use quorumfs_node_parts::incoming::{incoming, only_from_nodes, protected, role_of};
-use quorumfs_node_parts::node::Node;
-use quorumfs_tls::Certificates;
+use quorumfs_node_core::config::Config;
+use quorumfs_node_core::incoming::{incoming, only_from_nodes, protected, role_of};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::connections::{self, Limits, Tls};
+use quorumfs_node_gateway::files::{self, ClientHandle, RestState};
+use quorumfs_runtime::tls::Certificates;
 
 /// Flow-control windows of the service: with the defaults, 1 MiB messages reach half the throughput (measured). A
 /// client's stream of chunks may fill its window independently of other load, so it is no larger than necessary.

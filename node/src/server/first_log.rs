@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use quorumfs_consensus::{Consensus, ConsensusError};
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::node::Node;
 use quorumfs_proto::Member;
 use tracing::warn;
 
@@ -30,7 +30,7 @@ pub(super) async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
     while !node.folder().took_part() {
         if !consensus.is_empty() {
             let folder = node.clone();
-            let noted = quorumfs_tasks::blocking(move || folder.folder().note_took_part()).await;
+            let noted = quorumfs_runtime::blocking(move || folder.folder().note_took_part()).await;
             if let Ok(Err(failed)) = noted {
                 warn!(%failed, "cannot record that this node has a log");
             }

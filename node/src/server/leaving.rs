@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::node::Node;
 
 /// Most time for open requests to end after a shutdown was requested.
 const DRAIN_TIMEOUT_MS: u64 = 2_000;

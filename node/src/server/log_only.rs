@@ -15,8 +15,8 @@ use super::StartAgain;
 use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{MetadataOptions, MetadataStore, Position};
-use quorumfs_node_parts::membership::renounce::Renounced;
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::membership::renounce::Renounced;
+use quorumfs_node_core::node::Node;
 use quorumfs_transport::Transport;
 
 /// Name in the data folder of the metadata that stand in for lost ones.
@@ -47,7 +47,7 @@ impl LogOnly<'_> {
 
     async fn start(self, known: Position) -> Result<(), Failed> {
         let path = self.node.folder().path().join(STAND_IN_FILE);
-        let metadata = quorumfs_tasks::blocking(move || {
+        let metadata = quorumfs_runtime::blocking(move || {
             remove(&path)?;
             MetadataStore::open(&path, MetadataOptions::default())
                 .context("cannot create metadata that stand in for the lost ones")

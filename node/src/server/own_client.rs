@@ -10,12 +10,12 @@ use quorumfs_fs::Filesystem;
 use tokio::sync::watch;
 use tracing::info;
 
-use quorumfs_node_http::files::{ClientHandle, filesystem_options};
-use quorumfs_node_parts::config::Config;
-use quorumfs_node_parts::membership::credential;
-use quorumfs_node_parts::observe::metrics::kinds::REST_DESCRIPTION;
-use quorumfs_tasks::Tasks;
-use quorumfs_tls::Certificates;
+use quorumfs_node_core::config::Config;
+use quorumfs_node_core::membership::credential;
+use quorumfs_node_core::observe::metrics::kinds::REST_DESCRIPTION;
+use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::tls::Certificates;
 
 /// Pause after a failed attempt to open the session.
 const CLIENT_RETRY_INTERVAL_MS: u64 = 500;

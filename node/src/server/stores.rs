@@ -10,10 +10,10 @@ use super::log_only;
 use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
-use quorumfs_node_parts::config::Config;
-use quorumfs_node_parts::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
-use quorumfs_node_parts::membership::renounce::Renounced;
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::config::Config;
+use quorumfs_node_core::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
+use quorumfs_node_core::membership::renounce::Renounced;
+use quorumfs_node_core::node::Node;
 
 /// The metadata, or why they cannot be opened, and the content.
 type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<ContentStore>);
@@ -28,7 +28,7 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
         },
         ..ContentOptions::default()
     };
-    let opened = quorumfs_tasks::blocking(move || {
+    let opened = quorumfs_runtime::blocking(move || {
         log_only::tidy(&data)?;
         let (content, report) = ContentStore::open(&data.join(CONTENT_FOLDER), content_options)
             .context("cannot open the content store")?;

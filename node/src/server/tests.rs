@@ -10,8 +10,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::serve_with;
-use quorumfs_node_parts::config::{Config, Settings};
-use quorumfs_tasks::{TaskState, Tasks, Work};
+use quorumfs_node_core::config::{Config, Settings};
+use quorumfs_runtime::{TaskState, Tasks, Work};
 
 const LIMIT: Duration = Duration::from_secs(60);
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
-use quorumfs_node_parts::node::{Node, Parts};
-use quorumfs_node_parts::observe::history::{SAMPLE_INTERVAL_S, Sample, Situation};
-use quorumfs_node_parts::observe::survey::{NodeSummary, NodeView};
-use quorumfs_node_parts::wall_clock::unix_ms;
+use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::observe::history::{SAMPLE_INTERVAL_S, Sample, Situation};
+use quorumfs_node_core::observe::survey::{NodeSummary, NodeView};
+use quorumfs_node_core::wall_clock::unix_ms;
 
 /// Interval at which this node's parts are looked at, in seconds.
 const LOOK_INTERVAL_S: u64 = 2;
@@ -35,7 +35,7 @@ pub(super) async fn keep_history(node: Weak<Node>) {
         }
         if node.history().observe(situation(&node, parts, &members)) || is_due(SAVE_INTERVAL_S) {
             // A panic there is logged where it happens.
-            let _ = quorumfs_tasks::blocking(move || node.history().save()).await;
+            let _ = quorumfs_runtime::blocking(move || node.history().save()).await;
         }
     }
 }

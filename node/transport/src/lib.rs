@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use quorumfs_flow::{Activity, Watched, connect};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId, Sha256};
-use quorumfs_tls::Certificates;
+use quorumfs_runtime::tls::Certificates;
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::peer_client::PeerClient;
 use subtle::ConstantTimeEq as _;

@@ -38,7 +38,7 @@ pub mod wanted;
 /// Time since a fixed moment of the calling process.
 pub type Time = std::time::Duration;
 
-/// The maps of the tables. The model (`proto/leases/model`) compares whole states, for which their order must be certain.
+/// The maps of the tables. The model (`tests/lease-model`) compares whole states, for which their order must be certain.
 #[cfg(not(feature = "comparable"))]
 type Map<K, V> = std::collections::HashMap<K, V>;
 #[cfg(feature = "comparable")]

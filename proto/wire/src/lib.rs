@@ -21,6 +21,3 @@ mod messages {
 pub use chunk::MalformedChunk;
 pub use member::{MalformedMember, node_ids};
 pub use messages::*;
-
-#[doc = include_str!("../FORMAT.md")]
-pub mod format {}

@@ -1,5 +1,5 @@
 //! What the allocator of a node keeps when threads have read content that others freed: it grows with the threads, not with the content.
-//! `node/parts/src/disk_reads.rs` bounds the threads for that reason.
+//! `node/core/src/disk_reads.rs` bounds the threads for that reason.
 //!
 //! One process for each number of threads, because memory that was kept once would be used by the next.
 

@@ -2,12 +2,12 @@
 
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use quorumfs_node_http::files::dav::{destination, is_same_name};
-use quorumfs_node_http::files::list::listed_directory;
-use quorumfs_node_http::files::names_of;
+use quorumfs_node_gateway::files::dav::{destination, is_same_name};
+use quorumfs_node_gateway::files::list::listed_directory;
+use quorumfs_node_gateway::files::names_of;
 use quorumfs_proto::Name;
 
-#[path = "../../../node/http/src/files/range.rs"]
+#[path = "../../../node/gateway/src/files/range.rs"]
 mod range;
 
 /// Checks one input.

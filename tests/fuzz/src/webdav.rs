@@ -1,9 +1,9 @@
 //! WebDAV bodies and headers: whatever is accepted can be sent back as well-formed XML that has the same meaning.
 
-use quorumfs_node_dav::bodies::{self, WantedProperties};
-use quorumfs_node_dav::conditions::IfHeader;
-use quorumfs_node_dav::xml::{XmlName, push_element, stored_element};
-use quorumfs_node_dav::{answers, headers};
+use quorumfs_node_gateway::webdav::bodies::{self, WantedProperties};
+use quorumfs_node_gateway::webdav::conditions::IfHeader;
+use quorumfs_node_gateway::webdav::xml::{XmlName, push_element, stored_element};
+use quorumfs_node_gateway::webdav::{answers, headers};
 
 /// Checks one input.
 pub fn check(input: &[u8]) {

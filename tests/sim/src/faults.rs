@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use quorumfs_machines::{Link, Machine};
-use quorumfs_node_parts::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
+use quorumfs_node_core::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
 use rand::seq::SliceRandom as _;
 use rand::{random_bool, random_range};
 use serde_json::json;

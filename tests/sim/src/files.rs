@@ -14,7 +14,7 @@ use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, R
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
-use quorumfs_tasks::Tasks;
+use quorumfs_runtime::Tasks;
 
 use crate::calls::{blocking_call, call, note_commit};
 use crate::content;

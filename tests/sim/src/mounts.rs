@@ -162,7 +162,7 @@ impl Mounts {
         );
     }
 
-    /// Calls wait, and do not fail, but where `mount/SEMANTICS.md` says so.
+    /// Calls wait, and do not fail, but where `node/docs/semantics.md` says so.
     fn require_excuse(&self, mount: &Mount, program: &dyn Program, outcome: Outcome) {
         let risk = mount.risk;
         let is_excused = match outcome {

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_machines::Machine;
 use quorumfs_node::server::{StartAgain, serve};
-use quorumfs_node_parts::config::{Config, Settings};
+use quorumfs_node_core::config::{Config, Settings};
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;

@@ -58,7 +58,7 @@ fn node_flags_that_cannot_be_are_named() {
     assert_says(&said, &["--bogus"]);
     let members = cluster.members();
     let http = cluster.http(1).address();
-    // One invalid setting shows that the program tells of them; the words for each are tested in `node/parts/src/config`.
+    // One invalid setting shows that the program tells of them; the words for each are tested in `node/core/src/config`.
     let mut command = Command::new(binary("quorumfs-node"));
     command
         .args(["--slot", "4", "--members", &members, "--http", http, "--data"])

@@ -12,8 +12,8 @@ use quorumfs_tests::{Cluster, Sandbox, shell};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const README: &str = "README.md";
-const ADMINISTRATION: &str = "node/ADMINISTRATION.md";
-const SNAPSHOTS: &str = "node/SNAPSHOTS.md";
+const ADMINISTRATION: &str = "node/docs/administration.md";
+const SNAPSHOTS: &str = "node/docs/snapshots.md";
 
 /// Commands that no test runs, and why.
 const NOT_RUN: [(&str, &str); 5] = [

@@ -129,7 +129,7 @@ impl<C: Cluster> Filesystem<C> {
         let Some(filesystem) = self.own.upgrade() else {
             return;
         };
-        quorumfs_tasks::spawn(async move {
+        quorumfs_runtime::spawn(async move {
             let count = RESERVED_INODES_MAX;
             let reserve = Command::single(Operation::ReserveInodes { count });
             let outcome = filesystem.cluster.mutate(reserve, &[]).await;

@@ -245,7 +245,7 @@ impl<C: Cluster> Filesystem<C> {
             leased.numbers.give_up();
         }
         if let Some(edge) = self.edge.get() {
-            quorumfs_tasks::spawn(edge.forget_all());
+            quorumfs_runtime::spawn(edge.forget_all());
         }
     }
 

@@ -45,7 +45,7 @@ impl<C: Cluster> Filesystem<C> {
         if !has_own {
             let _ = self.within_call_time(interruptible(listing.map(Ok))).await;
         } else if !has_all {
-            quorumfs_tasks::spawn(listing);
+            quorumfs_runtime::spawn(listing);
         }
     }
 }

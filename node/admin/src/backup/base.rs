@@ -1,6 +1,6 @@
 //! The earlier version of a file, from which a stream of format 2 takes what has not changed.
 //!
-//! The pax records of such a member are described in `node/SNAPSHOTS.md`. A base that is not as the sender believes is never used.
+//! The pax records of such a member are described in `node/docs/snapshots.md`. A base that is not as the sender believes is never used.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek as _, SeekFrom};

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_tls::{Certificates, IdentityFiles, TlsFiles, ending};
+use quorumfs_runtime::tls::{Certificates, IdentityFiles, TlsFiles, ending};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;

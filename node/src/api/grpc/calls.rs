@@ -10,12 +10,12 @@ use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, Timestam
 use quorumfs_wire as wire;
 use tracing::error;
 
-use quorumfs_node_parts::call_stream::{CallStream, Standing};
-use quorumfs_node_parts::leader::calls::Granted;
-use quorumfs_node_parts::leader::leases::LeaseCall;
-use quorumfs_node_parts::node::{Node, Parts};
-use quorumfs_node_parts::observe::metrics::CountedCommand;
-use quorumfs_node_parts::observe::metrics::kinds::{OperationKind, Origin};
+use quorumfs_node_core::call_stream::{CallStream, Standing};
+use quorumfs_node_core::leader::calls::Granted;
+use quorumfs_node_core::leader::leases::LeaseCall;
+use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::observe::metrics::CountedCommand;
+use quorumfs_node_core::observe::metrics::kinds::{OperationKind, Origin};
 
 /// Most unlinked inodes in one question to a session.
 const UNLINKED_ASKED_MAX: usize = 2048;

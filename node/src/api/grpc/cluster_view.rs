@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorumfs_node_parts::call_stream::Notice;
-use quorumfs_node_parts::node::{NodeHandle, Parts};
+use quorumfs_node_core::call_stream::Notice;
+use quorumfs_node_core::node::{NodeHandle, Parts};
 use quorumfs_wire::ClusterView;
 use tokio::sync::mpsc::WeakSender;
 

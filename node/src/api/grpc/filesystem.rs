@@ -24,12 +24,12 @@ use tonic::{Request, Response, Status, Streaming};
 use super::calls::{self, origin_of};
 use super::cluster_view;
 use super::transfer_budget::{PutBudget, TransferBudget};
-use quorumfs_node_parts::call_stream::{CallStream, Notice};
-use quorumfs_node_parts::incoming::{connection_of, reports_for};
-use quorumfs_node_parts::leader::write::PutError;
-use quorumfs_node_parts::node::{Node, NodeHandle};
-use quorumfs_node_parts::observe::metrics::kinds::OperationKind;
-use quorumfs_node_parts::replication::messages::{
+use quorumfs_node_core::call_stream::{CallStream, Notice};
+use quorumfs_node_core::incoming::{connection_of, reports_for};
+use quorumfs_node_core::leader::write::PutError;
+use quorumfs_node_core::node::{Node, NodeHandle};
+use quorumfs_node_core::observe::metrics::kinds::OperationKind;
+use quorumfs_node_core::replication::messages::{
     get_error, get_response, place_response, put_status, requested_range,
 };
 
@@ -66,7 +66,7 @@ impl FileSystemService {
         let (stream, notices) = CallStream::new(connection_of(extensions));
         let reports = reports_for(&request, Activity::default());
         if wants_notices(&request) {
-            quorumfs_tasks::spawn(cluster_view::publish(
+            quorumfs_runtime::spawn(cluster_view::publish(
                 node.clone(),
                 self.allows_stand_ins,
                 stream.notices(),

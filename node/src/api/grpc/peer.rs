@@ -17,12 +17,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
-use quorumfs_node_parts::integrity::completeness::{Asked, LACKING_CHUNKS_MAX, completeness};
-use quorumfs_node_parts::leader::leadership::Transfer;
-use quorumfs_node_parts::membership::changes::{ChangeError, Gone, IfSilent, Removal};
-use quorumfs_node_parts::membership::identity::Membership;
-use quorumfs_node_parts::node::{Node, NodeHandle, Parts};
-use quorumfs_node_parts::observe::metrics::links::slow_links;
+use quorumfs_node_core::integrity::completeness::{Asked, LACKING_CHUNKS_MAX, completeness};
+use quorumfs_node_core::leader::leadership::Transfer;
+use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal};
+use quorumfs_node_core::membership::identity::Membership;
+use quorumfs_node_core::node::{Node, NodeHandle, Parts};
+use quorumfs_node_core::observe::metrics::links::slow_links;
 use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
 
 /// The message to other nodes while this one is starting. It does not include the reason, which may be a refusal of

@@ -16,7 +16,7 @@ use axum::routing::get;
 use headers::{HeaderMapExt as _, IfNoneMatch};
 use sha2::{Digest as _, Sha256};
 
-use quorumfs_node_http::files::error::ApiError;
+use quorumfs_node_gateway::files::error::ApiError;
 
 /// The page loads and runs nothing that is not in the program or in a file that it shows, even if a file name contains markup.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; \

@@ -6,13 +6,13 @@ use utoipa::ToSchema;
 
 use quorumfs_consensus::Role;
 use quorumfs_metadata::Failure;
-use quorumfs_node_http::files::StatusClient;
-use quorumfs_node_http::files::StatusCopy;
-use quorumfs_node_parts::leader::snapshots::SnapshotUse;
-use quorumfs_node_parts::node::{Node, OPEN_WARNING, Parts};
-use quorumfs_node_parts::observe::clock::ClockReport;
-use quorumfs_node_parts::observe::judgement::Judgement;
-use quorumfs_tasks::TaskReport;
+use quorumfs_node_core::leader::snapshots::SnapshotUse;
+use quorumfs_node_core::node::{Node, OPEN_WARNING, Parts};
+use quorumfs_node_core::observe::clock::ClockReport;
+use quorumfs_node_core::observe::judgement::Judgement;
+use quorumfs_node_gateway::files::StatusClient;
+use quorumfs_node_gateway::files::StatusCopy;
+use quorumfs_runtime::TaskReport;
 
 /// The identity and the addresses of a node.
 #[derive(Clone, Debug, Serialize, ToSchema)]

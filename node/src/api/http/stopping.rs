@@ -6,7 +6,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use tokio::sync::watch;
 
-use quorumfs_node_http::files::error::ApiError;
+use quorumfs_node_gateway::files::error::ApiError;
 
 /// Answers all requests with 503 from when `stopping` is true, also those in progress.
 pub fn until_stopping(router: Router, stopping: watch::Receiver<bool>) -> Router {

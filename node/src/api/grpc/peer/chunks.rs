@@ -6,12 +6,12 @@ use quorumfs_wire as wire;
 use quorumfs_wire::calls::{AnswerStream, answer_calls, answer_calls_with_reports};
 use tonic::{Request, Status, Streaming};
 
-use quorumfs_node_parts::incoming::reports_for;
-use quorumfs_node_parts::leader::read::unread;
-use quorumfs_node_parts::node::Parts;
-use quorumfs_node_parts::replication::Verdict;
-use quorumfs_node_parts::replication::messages::{get_error, get_response, put_status, requested_range};
-use quorumfs_node_parts::replication::peers::VERIFY_IDS_MAX;
+use quorumfs_node_core::incoming::reports_for;
+use quorumfs_node_core::leader::read::unread;
+use quorumfs_node_core::node::Parts;
+use quorumfs_node_core::replication::Verdict;
+use quorumfs_node_core::replication::messages::{get_error, get_response, put_status, requested_range};
+use quorumfs_node_core::replication::peers::VERIFY_IDS_MAX;
 
 /// Most concurrent chunks of one stream.
 const CHUNKS_PER_STREAM_MAX: usize = 64;
@@ -89,7 +89,7 @@ pub(super) fn read(
             {
                 // The caller asks another node; this copy must be repaired.
                 let reason = bad.to_string();
-                quorumfs_tasks::spawn(async move { repair.found_bad(id, reason).await });
+                quorumfs_runtime::spawn(async move { repair.found_bad(id, reason).await });
             }
             wire::GetChunkResponse {
                 is_busy,
@@ -113,7 +113,7 @@ pub(super) async fn held(
         )));
     }
     // Blocks while copies are deleted, which may wait for the disk: not on a runtime thread.
-    let answered = quorumfs_tasks::blocking(move || {
+    let answered = quorumfs_runtime::blocking(move || {
         let holds = |id: &wire::ChunkId| content.holds(ChunkId::from(*id));
         placement.with_epoch(|| chunks.iter().map(holds).collect())
     });

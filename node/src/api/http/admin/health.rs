@@ -12,11 +12,11 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::parts;
-use quorumfs_node_http::files::ClientHandle;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_parts::node::Node;
-use quorumfs_node_parts::observe::health::HealthReport;
-use quorumfs_node_parts::observe::judgement::{ClusterState, Judgement};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_core::observe::health::HealthReport;
+use quorumfs_node_core::observe::judgement::{ClusterState, Judgement};
+use quorumfs_node_gateway::files::ClientHandle;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()

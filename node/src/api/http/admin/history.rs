@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 
-use quorumfs_node_parts::node::Node;
-use quorumfs_node_parts::observe::history::HistoryReport;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_core::observe::history::HistoryReport;
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new().route("/history", get(history))

@@ -20,10 +20,10 @@ use quorumfs_proto::{ChunkId, SessionId, Sha256};
 use serde::Serialize;
 
 use super::parts;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_parts::integrity::sweep::DeleteError;
-use quorumfs_node_parts::node::Node;
-use quorumfs_node_parts::replication::recovery::{OfferError, OfferOutcome};
+use quorumfs_node_core::integrity::sweep::DeleteError;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_core::replication::recovery::{OfferError, OfferOutcome};
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_transport::ClusterSecret;
 
 /// Header with the SHA-256 of the body, in hexadecimal.

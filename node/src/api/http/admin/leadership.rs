@@ -14,9 +14,9 @@ use tonic::{Code, Status};
 
 use super::membership::call_leader;
 use super::parts;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_http::files::json_body::json_body_or_none;
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::json_body::json_body_or_none;
 use quorumfs_transport::Peer;
 
 /// Maximum time to wait until this node has heard from the new leader.

@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::parts;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_http::files::json_body::json_body;
-use quorumfs_node_parts::config::is_host_and_port;
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::config::is_host_and_port;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_transport::{Peer, Purpose};
 
 /// Time limit of a change: the remaining nodes may have to fetch content first.

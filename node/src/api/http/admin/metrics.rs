@@ -14,12 +14,12 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::parts;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_parts::node::{Node, Parts};
-use quorumfs_node_parts::observe::metrics::exposition;
-use quorumfs_node_parts::observe::metrics::kinds::OperationKind;
-use quorumfs_node_parts::observe::metrics::report::MetricsReport;
-use quorumfs_node_parts::observe::metrics::tradeoffs::{self, Inputs, Tradeoffs};
+use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::observe::metrics::exposition;
+use quorumfs_node_core::observe::metrics::kinds::OperationKind;
+use quorumfs_node_core::observe::metrics::report::MetricsReport;
+use quorumfs_node_core::observe::metrics::tradeoffs::{self, Inputs, Tradeoffs};
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()

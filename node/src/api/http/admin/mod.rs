@@ -23,10 +23,10 @@ use axum::extract::DefaultBodyLimit;
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
 use quorumfs_metadata::{Failure, View};
-use quorumfs_node_http::connections::ClientTimeouts;
-use quorumfs_node_http::files::error::ApiError;
-use quorumfs_node_http::files::list::no_directory;
-use quorumfs_node_parts::node::{Node, Parts};
+use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_gateway::connections::ClientTimeouts;
+use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use quorumfs_transport::ClusterSecret;
 

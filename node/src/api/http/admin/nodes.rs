@@ -7,9 +7,9 @@ use axum::routing::get;
 use axum::{Json, Router};
 
 use super::parts;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_parts::node::Node;
-use quorumfs_node_parts::observe::survey::NodeView;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_core::observe::survey::NodeView;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new().route("/nodes", get(nodes))

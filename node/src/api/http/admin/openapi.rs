@@ -14,9 +14,9 @@ use utoipa::openapi::{Content, PathItem, Ref, Response, ResponseBuilder};
 use crate::api::http::authorization::login;
 use crate::api::http::authorization::requirement::is_free;
 use crate::api::http::{pages, status};
-use quorumfs_node_http::files::error::ErrorBody;
-use quorumfs_node_http::files::openapi::FilesDocument;
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::ErrorBody;
+use quorumfs_node_gateway::files::openapi::FilesDocument;
 
 #[derive(OpenApi)]
 #[openapi(

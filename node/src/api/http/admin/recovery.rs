@@ -8,9 +8,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 
 use super::parts;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_parts::node::Node;
-use quorumfs_node_parts::replication::recovery::{RecoveryStatus, SyncReport};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_core::replication::recovery::{RecoveryStatus, SyncReport};
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()

@@ -14,12 +14,12 @@ use serde::Deserialize;
 
 use super::membership::call_leader;
 use super::parts;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_http::files::json_body::json_body;
-use quorumfs_node_parts::integrity::audit::AuditReport;
-use quorumfs_node_parts::integrity::repair::RepairStatus;
-use quorumfs_node_parts::integrity::repair::verify::{FileVerdict, VerifyError};
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::integrity::audit::AuditReport;
+use quorumfs_node_core::integrity::repair::RepairStatus;
+use quorumfs_node_core::integrity::repair::verify::{FileVerdict, VerifyError};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_transport::Peer;
 
 /// Most bytes of a path (PATH_MAX of Linux).
@@ -55,7 +55,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
 )]
 pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
     let repair = Arc::clone(&parts(&node)?.repair);
-    let status = quorumfs_tasks::blocking(move || repair.status()).await;
+    let status = quorumfs_runtime::blocking(move || repair.status()).await;
     status
         .map(Json)
         .map_err(|panicked| ApiError::internal(panicked.to_string()))

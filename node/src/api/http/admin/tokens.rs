@@ -18,11 +18,11 @@ use super::membership::call_leader;
 use super::{existing_directory, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::http::authorization::token_text::TokenText;
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_http::files::json_body::json_body;
-use quorumfs_node_http::files::path::{ListPrefix, display, joined};
-use quorumfs_node_http::files::times::rfc3339;
-use quorumfs_node_parts::node::{Node, Parts};
+use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
+use quorumfs_node_gateway::files::times::rfc3339;
 use quorumfs_transport::Peer;
 
 /// Most bytes of a token's name.

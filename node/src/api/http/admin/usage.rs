@@ -15,10 +15,10 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 
 use super::{existing_directory, parts, refusal};
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_http::files::names_of;
-use quorumfs_node_http::files::path::display;
-use quorumfs_node_parts::node::Node;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::names_of;
+use quorumfs_node_gateway::files::path::display;
 
 /// Time for which large trees are not counted again.
 const REMEMBERED_FOR: Duration = Duration::from_mins(1);
@@ -121,7 +121,7 @@ pub(super) async fn usage(
     if counted.since.is_some_and(|since| since.elapsed() >= age_max) {
         *counted = Counted::default();
     }
-    let count = quorumfs_tasks::blocking(move || counted.report(&view, directory, path.last())).await;
+    let count = quorumfs_runtime::blocking(move || counted.report(&view, directory, path.last())).await;
     count
         .map_err(|failed| ApiError::internal(failed.to_string()))?
         .map(Json)

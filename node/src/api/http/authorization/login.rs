@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Authority, COOKIE_NAME, refused, scope_name, shown_token};
-use quorumfs_node_http::files::error::{ApiError, ErrorBody};
-use quorumfs_node_http::files::json_body::json_body;
-use quorumfs_node_http::files::origin::reject_cross_site;
-use quorumfs_node_http::files::path::{display, joined};
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_gateway::files::origin::reject_cross_site;
+use quorumfs_node_gateway::files::path::{display, joined};
 
 /// Time after which a browser forgets the token, in seconds: a month.
 const AGE_S_MAX: u32 = 30 * 86_400;

@@ -33,13 +33,13 @@ use tracing::{error, warn};
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_free, requirement_of};
 use self::token_text::TokenText;
-use quorumfs_node_http::files::Unprivileged;
-use quorumfs_node_http::files::dav::{PermittedDirectory, is_same_name};
-use quorumfs_node_http::files::error::ApiError;
-use quorumfs_node_http::files::path::{display, joined};
-use quorumfs_node_parts::incoming::Role;
-use quorumfs_node_parts::logging::RecentMessages;
-use quorumfs_node_parts::node::{Node, OPEN_WARNING};
+use quorumfs_node_core::incoming::Role;
+use quorumfs_node_core::logging::RecentMessages;
+use quorumfs_node_core::node::{Node, OPEN_WARNING};
+use quorumfs_node_gateway::files::Unprivileged;
+use quorumfs_node_gateway::files::dav::{PermittedDirectory, is_same_name};
+use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::path::{display, joined};
 
 /// The cookie with the token of a browser.
 const COOKIE_NAME: &str = "quorumfs_token";

@@ -9,7 +9,7 @@ use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 
 use super::token_text::TokenText;
-use quorumfs_node_parts::private_files::FILE_MODE;
+use quorumfs_node_core::private_files::FILE_MODE;
 
 /// Name of the file in the data folder.
 const FILE: &str = "admin-token";

@@ -1,0 +1,314 @@
+//! What is known of an incoming gRPC connection: from where it comes, whether its other end has closed it, and, under TLS,
+//! whose certificate was shown and what role it gives.
+//!
+//! A certificate gives a role by a URI among its subject alternative names. Only a node's may speak to the service for
+//! nodes: whoever can speak Raft can overwrite the log.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures::{Stream, StreamExt as _};
+use parking_lot::Mutex;
+use quorumfs_flow::{Activity, Watched};
+use rustls::pki_types::pem::PemObject as _;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpListener;
+use tokio_rustls::server::TlsStream;
+use tokio_stream::wrappers::TcpListenerStream;
+use tonic::transport::CertificateDer;
+use tonic::transport::server::{Connected, TlsConnectInfo};
+use tonic::{Extensions, Request, Status};
+use tracing::warn;
+
+use crate::logging::RecentMessages;
+use quorumfs_runtime::tls::{Certificates, IdentityFiles, Port, uris_of};
+use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
+
+/// The URI in the certificate of a node.
+const NODE_URI: &str = "quorumfs:node";
+/// The URI in the certificate of an administrator.
+const ADMINISTRATOR_URI: &str = "quorumfs:admin";
+
+/// Most time for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The silence after which a connection is closed and what it holds is freed. The server pings an idle client every five seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Most handshakes at a time; further connections wait. So many that silent connections do not keep nodes and mounts out.
+const HANDSHAKES_MAX: usize = 4096;
+
+/// What a certificate says of its holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A node of the cluster.
+    Node,
+    /// A person or program that administers the cluster.
+    Administrator,
+    /// Anybody else, for example a mount.
+    Mount,
+}
+
+/// Returns the role that a certificate gives. What cannot be read gives none of its own.
+pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
+    let uris = uris_of(certificate);
+    let has = |role: &str| uris.iter().any(|uri| uri == role);
+    match (has(NODE_URI), has(ADMINISTRATOR_URI)) {
+        (true, _) => Role::Node,
+        (false, true) => Role::Administrator,
+        (false, false) => Role::Mount,
+    }
+}
+
+/// Checks that the other nodes will take this program for a node, by the certificate that it shows.
+///
+/// # Errors
+/// What to do, if its certificate dates from before roles, or is that of a mount.
+pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<()> {
+    let file = tls.certificate.display();
+    let certificate = CertificateDer::from_pem_file(&tls.certificate)
+        .map_err(|error| anyhow::anyhow!("cannot use the TLS file {file}: {error}"))?;
+    ensure!(
+        role_of(&certificate) == Role::Node,
+        "{file} is not the certificate of a node: it has no URI {NODE_URI}, which the other nodes ask for. Make another with \
+         `quorumfs tls node HOST`, also with an authority of your own: put its ca.pem and ca-key.pem into the folder quorumfs-tls. \
+         Nothing was changed in {}",
+        data.display()
+    );
+    Ok(())
+}
+
+/// A connection from another program.
+#[derive(Clone, Debug)]
+pub struct Connection {
+    peer: Option<SocketAddr>,
+    ended: Arc<AtomicBool>,
+    arrivals: Activity,
+}
+
+impl Connection {
+    /// Whether the other end has closed or reset it: the end of the process does, a cut network does not.
+    pub fn was_ended_by_peer(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+
+    /// Whether both are the same connection.
+    pub fn is(&self, other: &Connection) -> bool {
+        Arc::ptr_eq(&self.ended, &other.ended)
+    }
+
+    /// Whether one of these addresses, as the other end knows itself, is the one seen here.
+    pub fn comes_from(&self, addresses: &[String]) -> bool {
+        // A listener for both families sees IPv4 addresses as mapped ones.
+        let seen = self
+            .peer
+            .map(|peer| SocketAddr::new(peer.ip().to_canonical(), peer.port()));
+        seen.is_some_and(|seen| addresses.contains(&seen.to_string()))
+    }
+
+    /// One that is over when `ended` says so.
+    #[cfg(test)]
+    pub fn for_tests(ended: Arc<AtomicBool>) -> Connection {
+        Connection {
+            peer: None,
+            ended,
+            arrivals: Activity::default(),
+        }
+    }
+}
+
+/// The connection on which a request came, if it came over TCP.
+pub fn connection_of(extensions: &Extensions) -> Option<Connection> {
+    let plain = extensions.get::<Connection>();
+    let protected = || {
+        extensions
+            .get::<TlsConnectInfo<Connection>>()
+            .map(TlsConnectInfo::get_ref)
+    };
+    plain.or_else(protected).cloned()
+}
+
+/// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` shows the progress of what the
+/// calls wait for.
+pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -> Option<Reports<A>> {
+    let connection = connection_of(request.extensions()).filter(|_| wants_notices(request))?;
+    Some(Reports::new(connection.arrivals, work))
+}
+
+/// Refuses a request over TLS from whoever is no node.
+pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
+    let Some(tls) = request.extensions().get::<TlsConnectInfo<Connection>>() else {
+        return Ok(request);
+    };
+    let certificates = tls.peer_certs();
+    let shown = certificates
+        .as_ref()
+        .and_then(|certificates| certificates.first());
+    match shown.is_some_and(|shown| role_of(shown) == Role::Node) {
+        true => Ok(request),
+        false => Err(Status::permission_denied(format!(
+            "the certificate is not a node's: a node's has the URI {NODE_URI} among its subject alternative names"
+        ))),
+    }
+}
+
+/// The connections that arrive at `listener`.
+pub fn incoming(listener: TcpListener) -> impl Stream<Item = io::Result<Incoming>> {
+    TcpListenerStream::new(listener).map(|accepted| {
+        let stream = accepted?;
+        let connection = Connection {
+            peer: stream.peer_addr().ok(),
+            ended: Arc::default(),
+            arrivals: Activity::default(),
+        };
+        let stream = Watched::new(stream, SILENCE_MAX, connection.arrivals.clone());
+        Ok(Incoming { stream, connection })
+    })
+}
+
+/// Does the TLS handshakes of `incoming`, some at a time. A refusal is logged, for each other end once a minute: it is told only that the
+/// connection ended.
+pub fn protected(
+    incoming: impl Stream<Item = io::Result<Incoming>>,
+    certificates: Arc<Certificates>,
+) -> impl Stream<Item = io::Result<TlsStream<Incoming>>> {
+    let refused = Arc::new(Mutex::new(RecentMessages::default()));
+    let accept = move |accepted: io::Result<Incoming>| {
+        let (acceptor, refused) = (certificates.acceptor(Port::Grpc), Arc::clone(&refused));
+        async move {
+            let stream = match accepted {
+                Ok(stream) => stream,
+                Err(error) => return Some(Err(error)),
+            };
+            let from = stream.connection.peer.map(|peer| peer.ip().to_canonical());
+            let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+                Ok(Ok(stream)) => return Some(Ok(stream)),
+                // It only looked whether the port is open.
+                Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => return None,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => return None,
+            };
+            let from = from.map_or_else(|| "an unknown address".to_string(), |from| from.to_string());
+            if refused.lock().is_new(&format!("{from} {reason}")) {
+                warn!(%from, reason, "a TLS handshake failed");
+            }
+            None
+        }
+    };
+    incoming
+        .map(accept)
+        .buffer_unordered(HANDSHAKES_MAX)
+        .filter_map(std::future::ready)
+}
+
+/// A TCP stream that notes when its other end closes it.
+#[derive(Debug)]
+pub struct Incoming {
+    stream: Watched,
+    connection: Connection,
+}
+
+impl Incoming {
+    fn note(&self, error: &io::Error) {
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
+        if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset) {
+            self.connection.ended.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Connected for Incoming {
+    type ConnectInfo = Connection;
+
+    fn connect_info(&self) -> Connection {
+        self.connection.clone()
+    }
+}
+
+impl AsyncRead for Incoming {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let (before, room) = (buffer.filled().len(), buffer.remaining());
+        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        match &read {
+            Ok(()) if room > 0 && buffer.filled().len() == before => {
+                self.connection.ended.store(true, Ordering::Relaxed);
+            }
+            Ok(()) => {}
+            Err(error) => self.note(error),
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl AsyncWrite for Incoming {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
+        Poll::Ready(written.inspect_err(|error| self.note(error)))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        Poll::Ready(written.inspect_err(|error| self.note(error)))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpStream;
+
+    #[tokio::test]
+    async fn a_connection_that_its_other_end_closes_is_noted() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut arriving = Box::pin(incoming(listener));
+        let client = TcpStream::connect(address).await.unwrap();
+        let own = client.local_addr().unwrap().to_string();
+        let mut accepted = arriving.next().await.unwrap().unwrap();
+        let connection = accepted.connect_info();
+        assert!(connection.comes_from(&[String::from("127.0.0.1:1"), own]));
+        assert!(!connection.comes_from(&[]));
+        assert!(!connection.was_ended_by_peer());
+        drop(client);
+        assert_eq!(accepted.read(&mut [0; 8]).await.unwrap(), 0);
+        assert!(connection.was_ended_by_peer());
+    }
+
+    #[test]
+    fn what_is_no_certificate_gives_no_role() {
+        assert_eq!(
+            role_of(&CertificateDer::from(&b"no certificate"[..])),
+            Role::Mount
+        );
+    }
+}

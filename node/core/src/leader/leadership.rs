@@ -1,0 +1,349 @@
+//! Decides which node should lead, and transfers leadership to it: automatically, or at an administrator's request.
+//!
+//! Every node reports its priority, its round-trip time to a majority ([`distance`]) and whether its disk has been slow. The
+//! leader takes these reports from the [`Survey`] and applies the rule in [`policy`].
+//!
+//! A leader that must give up leadership (slow or full disk, shutdown, corruption, removal) does not wait for this module, but
+//! it tries successors in the order that this module has given to [`Consensus::rank_successors`]. The automatic rule never
+//! picks a node that would have to give up leadership for one of these reasons.
+//!
+//! Nothing here is stored or replicated, and safety does not depend on it: a transfer is an ordinary Raft election.
+
+mod distance;
+mod policy;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_proto::{Member, NodeId};
+use quorumfs_wire as wire;
+use tracing::{info, warn};
+
+use self::distance::Distances;
+use self::policy::{Candidate, Fitness, Policy};
+use crate::config::LEADER_PRIORITY_DEFAULT;
+use crate::membership::changes::{ChangeError, MembershipChanges};
+use crate::observe::health::HealthMonitor;
+use crate::observe::survey::{NodeSummary, NodeView, Survey};
+use crate::replication::PeerChunks;
+use quorumfs_consensus::Consensus;
+use quorumfs_runtime::ToEnd;
+use quorumfs_transport::Purpose;
+
+/// Interval at which the rule is evaluated.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A node is not chosen automatically for this long after a slow flush of its log.
+const SLOW_DISK_PENALTY: Duration = Duration::from_mins(5);
+/// Maximum number of log entries by which a candidate may lag. Even a healthy follower lags a little under load.
+const LAG_ENTRIES_MAX: u64 = 4_096;
+/// Maximum time for the chosen node to become the leader.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Traffic through one node above which probes may wait in queues. The byte rate is a quarter of a 2 Mbit/s link.
+const BUSY_BYTES_PER_S: f64 = 64.0 * 1024.0;
+const BUSY_OPERATIONS_PER_S: f64 = 100.0;
+
+/// The result of a requested transfer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Transfer {
+    /// The node in this slot is the leader. It may have been the leader already.
+    Done(u16),
+    /// This node gave up leadership, but the chosen node did not take over, for this reason.
+    Failed(String),
+}
+
+/// Places the leadership; see the module documentation.
+pub struct Leadership {
+    priority: u8,
+    consensus: Consensus,
+    health: Arc<HealthMonitor>,
+    survey: Arc<Survey>,
+    peers: Arc<PeerChunks>,
+    changes: Arc<MembershipChanges>,
+    distances: Mutex<Distances>,
+    policy: Mutex<Policy>,
+    /// Held during a transfer, so that automatic and requested transfers do not overlap.
+    transferring: tokio::sync::Mutex<()>,
+}
+
+impl Leadership {
+    /// Creates the component for a node with this leader priority.
+    pub fn new(
+        priority: u8,
+        consensus: &Consensus,
+        health: &Arc<HealthMonitor>,
+        survey: &Arc<Survey>,
+        peers: &Arc<PeerChunks>,
+        changes: &Arc<MembershipChanges>,
+    ) -> Arc<Leadership> {
+        Arc::new(Leadership {
+            priority,
+            consensus: consensus.clone(),
+            health: health.clone(),
+            survey: survey.clone(),
+            peers: peers.clone(),
+            changes: changes.clone(),
+            distances: Mutex::default(),
+            policy: Mutex::default(),
+            transferring: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns what this node reports about itself as a possible leader.
+    pub fn candidacy(&self) -> wire::Candidacy {
+        let voters = self.consensus.voter_sets();
+        let round_trip = self.distances.lock().to_majority(self.consensus.id(), &voters);
+        let since_slow_flush = self.consensus.time_since_slow_flush();
+        wire::Candidacy {
+            priority: self.priority.into(),
+            majority_round_trip_us: round_trip.map(|time| time.as_micros() as u64),
+            slow_disk: since_slow_flush.is_some_and(|time| time < SLOW_DISK_PENALTY),
+        }
+    }
+
+    /// Tracks round-trip times and, while this node leads, applies the automatic rule. Never returns.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let members = self.survey.members();
+            let measured = self.health.shortest_round_trips();
+            // The reports count a write when it commits. On a slow link its chunks are on their way for a minute before that.
+            if self.peers.is_busy() || members.iter().filter_map(|view| view.says.as_ref()).any(is_busy) {
+                self.distances.lock().note_load(Instant::now());
+            }
+            self.distances.lock().update(Instant::now(), measured);
+            self.transfer_if_better(&members).await;
+        }
+    }
+
+    async fn transfer_if_better(&self, members: &[NodeView]) {
+        let Ok(_turn) = self.transferring.try_lock() else {
+            return;
+        };
+        let term = self.consensus.term();
+        let (own, mut others) = self.candidates(members);
+        let Some(own) = own.filter(|_| self.consensus.is_leader()) else {
+            self.policy.lock().interrupt();
+            self.consensus.rank_successors(BTreeMap::new());
+            return;
+        };
+        self.consensus.rank_successors(policy::ranks(&others));
+        // A pending removal is known only to this leader, and may concern the preferred node.
+        if self.why_not_now().is_some() || self.changes.pending_removal().is_some() {
+            others.clear();
+        }
+        let chosen = self.policy.lock().decide(Instant::now(), term, &own, &others);
+        let Some(to) = chosen else {
+            return;
+        };
+        match self.begin_transfer(to.id).await {
+            Ok(()) => {
+                self.policy.lock().note_transfer(Instant::now());
+                info!(
+                    to = to.id.slot,
+                    priority = to.priority,
+                    own_priority = own.priority,
+                    round_trip = ?to.round_trip,
+                    own_round_trip = ?own.round_trip,
+                    "transferring leadership to a node with a higher priority or closer to the majority"
+                );
+            }
+            Err(reason) => {
+                self.policy.lock().interrupt();
+                info!(
+                    to = to.id.slot,
+                    reason, "a preferred node cannot take over as leader now"
+                );
+            }
+        }
+    }
+
+    /// Transfers leadership to the node in `slot`, or else to the best other voter, and suspends the automatic rule there.
+    /// If this node is the one in `slot`, it only suspends the rule.
+    ///
+    /// # Errors
+    /// [`ChangeError`] if no transfer was started.
+    pub async fn transfer(self: &Arc<Self>, slot: Option<u16>) -> Result<Transfer, ChangeError> {
+        let this = self.clone();
+        // If the caller disconnects, the new leader must still learn that it was chosen.
+        ToEnd::new(async move { this.transfer_on_request(slot).await }).await
+    }
+
+    async fn transfer_on_request(&self, slot: Option<u16>) -> Result<Transfer, ChangeError> {
+        let _turn = self.transferring.lock().await;
+        let own = self.consensus.id().slot;
+        self.require_leadership()?;
+        if slot == Some(own) {
+            self.policy.lock().pin(Instant::now(), self.consensus.term());
+            info!("this node was chosen as leader by an administrator; automatic transfers are suspended");
+            return Ok(Transfer::Done(own));
+        }
+        self.survey.ask_all().await;
+        self.require_leadership()?;
+        if let Some(reason) = self.why_not_now() {
+            return Err(ChangeError::Unavailable(reason.to_string()));
+        }
+        let mut refusals = Vec::new();
+        for candidate in self.requested_candidates(slot)? {
+            let begun = match candidate.fitness {
+                Fitness::Unfit(reason) => Err(reason),
+                Fitness::Fit | Fitness::Degraded => self.begin_transfer(candidate.id).await,
+            };
+            match begun {
+                Ok(()) => return Ok(self.finish_transfer(candidate.id).await),
+                Err(reason) => refusals.push(format!("node {} cannot lead: {reason}", candidate.id.slot)),
+            }
+        }
+        self.require_leadership()?;
+        Err(ChangeError::Refused(refusals.join("; ")))
+    }
+
+    fn require_leadership(&self) -> Result<(), ChangeError> {
+        if self.consensus.is_leader() {
+            Ok(())
+        } else {
+            Err(ChangeError::NotLeader(self.consensus.leader()))
+        }
+    }
+
+    /// Returns why this leader must not start a transfer now.
+    fn why_not_now(&self) -> Option<&'static str> {
+        if self.consensus.has_begun_transfer() {
+            Some("leadership is already being transferred")
+        } else if self.consensus.voter_sets().are_changing() {
+            Some("the set of voters is being changed")
+        } else {
+            None
+        }
+    }
+
+    /// Returns the nodes to try for a request, the best first; at least one.
+    fn requested_candidates(&self, slot: Option<u16>) -> Result<Vec<Candidate>, ChangeError> {
+        let members = self.survey.members();
+        let (_, mut others) = self.candidates(&members);
+        others.retain(|other| slot.is_none_or(|slot| other.id.slot == slot));
+        others.sort_by_key(Candidate::order);
+        if !others.is_empty() {
+            return Ok(others);
+        }
+        Err(ChangeError::Refused(match slot {
+            None => "there is no other voter".to_string(),
+            Some(slot) if members.iter().any(|member| member.slot == slot) => {
+                format!("node {slot} is a learner; only a voter can lead")
+            }
+            Some(slot) => format!("there is no member in slot {slot}"),
+        }))
+    }
+
+    async fn begin_transfer(&self, to: NodeId) -> Result<(), String> {
+        if !self.consensus.wait_until_current(to).await {
+            return Err("it does not keep up with the log".to_string());
+        }
+        let begun = self.consensus.transfer_leadership(to).await;
+        begun.map_err(|error| error.to_string())
+    }
+
+    /// Waits until `to` leads, and tells it that an administrator has chosen it.
+    async fn finish_transfer(&self, to: NodeId) -> Transfer {
+        let slot = to.slot;
+        info!(to = slot, "transferring leadership at an administrator's request");
+        let takeover = async {
+            loop {
+                if let Some(leader) = self.consensus.leader().filter(|leader| leader.id == to) {
+                    return leader;
+                }
+                tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
+            }
+        };
+        let Ok(leader) = tokio::time::timeout(TAKEOVER_TIMEOUT, takeover).await else {
+            return Transfer::Failed(match self.consensus.leader() {
+                Some(other) => format!("node {slot} did not take over; node {} leads", other.id.slot),
+                None => format!("node {slot} did not take over; an election is in progress"),
+            });
+        };
+        if let Err(reason) = self.pin_on(&leader).await {
+            warn!(
+                to = slot,
+                reason, "cannot suspend automatic transfers on the new leader"
+            );
+        }
+        Transfer::Done(slot)
+    }
+
+    async fn pin_on(&self, leader: &Member) -> Result<(), String> {
+        let mut peer = self.changes.peer_of(leader, Purpose::Control)?;
+        let slot = Some(leader.id.slot.into());
+        let call = peer.move_leadership(wire::MoveLeadershipRequest { slot });
+        match tokio::time::timeout(TAKEOVER_TIMEOUT, call).await {
+            Ok(Ok(response)) if response.get_ref().not_leader => Err("it no longer leads".to_string()),
+            Ok(Ok(_)) => Ok(()),
+            // An older release has no automatic rule.
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Ok(()),
+            Ok(Err(status)) => Err(status.message().to_string()),
+            Err(_) => Err("it does not respond".to_string()),
+        }
+    }
+
+    /// Returns this node, if the survey has its report, and the other voters.
+    fn candidates(&self, members: &[NodeView]) -> (Option<Candidate>, Vec<Candidate>) {
+        let own = members.iter().find(|view| view.id == self.consensus.id());
+        let own = own.filter(|view| view.says.is_some());
+        let applied = own.and_then(|view| view.says.as_ref());
+        let applied = applied.map_or(0, |report| report.applied_index);
+        let candidate = |view: &NodeView| {
+            let report = view.says.as_ref();
+            let priority = report.and_then(|report| report.leader_priority);
+            let round_trip_us = report.and_then(|report| report.majority_round_trip_us);
+            Candidate {
+                id: view.id,
+                priority: priority.unwrap_or(LEADER_PRIORITY_DEFAULT.into()),
+                round_trip: round_trip_us.map(Duration::from_micros),
+                fitness: self.fitness(view, members, applied),
+            }
+        };
+        let others = members
+            .iter()
+            .filter(|view| view.voter && view.id != self.consensus.id());
+        (own.map(candidate), others.map(candidate).collect())
+    }
+
+    fn fitness(&self, view: &NodeView, members: &[NodeView], leader_applied: u64) -> Fitness {
+        let Some(report) = &view.says else {
+            let problem = view.problem.as_deref().unwrap_or_default();
+            return Fitness::Unfit(format!("it does not respond ({problem})"));
+        };
+        if let Some(reason) = &report.aside {
+            return Fitness::Unfit(reason.clone());
+        }
+        if !report.has_room {
+            return Fitness::Unfit("its disk is full".to_string());
+        }
+        let unapplied = leader_applied.saturating_sub(report.applied_index);
+        let lag = self.consensus.lag_of(view.id).unwrap_or_default().max(unapplied);
+        if lag > LAG_ENTRIES_MAX {
+            return Fitness::Unfit(format!("it is {lag} log entries behind"));
+        }
+        let unreachable = self.health.unreachable_from(view.id);
+        let voters = self.consensus.voter_sets();
+        if !voters.is_quorum(|voter| !unreachable.contains(voter)) {
+            return Fitness::Unfit("it cannot reach a majority".to_string());
+        }
+        let is_partitioned = members
+            .iter()
+            .any(|other| other.says.is_some() && unreachable.contains(&other.id));
+        if is_partitioned || report.slow_disk || report.is_healing() {
+            Fitness::Degraded
+        } else {
+            Fitness::Fit
+        }
+    }
+}
+
+/// Whether a node moves enough data, or handles enough requests, to delay probes.
+fn is_busy(report: &NodeSummary) -> bool {
+    report.read_bytes_per_s + report.written_bytes_per_s >= BUSY_BYTES_PER_S
+        || report.operations_per_s >= BUSY_OPERATIONS_PER_S
+        || report.recovery_seconds_to_go.is_some()
+}

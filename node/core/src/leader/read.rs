@@ -1,0 +1,223 @@
+//! The read path: a barrier, then the present metadata; a chunk from this node, or from a peer.
+//!
+//! 1. [`ReadPath::barrier`] confirms that this node leads and has applied everything that was acknowledged before the call
+//!    (ReadIndex, Raft dissertation section 6.4). [`ReadPath::query`] then answers from one consistent view.
+//! 2. [`ReadPath::chunk`] reads a range of a chunk whose blocks are checked against their CRCs. A copy that fails its
+//!    check is never served: it is set aside, another node's is served, and repair makes a new one. A chunk that this
+//!    node lacks is fetched for the caller; that is no error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quorumfs_leases::shown::ShownInodes;
+use quorumfs_proto::query::PastQuery;
+use quorumfs_proto::query::Space;
+use quorumfs_proto::snapshot::{Schedule, SnapshotList};
+use quorumfs_proto::{Answer, ChunkId, ChunkRange, FsError, Query, Refusal};
+use tokio::time::timeout;
+use tracing::{debug, error, warn};
+
+use crate::disk_reads::{DiskReads, Unfinished};
+use crate::integrity::repair::Repair;
+use crate::replication::PeerChunks;
+use crate::replication::placement::Placement;
+use crate::replication::recovery::Recovery;
+use crate::replication::space::SpaceMonitor;
+use quorumfs_consensus::Consensus;
+use quorumfs_content::{ContentError, ContentStore};
+use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
+
+/// Time after which the next peer is asked as well, unless bytes are arriving. A client gives this node two seconds.
+const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
+/// Most time for the search for a chunk that no file refers to. Nearly always it is dead, and a node that has lost power never says that
+/// it has none. If this node is only behind, the client finds the chunk at the others.
+const UNNAMED_SEARCH_TIME: Duration = Duration::from_millis(100);
+
+/// What [`ReadPath::query`] returns.
+type Answered = (Result<Answer, FsError>, u64, ShownInodes);
+
+/// The read path of a node; see the module documentation.
+pub struct ReadPath {
+    /// Confirms the leadership.
+    pub consensus: Consensus,
+    /// The metadata to read.
+    pub metadata: Arc<MetadataStore>,
+    /// The chunks of this node.
+    pub content: Arc<ContentStore>,
+    /// The threads that read content from the disk.
+    pub disk_reads: DiskReads,
+    /// Those that read metadata: whoever reads much content delays no other's look at a name.
+    pub query_reads: DiskReads,
+    /// The chunks of other nodes.
+    pub peers: Arc<PeerChunks>,
+    /// The nodes that should hold each chunk.
+    pub placement: Arc<Placement>,
+    /// Fetches missing chunks.
+    pub recovery: Arc<Recovery>,
+    /// Repairs bad copies.
+    pub repair: Arc<Repair>,
+    /// The space of the cluster.
+    pub space: Arc<SpaceMonitor>,
+    /// Whether a cluster without a schedule of snapshots is about to get the usual one.
+    pub begins_schedule: bool,
+}
+
+impl ReadPath {
+    /// Answers a query from this node's state, which the caller knows to be current (P5). Returns the answer with the
+    /// log index of the state, and the inodes, that it shows.
+    ///
+    /// # Errors
+    /// [`Refusal`] if nothing can be answered now.
+    pub async fn query(&self, query: &Query) -> Result<Answered, Refusal> {
+        self.answer(query).await.map_err(|fault| {
+            error!(%fault, "cannot read the metadata for a query");
+            self.consensus.unreadable(&fault);
+            Refusal::unavailable(fault)
+        })
+    }
+
+    /// Returns when this node is confirmed as leader and has applied everything that was acknowledged before the call.
+    ///
+    /// # Errors
+    /// [`Refusal`] if it cannot be confirmed.
+    pub async fn barrier(&self) -> Result<(), Refusal> {
+        if !self.consensus.is_leader() {
+            return Err(Refusal::not_leader(self.consensus.leader()));
+        }
+        Ok(self.consensus.barrier().await?)
+    }
+
+    async fn answer(&self, query: &Query) -> Result<Answered, StorageFault> {
+        let view = self.metadata.view()?;
+        let (as_of, passed) = (view.index(), view.passed_by(query));
+        let answer = self.answer_from(view, query).await?;
+        let shown = ShownInodes::by_query(query, answer.as_ref().ok(), passed);
+        Ok((answer, as_of, shown))
+    }
+
+    async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Answer, FsError>, StorageFault> {
+        if matches!(query, Query::Space) {
+            let (capacity_bytes, available_bytes) = self.space.cluster_bytes();
+            return Ok(Ok(Answer::Space(Space {
+                capacity_bytes,
+                available_bytes,
+                inodes: view.inode_count(),
+            })));
+        }
+        if self.begins_schedule
+            && *query == Query::Past(PastQuery::List)
+            && matches!(view.schedule(), Ok(None))
+        {
+            // A program that changes one setting sends back the others, and must not take them for zero.
+            return Ok(Ok(Answer::Snapshots(SnapshotList {
+                snapshots: view.snapshots().cloned().collect(),
+                schedule: Schedule::USUAL,
+            })));
+        }
+        if !view.is_long(query) {
+            return Failure::split(view.answer(query));
+        }
+        let query = query.clone();
+        match self.query_reads.run(move || view.answer(&query)).await {
+            Ok(answer) => Failure::split(answer),
+            Err(unfinished) => std::panic::resume_unwind(Box::new(unfinished)),
+        }
+    }
+
+    /// Reads a range of a chunk, widened to whole blocks; from a peer if this node cannot.
+    ///
+    /// # Errors
+    /// [`ContentError`] if no node can deliver it.
+    pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkRange, ContentError> {
+        self.peers.note_foreground_work(length as usize);
+        let content = self.content.clone();
+        // A page-cache miss waits for the disk, so this must not run on a runtime thread.
+        let own = self
+            .disk_reads
+            .run(move || content.read(id, offset, length))
+            .await
+            .unwrap_or_else(|unfinished| Err(unread(unfinished)));
+        let reason = match own {
+            Ok(range) => return Ok(range),
+            Err(reason) => reason,
+        };
+        match &reason {
+            ContentError::NotFound { .. } => {}
+            bad if bad.is_bad_copy() => self.repair.found_bad(id, reason.to_string()).await,
+            // The state of the copy is unknown; another node serves.
+            ContentError::Io { .. } => {
+                warn!(chunk = %id, %reason, "cannot read a copy; another node serves the chunk")
+            }
+            _ => return Err(reason),
+        }
+        let found = self.fetch_from_peers(id, offset, length).await;
+        match &found {
+            // Only a chunk that exists elsewhere is worth recovering; a chunk that no node has may be dead.
+            Some(_) => {
+                let recovery = self.recovery.clone();
+                drop(quorumfs_runtime::blocking(move || recovery.request_fetch(id)));
+            }
+            None if self.is_named(id) => {
+                warn!(chunk = %id, %reason, "no reachable node holds a requested chunk")
+            }
+            // The file has changed since the client looked: it looks again.
+            None => debug!(chunk = %id, "a requested chunk is not part of any file"),
+        }
+        found.ok_or(reason)
+    }
+
+    /// Whether a file refers to the chunk; also true if that cannot be found out.
+    fn is_named(&self, id: ChunkId) -> bool {
+        let view = self.metadata.view().map_err(Failure::from);
+        !matches!(view.and_then(|view| view.chunk(id)), Ok(None))
+    }
+
+    async fn fetch_from_peers(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
+        let (order, mut asked) = (self.placement.fetch_order(id), FuturesUnordered::new());
+        let mut members = order.iter();
+        let is_named = self.is_named(id);
+        let patience = if is_named {
+            NEXT_PEER_AFTER
+        } else {
+            UNNAMED_SEARCH_TIME / 4
+        };
+        let search = async move {
+            let mut is_next_due = true;
+            let mut latest = None;
+            loop {
+                if is_next_due && let Some(member) = members.next() {
+                    asked.push(self.peers.fetch(member, id, offset, length));
+                    latest = Some(member);
+                }
+                is_next_due = match timeout(patience, asked.next()).await {
+                    Ok(Some(Ok(range))) => return Some(range),
+                    Ok(Some(Err(error))) => {
+                        debug!(chunk = %id, %error, "a peer could not serve a chunk");
+                        true
+                    }
+                    Ok(None) => return None,
+                    // A peer whose bytes keep arriving is slow and not stuck, and a second copy would only share the link.
+                    Err(_) => {
+                        !is_named
+                            || latest.is_none_or(|member| self.peers.fetch_silence(member) >= patience / 2)
+                    }
+                };
+            }
+        };
+        match is_named {
+            true => search.await,
+            false => timeout(UNNAMED_SEARCH_TIME, search).await.ok().flatten(),
+        }
+    }
+}
+
+/// Converts a read that did not end to one that failed.
+pub fn unread(unfinished: Unfinished) -> ContentError {
+    ContentError::Io {
+        action: "finish a read of",
+        path: "content".into(),
+        error: std::io::Error::other(unfinished),
+    }
+}

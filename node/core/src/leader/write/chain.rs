@@ -1,0 +1,460 @@
+//! Replicates one chunk from this node, the *head*, to the nodes that should hold it.
+//!
+//! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each link carries each byte once.
+//! The peer with the smallest backlog comes first, which puts slow peers at the end. Small chunks go directly to every peer, and so does
+//! a single chunk on a fast and idle link if the first peer to answer makes the quorum, because that has the lowest latency.
+//!
+//! Invariants:
+//! - A node counts as a holder only by its own answer to the head.
+//! - If a relay fails, stalls, skips a forward or is much slower than the idle head, the head pushes directly, and does not use that
+//!   relay for a while ([`Suspects`]).
+//! - If a holder fails or lags, another node takes a copy instead, where there is one.
+//! - No transfer has a deadline: each ends after a time without progress. Only questions and the head's own disk have one.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorumfs_consensus::Consensus;
+use quorumfs_content::ContentError;
+use quorumfs_flow::BULK_BYTES_MIN;
+use quorumfs_measure::Ending;
+use quorumfs_proto::{Chunk, ChunkId, Member, NodeId};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use crate::observe::metrics::Metrics;
+use crate::observe::metrics::replication::{CopyPlace, ReplicationSpan};
+use crate::replication::peers::STALL_TIME;
+use crate::replication::placement::Placement;
+use crate::replication::recovery::Recovery;
+use crate::replication::suspects::Suspects;
+use crate::replication::{PeerChunks, PushError, Receipt};
+
+/// Interval at which a copy that takes long is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for a relay to say whether it is still forwarding a chunk.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which the head's own disk is considered hung.
+const DISK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a copy was not made.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CopyError {
+    #[error("{0}")]
+    Own(ContentError),
+    #[error("its disk did not store the chunk in {DISK_TIMEOUT:?}")]
+    HungDisk,
+    #[error("{0}")]
+    Peer(#[from] PushError),
+}
+
+impl CopyError {
+    pub(super) fn is_full(&self) -> bool {
+        matches!(
+            self,
+            CopyError::Own(ContentError::NoSpace) | CopyError::Peer(PushError::NoSpace { .. })
+        )
+    }
+}
+
+/// The role in which this node replicates a chunk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Head {
+    Leader,
+    StandIn,
+}
+
+/// Replicates the chunks of which this node is the head.
+pub(super) struct Replicator {
+    consensus: Consensus,
+    recovery: Arc<Recovery>,
+    peers: Arc<PeerChunks>,
+    placement: Arc<Placement>,
+    metrics: Arc<Metrics>,
+    /// Nodes that get no copy while others can take it.
+    suspects: Suspects,
+    /// Nodes that are left out of chains.
+    unchained: Suspects,
+    /// Nodes that come last in chains, because they lack space or are behind. There they take nothing of this node's link.
+    overloaded: Suspects,
+    /// For each peer with unfinished copies of bulk chunks, their number.
+    backlog: Mutex<HashMap<NodeId, usize>>,
+}
+
+/// What a copy tells the replication of its chunk.
+enum Event {
+    /// The copy goes on, but should not be waited for.
+    Lagging,
+    Ended(Result<(), CopyError>),
+}
+
+/// What a node of a chain has done for the node after it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Relaying {
+    Pending,
+    Forwarding,
+    Broken,
+}
+
+/// The node before a copy's node in the chain.
+struct Relay {
+    member: Member,
+    state: watch::Receiver<Relaying>,
+}
+
+/// The state that the copies of one chunk share.
+struct Replication {
+    head: Arc<Replicator>,
+    chunk: Chunk,
+    span: Arc<ReplicationSpan>,
+    /// Unbounded, but each copy sends two events at most. It is closed when the client has been answered.
+    events: mpsc::UnboundedSender<(NodeId, Event)>,
+}
+
+/// The copy of a chunk on one node.
+struct Replica {
+    of: Arc<Replication>,
+    member: Member,
+    relaying: watch::Sender<Relaying>,
+}
+
+impl Replicator {
+    pub(super) fn new(
+        consensus: Consensus,
+        recovery: Arc<Recovery>,
+        peers: Arc<PeerChunks>,
+        placement: Arc<Placement>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Replicator> {
+        Arc::new(Replicator {
+            consensus,
+            recovery,
+            peers,
+            placement,
+            metrics,
+            suspects: Suspects::default(),
+            unchained: Suspects::default(),
+            overloaded: Suspects::default(),
+            backlog: Mutex::default(),
+        })
+    }
+
+    /// Returns the holders of `chunk` as soon as they are a quorum. The other copies continue; recovery replaces those that fail.
+    ///
+    /// # Errors
+    /// The copies that failed, if the others are no quorum. A stand-in does not wait for lagging copies either, because the leader may
+    /// have better links to their nodes.
+    pub(super) async fn replicate(
+        self: &Arc<Self>,
+        chunk: Chunk,
+        head: Head,
+    ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, CopyError)>> {
+        let voter_sets = self.consensus.voter_sets();
+        let (targets, mut substitutes) = self.copy_targets(chunk.id());
+        let mut open = targets.len();
+        // The nodes that have a copy, or are expected to have one soon.
+        let mut promising = BTreeSet::from_iter(targets.iter().map(|member| member.id));
+        let span = self.metrics.replication.begin(chunk.payload().len() as u64, open);
+        let (events, mut received) = mpsc::unbounded_channel();
+        let replication = Arc::new(Replication {
+            head: Arc::clone(self),
+            chunk,
+            span,
+            events,
+        });
+        for chain in self.chains(targets, replication.is_bulk(), !substitutes.is_empty()) {
+            replication.begin(chain);
+        }
+        let (mut holders, mut replaced, mut refusals) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        while open > 0
+            && let Some((node, event)) = received.recv().await
+        {
+            open -= usize::from(matches!(event, Event::Ended(_)));
+            match event {
+                Event::Ended(Ok(())) => {
+                    holders.insert(node);
+                    promising.insert(node);
+                    if voter_sets.is_quorum(|voter| holders.contains(voter)) {
+                        replication.span.answered(Ending::Done);
+                        return Ok(holders);
+                    }
+                    continue;
+                }
+                Event::Ended(Err(refusal)) => refusals.push((node, refusal)),
+                Event::Lagging => {}
+            }
+            promising.remove(&node);
+            if replaced.insert(node)
+                && let Some(member) = substitutes.pop_front()
+            {
+                self.suspects.add(node);
+                replication.span.goes_on_to_another();
+                promising.insert(member.id);
+                replication.begin(vec![member]);
+                open += 1;
+            }
+            if head == Head::StandIn && !voter_sets.is_quorum(|voter| promising.contains(voter)) {
+                break;
+            }
+        }
+        replication.span.answered(Ending::Failed);
+        Err(refusals)
+    }
+
+    /// Returns the nodes that should hold a new chunk, and those that can replace them, best first.
+    fn copy_targets(&self, id: ChunkId) -> (Vec<Member>, VecDeque<Member>) {
+        let members = self.consensus.members();
+        let snapshot = self.placement.snapshot();
+        let Some(layout) = snapshot.newest().filter(|_| !snapshot.is_everywhere()) else {
+            return (members, VecDeque::new());
+        };
+        let mut expected = snapshot.holders(id);
+        let suspects = self.suspects.present();
+        let (sound, suspected): (Vec<NodeId>, Vec<NodeId>) = layout
+            .ranked(id)
+            .into_iter()
+            .partition(|node| !suspects.contains(node));
+        // Recovery gives a skipped node its copy when the node is back.
+        expected.retain(|node| !suspects.contains(node));
+        // If too few are sound, suspects are asked all the same: there is no quorum without them.
+        expected.extend(sound.iter().chain(&suspected).take(layout.copies()));
+        let substitutes = sound
+            .into_iter()
+            .chain(suspected)
+            .filter(|node| !expected.contains(node));
+        let member = |node: NodeId| members.iter().find(|member| member.id == node).cloned();
+        let substitutes = substitutes.filter_map(member).collect();
+        (expected.into_iter().filter_map(member).collect(), substitutes)
+    }
+
+    /// Arranges `targets` into chains. A node that gets the chunk directly is a chain of its own. `is_spread` says that there are
+    /// more nodes than replicas.
+    fn chains(&self, mut targets: Vec<Member>, is_bulk: bool, is_spread: bool) -> Vec<Vec<Member>> {
+        let backlog = self.backlog.lock().clone();
+        let mut chained = Vec::new();
+        if is_bulk && (is_spread || !backlog.is_empty() || self.peers.is_own_link_slow()) {
+            let overloaded = self.overloaded.present();
+            let (own, unchained) = (self.consensus.id(), self.unchained.present());
+            chained
+                .extend(targets.extract_if(.., |member| member.id != own && !unchained.contains(&member.id)));
+            chained.sort_by_cached_key(|Member { id, .. }| {
+                (
+                    overloaded.contains(id),
+                    self.peers.is_lagging(*id),
+                    backlog.get(id).copied(),
+                )
+            });
+        }
+        targets
+            .into_iter()
+            .map(|member| vec![member])
+            .chain([chained])
+            .collect()
+    }
+}
+
+impl Replication {
+    fn is_bulk(&self) -> bool {
+        self.chunk.payload().len() >= BULK_BYTES_MIN
+    }
+
+    /// Begins the copies on the nodes of `chain`.
+    fn begin(self: &Arc<Self>, chain: Vec<Member>) {
+        let mut rest = Vec::from_iter(chain.iter().skip(1).map(|member| member.id));
+        let mut previous = None;
+        for member in chain {
+            let copy = Replica {
+                of: Arc::clone(self),
+                member: member.clone(),
+                relaying: watch::Sender::new(Relaying::Pending),
+            };
+            if copy.counts_as_backlog() {
+                *self.head.backlog.lock().entry(member.id).or_default() += 1;
+            }
+            let state = copy.relaying.subscribe();
+            let relay = previous.replace(Relay { member, state });
+            quorumfs_runtime::spawn(copy.run(relay, std::mem::take(&mut rest)));
+        }
+    }
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        let mut backlog = self.of.head.backlog.lock();
+        if self.counts_as_backlog()
+            && let Some(count) = backlog.get_mut(&self.member.id)
+        {
+            *count -= 1;
+            backlog.retain(|_, count| *count > 0);
+        }
+    }
+}
+
+impl Replica {
+    fn is_own(&self) -> bool {
+        self.member.id == self.of.head.consensus.id()
+    }
+
+    fn counts_as_backlog(&self) -> bool {
+        self.of.is_bulk() && !self.is_own()
+    }
+
+    /// Makes the copy, through `relay` if there is one. Otherwise the node is the first of its chain, and `rest` follow it.
+    async fn run(self, relay: Option<Relay>, rest: Vec<NodeId>) {
+        let (place, result) = if self.is_own() {
+            (CopyPlace::Own, self.store().await)
+        } else {
+            let receipt = match relay {
+                Some(relay) => self.through(relay).await,
+                None => self.push(&rest).await,
+            };
+            self.relaying.send_replace(match receipt {
+                Ok(Receipt { is_forwarding: true }) => Relaying::Forwarding,
+                _ => Relaying::Broken,
+            });
+            match receipt {
+                Ok(_) => {}
+                Err(PushError::QueueFull { .. } | PushError::NoSpace { .. }) => {
+                    self.of.head.overloaded.add(self.member.id)
+                }
+                Err(_) => self.of.head.unchained.add(self.member.id),
+            }
+            (CopyPlace::Peer, receipt.map(drop).map_err(CopyError::from))
+        };
+        self.of.span.copied(place, Ending::of(&result));
+        let (of, node) = (Arc::clone(&self.of), self.member.id);
+        // Before the client is answered, so that its next chunk does not find this one in the backlog.
+        drop(self);
+        let _ = of.events.send((node, Event::Ended(result)));
+    }
+
+    /// Says that neither the client nor the next node of the chain should wait for this copy.
+    fn report_lag(&self) {
+        if self.relaying.send_replace(Relaying::Broken) != Relaying::Broken {
+            // Fails if the chunk is on a quorum already.
+            let _ = self.of.events.send((self.member.id, Event::Lagging));
+        }
+    }
+
+    async fn store(&self) -> Result<(), CopyError> {
+        let storing = self.of.head.recovery.take_copy(self.of.chunk.clone());
+        let hung = async {
+            sleep(STALL_TIME).await;
+            self.report_lag();
+            sleep(DISK_TIMEOUT - STALL_TIME).await;
+            // Without a client that waits, the result is worth waiting for.
+            if self.of.events.is_closed() {
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            stored = storing => stored.map_err(CopyError::Own),
+            () = hung => Err(CopyError::HungDisk),
+        }
+    }
+
+    /// Pushes the chunk directly. While the client waits, the push waits for room in the queue to the node.
+    async fn push(&self, rest: &[NodeId]) -> Result<Receipt, PushError> {
+        let peers = &self.of.head.peers;
+        let pushing = async {
+            let mut turn = None;
+            loop {
+                let begun = peers.push(&self.member, &self.of.chunk, rest);
+                drop(turn);
+                match begun {
+                    Err(full @ PushError::QueueFull { .. }) => tokio::select! {
+                        next = peers.wait_for_room(&self.member, &self.of.chunk) => turn = next,
+                        () = self.of.events.closed() => return Err(full),
+                    },
+                    begun => return begun?.await,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            pushed = pushing => pushed,
+            never = self.watch_push() => match never {},
+        }
+    }
+
+    /// Accompanies a push that takes long: notices when it lags, and keeps the node from fetching the same chunk by recovery.
+    async fn watch_push(&self) -> Infallible {
+        sleep(STALL_TIME).await;
+        let notice_lag = async {
+            while !self.of.head.peers.is_lagging(self.member.id) {
+                sleep(CHECK_INTERVAL).await;
+            }
+            self.report_lag();
+        };
+        let _ = tokio::join!(Box::pin(self.await_receipt()), notice_lag);
+        std::future::pending().await
+    }
+
+    async fn await_receipt(&self) -> Result<Receipt, PushError> {
+        loop {
+            let answer = self
+                .of
+                .head
+                .peers
+                .ask_for_receipt(&self.member, self.of.chunk.id(), true);
+            if let Some(receipt) = answer.await? {
+                return Ok(receipt);
+            }
+        }
+    }
+
+    /// Waits for the chunk to arrive from `relay`, and pushes it directly if the chain breaks.
+    async fn through(&self, mut relay: Relay) -> Result<Receipt, PushError> {
+        let (head, id) = (&self.of.head, self.of.chunk.id());
+        let at_fault = tokio::select! {
+            biased;
+            receipt = self.await_receipt() => match receipt {
+                Ok(_) | Err(PushError::NoSpace { .. }) => return receipt,
+                // The node is down, or runs an earlier version.
+                Err(_) => self.member.id,
+            },
+            () = self.chain_break(&mut relay) => {
+                // A relay that has finished its forward has stopped forwarding too.
+                let patience = head.peers.patience_with(relay.member.id, CHECK_INTERVAL);
+                match timeout(patience, head.peers.ask_for_receipt(&self.member, id, false)).await {
+                    Ok(Ok(Some(receipt))) => return Ok(receipt),
+                    Ok(Ok(None)) => relay.member.id,
+                    Ok(Err(_)) | Err(_) => {
+                        self.report_lag();
+                        self.member.id
+                    }
+                }
+            }
+        };
+        debug!(target: "chunks", chunk = %id, node = self.member.id.slot, avoided = at_fault.slot, "its chain is broken; it is pushed directly");
+        head.unchained.add(at_fault);
+        self.push(&[]).await
+    }
+
+    /// Returns when `relay` is not going to deliver the chunk.
+    async fn chain_break(&self, relay: &mut Relay) {
+        let known = relay.state.wait_for(|state| *state != Relaying::Pending);
+        let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);
+        let began = Instant::now();
+        while is_forwarding {
+            sleep(CHECK_INTERVAL).await;
+            // A relay whose own link is slow makes progress and cannot tell that others are faster.
+            let is_awaited = !self.of.events.is_closed();
+            if is_awaited && self.of.head.peers.would_outpace_relay(began.elapsed()) {
+                return;
+            }
+            let answer = self
+                .of
+                .head
+                .peers
+                .ask_for_receipt(&relay.member, self.of.chunk.id(), false);
+            let patience = self.of.head.peers.patience_with(relay.member.id, RELAY_TIMEOUT);
+            is_forwarding = timeout(patience, answer).await == Ok(Ok(Some(Receipt { is_forwarding: true })));
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The last resort: a cluster that has lost its majority for good is continued from one node, by hand.
+//!
+//! The state of that node becomes the agreed state. It is a new cluster: nodes of the old one that come back do not mix
+//! with it (each request names its cluster), and those that wait to be rebuilt may give up their state for it.
+//!
+//! The other survivors join it on request ([`rejoin`]). They keep their content, because with more nodes than replicas each may have
+//! the only copy of some chunks. They do not join by themselves, because one of them may turn out to have the newer log.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use quorumfs_proto::{ClusterId, Member};
+use quorumfs_wire as wire;
+
+use super::formats::{LOG_FOLDER, METADATA_FILE, require_known_formats};
+use super::identity::DataFolder;
+use super::renounce::{Renounced, Renouncing};
+use crate::config::Config;
+use crate::private_files::become_owner_of;
+use quorumfs_consensus::{ConsensusOptions, Remains};
+use quorumfs_metadata::{MetadataStore, Position};
+use quorumfs_runtime::tls::Certificates;
+use quorumfs_transport::{Purpose, Transport};
+
+/// Most time for a member to answer about its state.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_000);
+/// Bytes of metadata checked per step.
+const CHECK_BYTES: u64 = 16 << 20;
+
+/// Whether changes are made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consent {
+    /// Only report what would be done.
+    Look,
+    /// The administrator accepts that changes may be missing.
+    AcceptLoss,
+}
+
+/// Examines the node of `config`, which must be down, and, with consent, creates a cluster of it alone. Returns a
+/// report for people. Without consent nothing is written. Blocks while it reads.
+///
+/// # Errors
+/// Refused if a majority is alive, or if the node's log or metadata are not intact.
+pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String> {
+    require_known_formats(&config.data)?;
+    let folder = DataFolder::look_at(&config.data, config.slot)?;
+    let membership = folder.membership().context(
+        "this data folder belongs to no cluster yet, so there is nothing to recover. Choose the node with the \
+         newest last entry",
+    )?;
+    let own = own_member(config, &folder);
+    let path = config.data.join(METADATA_FILE);
+    ensure!(
+        path.exists(),
+        "the metadata are gone ({}): do not continue from this node",
+        path.display()
+    );
+    let state = position_if_whole(&path).context("do not continue from this node")?;
+    let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(LOG_FOLDER));
+    options.had_log = folder.took_part();
+    let remains = Remains::read(options.clone(), state.clone()).context("do not continue from this node")?;
+
+    let mut report = String::new();
+    let (term, index) = remains.last.unwrap_or_default();
+    writeln!(
+        report,
+        "node {} of cluster {}: last entry {index} of term {term}, applied on disk up to {}",
+        own.id, membership.cluster, remains.applied
+    )?;
+    if let Some(index) = folder.contradicted_at() {
+        writeln!(
+            report,
+            "A majority found that its metadata at entry {index} differ from the agreed state: choose another node if one is \
+             left. If none is, what this one has counts from then on, right or wrong."
+        )?;
+    }
+    let transport = Transport::new(config.tls.as_ref().map(Certificates::read).transpose()?);
+    let mut living = Vec::new();
+    for other in remains.members.iter().filter(|other| other.id != own.id) {
+        let said = ask(&transport, other, membership.cluster).await;
+        writeln!(
+            report,
+            "  {} at {}: {}",
+            other.id,
+            other.addresses.grpc,
+            match &said {
+                Ok(()) => "is alive, and reports no problem with its state",
+                Err(reason) => reason,
+            }
+        )?;
+        if said.is_ok() {
+            living.push(other.id);
+        }
+    }
+    for voters in &remains.voters {
+        let with_own = living.iter().chain([&own.id]);
+        let count = with_own.filter(|id| voters.contains(id)).count();
+        if count > voters.len() / 2 {
+            bail!(
+                "{report}{count} of {} voters are alive with this node, a majority: nothing is lost, start it as usual",
+                voters.len()
+            );
+        }
+    }
+    writeln!(
+        report,
+        "What may be missing after this: every change that was acknowledged after entry {index}, by voters that are lost; \
+         and content that none of the nodes that join later has kept. Of the nodes that are left, the one with the \
+         highest term, and of these the one with the highest entry, has the most: ask each."
+    )?;
+    if consent == Consent::Look {
+        writeln!(
+            report,
+            "Nothing was changed. With --accept-loss this node becomes a cluster of one."
+        )?;
+        return Ok(report);
+    }
+    become_owner_of(&path).context("cannot act as the owner of the metadata; nothing was changed")?;
+    Remains::read(options, state)
+        .context("the log has another owner than the metadata: mend that with chown; nothing was changed")?;
+    let cluster = ClusterId(rand::random());
+    // First: if it were last, a crash in between would leave a node that alone decides for the old cluster.
+    folder.replace(cluster)?;
+    remains.make_only_voter(&own).await?;
+    writeln!(
+        report,
+        "This node is cluster {cluster} now, and its only voter. Start it as usual. Nodes that wait to be rebuilt join \
+         by themselves. On each other remaining node run this command with --rejoin, then start it; keep its data directory, which may \
+         have the only copy of some content. Mounts wait for the old cluster: `umount -f` them, and mount again."
+    )?;
+    Ok(report)
+}
+
+/// Prepares the node of `config`, which must be down, to join the cluster that another node has continued. Its log and its metadata are
+/// set aside; its content stays. Returns a report for people.
+///
+/// # Errors
+/// Refused, with nothing changed, unless a running node confirms that the state of this one is not needed.
+pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
+    const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch from it what they lack. \
+                         If it is not to stay, use `quorumfs members remove`, which waits until they have it.\n";
+    require_known_formats(&config.data)?;
+    let folder = DataFolder::look_at(&config.data, config.slot)?;
+    let Some(membership) = folder.membership() else {
+        return Ok(format!(
+            "This data directory belongs to no cluster, so nothing was changed. {READY}"
+        ));
+    };
+    let transport = Transport::new(config.tls.as_ref().map(Certificates::read).transpose()?);
+    let renouncing = Renouncing {
+        config,
+        own: &own_member(config, &folder),
+        cluster: membership.cluster,
+        transport: &transport,
+        consensus: None,
+        why: &Renounced::Superseded,
+    };
+    if let Err(refusal) = renouncing.ask().await {
+        bail!(
+            "no node was found that continues cluster {} ({refusal}); nothing was changed. Start the node on which you ran \
+             --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when you start this node",
+            membership.cluster
+        );
+    }
+    become_owner_of(&config.data)
+        .context("cannot act as the owner of the data directory; nothing was changed")?;
+    folder.renounce(&[LOG_FOLDER, METADATA_FILE])?;
+    Ok(format!(
+        "This node has left cluster {}, and keeps its content. {READY}",
+        membership.cluster
+    ))
+}
+
+fn own_member(config: &Config, folder: &DataFolder) -> Member {
+    Member {
+        id: folder.id(),
+        addresses: quorumfs_proto::Addresses {
+            grpc: config.grpc.clone(),
+            http: config.http.clone(),
+        },
+    }
+}
+
+/// Returns the position of the metadata, if all of it is intact.
+fn position_if_whole(path: &std::path::Path) -> anyhow::Result<Position> {
+    let metadata = MetadataStore::look_at(path)?;
+    let mut from = None;
+    loop {
+        from = metadata.check(from, CHECK_BYTES)?.next;
+        if from.is_none() {
+            return Ok(metadata.durable_position());
+        }
+    }
+}
+
+/// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with its state.
+///
+/// # Errors
+/// The reason if not.
+async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Result<(), String> {
+    let ask = async {
+        let mut peer = transport
+            .peer_at(&member.addresses.grpc, Purpose::Control)
+            .map_err(|error| error.to_string())?;
+        let answer = peer.hello(wire::HelloRequest::default()).await;
+        let answer = answer
+            .map_err(|status| format!("does not answer ({})", status.message()))?
+            .into_inner();
+        let found = answer.node.and_then(|node| Member::try_from(node).ok());
+        if found.map(|found| found.id) != Some(member.id) {
+            return Err("another incarnation is there: this one is lost".to_string());
+        }
+        if ClusterId::from_bytes(&answer.cluster_id) != Some(cluster) {
+            return Err("it belongs to another cluster".to_string());
+        }
+        match answer.trouble.is_empty() {
+            true => Ok(()),
+            false => Err(format!("its state is unreliable ({})", answer.trouble)),
+        }
+    };
+    let asked = tokio::time::timeout(ANSWER_TIMEOUT, ask).await;
+    asked.unwrap_or_else(|_| Err("does not answer".to_string()))
+}

@@ -1,0 +1,353 @@
+//! A node as its edges see it: its identity and, once it knows its cluster, its parts.
+//!
+//! This module does not know the edges, nor how the parts are built.
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
+
+use crate::integrity::audit::Auditor;
+use crate::integrity::repair::Repair;
+use crate::integrity::sweep::Sweeper;
+use crate::leader::calls::LeaderCalls;
+use crate::leader::leadership::Leadership;
+use crate::leader::leases::Leases;
+use crate::leader::read::ReadPath;
+use crate::leader::sessions::SessionTracker;
+use crate::leader::snapshots::SnapshotKeeper;
+use crate::leader::write::WritePath;
+use crate::membership::bootstrap::{Invitation, WaitReason};
+use crate::membership::changes::MembershipChanges;
+use crate::membership::identity::{DataFolder, Membership};
+use crate::membership::relocation::Relocations;
+use crate::observe::health::HealthMonitor;
+use crate::observe::history::History;
+use crate::observe::judgement::{Facts, Judgement, Obstacle, judge};
+use crate::observe::metrics::Metrics;
+use crate::observe::metrics::report::{MetricsReport, Sources, Standing};
+use crate::observe::survey::Survey;
+use crate::replication::placement::Placement;
+use crate::replication::recovery::Recovery;
+use crate::replication::space::SpaceMonitor;
+use quorumfs_consensus::Consensus;
+use quorumfs_content::ContentStore;
+use quorumfs_metadata::{Failure, MetadataStore};
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::tls::{Certificates, ending};
+
+/// What an administrator should know of a cluster that [is open](Node::is_open_until_token).
+pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster is older than tokens: \
+    everybody who reaches the port can read and change every file; the first `quorumfs token create` ends that";
+
+/// A node as its edges see it.
+pub struct Node {
+    own: Member,
+    folder: DataFolder,
+    waiting_for: WaitReason,
+    /// The problem with its state, while it waits to be rebuilt.
+    trouble: Mutex<Option<String>>,
+    invitation: Invitation,
+    metrics: Arc<Metrics>,
+    history: History,
+    tasks: Arc<Tasks>,
+    parts: OnceLock<Parts>,
+    /// Set instead of the parts if the state is lost and the log is not: the node only votes.
+    log_only: OnceLock<(ClusterId, Consensus)>,
+}
+
+/// A node as the gRPC services hold it. Behind `dyn`, because the compiler would otherwise look through all parts of the node in
+/// each of their methods, to find out whether it may pass between threads: half of the time of a check of this crate.
+pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
+
+/// The parts of a node that knows its cluster.
+pub struct Parts {
+    /// The cluster's id.
+    pub cluster: ClusterId,
+    /// The replicated log.
+    pub consensus: Consensus,
+    /// The state that results from the log.
+    pub metadata: Arc<MetadataStore>,
+    /// The content of files.
+    pub content: Arc<ContentStore>,
+    /// The write path.
+    pub write_path: Arc<WritePath>,
+    /// Makes snapshots by the schedule, and frees them.
+    pub snapshots: Arc<SnapshotKeeper>,
+    /// The read path.
+    pub read_path: Arc<ReadPath>,
+    /// Fetches missing chunks.
+    pub recovery: Arc<Recovery>,
+    /// Verifies held chunks and replaces bad copies.
+    pub repair: Arc<Repair>,
+    /// Compares the metadata of all nodes.
+    pub auditor: Arc<Auditor>,
+    /// Frees dead chunks.
+    pub sweeper: Arc<Sweeper>,
+    /// Knows which nodes should hold each chunk.
+    pub placement: Arc<Placement>,
+    /// Knows which nodes have space.
+    pub space: Arc<SpaceMonitor>,
+    /// Knows which sessions may answer from memory.
+    pub leases: Arc<Leases>,
+    /// Decides the calls of sessions under their leases.
+    pub calls: LeaderCalls,
+    /// Adds and removes members.
+    pub membership_changes: Arc<MembershipChanges>,
+    /// Decides which node should lead.
+    pub leadership: Arc<Leadership>,
+    /// Finds members with new addresses.
+    pub relocations: Arc<Relocations>,
+    /// Knows which clients are alive.
+    pub sessions: Arc<SessionTracker>,
+    /// Knows which nodes answer, and the state of this node's clock.
+    pub health: Arc<HealthMonitor>,
+    /// Knows what the members say of themselves.
+    pub survey: Arc<Survey>,
+    /// Its certificates, if it uses TLS.
+    pub certificates: Option<Arc<Certificates>>,
+}
+
+impl Parts {
+    /// Returns the number of live sessions: mounts, and nodes that serve REST.
+    pub fn living_sessions(&self) -> Result<usize, Failure> {
+        let sessions = self.metadata.view()?.sessions()?;
+        Ok(sessions
+            .iter()
+            .filter(|(_, record)| record.ended.is_none())
+            .count())
+    }
+
+    /// Returns the number of entries in the recovery directory, by this node's own metadata. A query through a session would need
+    /// a quorum, and could wait for the write leases of a silent mount.
+    fn recovered_incidents(&self) -> u64 {
+        // Unreadable metadata is reported as the node's trouble.
+        let (Ok(view), Ok(name)) = (self.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {
+            return 0;
+        };
+        match view.lookup(InodeNumber::ROOT, &name) {
+            Ok(found) if found.kind == FileKind::Directory => found.size,
+            _ => 0,
+        }
+    }
+}
+
+impl Node {
+    /// Makes a node that does not know its cluster yet.
+    pub fn new(own: Member, folder: DataFolder, tasks: Arc<Tasks>) -> Node {
+        Node {
+            own,
+            history: History::open(folder.path()),
+            folder,
+            waiting_for: WaitReason::default(),
+            trouble: Mutex::default(),
+            invitation: Invitation::default(),
+            metrics: Arc::default(),
+            tasks,
+            parts: OnceLock::new(),
+            log_only: OnceLock::new(),
+        }
+    }
+
+    /// Sets the parts once the node knows its cluster: from now on its edges serve. Only the first call has an effect.
+    pub fn begin(&self, parts: Parts) {
+        let _ = self.parts.set(parts);
+    }
+
+    /// Sets the consensus of a node that has only its log: it votes, and its edges serve nothing else.
+    pub fn begin_with_log_only(&self, cluster: ClusterId, consensus: Consensus) {
+        let _ = self.log_only.set((cluster, consensus));
+    }
+
+    /// Returns the cluster and the consensus in which the node takes part, with or without its state.
+    pub fn consensus(&self) -> Option<(ClusterId, &Consensus)> {
+        let of_parts = self.parts().map(|parts| (parts.cluster, &parts.consensus));
+        let alone = || self.log_only.get();
+        of_parts.or_else(|| alone().map(|(cluster, consensus)| (*cluster, consensus)))
+    }
+
+    /// Returns how the cluster is, from what this node knows now. Asks nobody.
+    pub fn judgement(&self) -> Judgement {
+        let obstacle = self.obstacle();
+        let Some(parts) = self.parts() else {
+            return judge(Facts {
+                obstacle,
+                ..Facts::default()
+            });
+        };
+        let health = parts.health.report();
+        let of_members = self.waiting_for.lock().clone();
+        let open = self.is_open_until_token().then(|| OPEN_WARNING.to_string());
+        judge(Facts {
+            obstacle,
+            members: parts.survey.members(),
+            voters: parts.consensus.voter_sets(),
+            lost_chunks: parts.recovery.status().lost_chunks,
+            recovered_incidents: parts.recovered_incidents(),
+            warnings: of_members.into_iter().chain(health.partitions).collect(),
+            clock_problems: health.clock_problems,
+            notices: open.into_iter().chain(parts.snapshots.why_paused()).collect(),
+        })
+    }
+
+    fn obstacle(&self) -> Option<Obstacle> {
+        if let Some(trouble) = self.trouble() {
+            return Some(Obstacle::Damaged(trouble));
+        }
+        let Some(parts) = self.parts() else {
+            return Some(Obstacle::Starting(self.not_ready()));
+        };
+        if parts.relocations.is_removed() {
+            return Some(Obstacle::Removed);
+        }
+        if let Some(reason) = parts.survey.why_undecided() {
+            return Some(Obstacle::Undecided(reason));
+        }
+        if !parts.space.quorum_has_room() {
+            let reason = "the disks of too many nodes are full: no quorum has free space";
+            return Some(Obstacle::Full(reason.to_string()));
+        }
+        // The cluster does without a follower whose disk is full.
+        parts
+            .consensus
+            .why_no_room()
+            .filter(|_| parts.consensus.is_leader())
+            .map(Obstacle::Full)
+    }
+
+    /// Returns a sentence for each certificate that is to be renewed: of this node, and of the mounts that it hears.
+    pub fn ending_certificates(&self) -> Vec<String> {
+        let own = self.parts().and_then(|parts| parts.certificates.as_ref());
+        let own = own.map(|own| (format!("node {}", self.own.id.slot), own.ends_unix_s()));
+        let mounts = self.metrics.mounts.rows().into_iter();
+        let mounts = mounts.filter_map(|mount| {
+            Some((
+                format!("the {}", mount.description),
+                mount.certificate_ends_unix_s?,
+            ))
+        });
+        let all = own.into_iter().chain(mounts);
+        all.filter_map(|(holder, ends)| Some(format!("the certificate of {holder} {}", ending(ends)?)))
+            .collect()
+    }
+
+    /// Whether the cluster is from before tokens, and has had none since.
+    pub fn is_open_until_token(&self) -> bool {
+        let view = self.parts().map(|parts| parts.metadata.view());
+        matches!(view, Some(Ok(view)) if matches!(view.is_open_until_token(), Ok(true)))
+    }
+
+    /// Returns a warning for the administrator of a node that is running.
+    pub fn warning(&self) -> Option<String> {
+        self.trouble().or_else(|| self.waiting_for.lock().clone())
+    }
+
+    /// Returns why its state is unreliable, if it is.
+    pub fn trouble(&self) -> Option<String> {
+        self.trouble.lock().clone()
+    }
+
+    /// Records that its state is unreliable from now on.
+    pub fn set_trouble(&self, trouble: String) {
+        *self.trouble.lock() = Some(trouble);
+    }
+
+    /// Returns its data folder.
+    pub fn folder(&self) -> &DataFolder {
+        &self.folder
+    }
+
+    /// Returns the reason for which the node waits.
+    pub fn waiting_for(&self) -> &WaitReason {
+        &self.waiting_for
+    }
+
+    /// Returns the place for a leader's message that this node was accepted.
+    pub fn invitation(&self) -> &Invitation {
+        &self.invitation
+    }
+
+    /// Returns this node as a member.
+    pub fn own(&self) -> &Member {
+        &self.own
+    }
+
+    /// Returns its metrics.
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.metrics
+    }
+
+    /// Reads all its counters; `None` while it is starting.
+    pub fn reading(&self) -> Option<MetricsReport> {
+        self.parts().map(|parts| self.reading_of(parts))
+    }
+
+    /// Reads all its counters, for who has its `parts` already.
+    pub fn reading_of(&self, parts: &Parts) -> MetricsReport {
+        let recovery = parts.recovery.status();
+        let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
+        let offset_us = parts.health.clock().report().offset_us;
+        let locked_files = parts.metadata.view().ok().map(|view| view.locked_files());
+        let (leases, recalls) = parts.leases.counts();
+        let Judgement { state, may_fail, .. } = self.judgement();
+        let standing = Standing {
+            state,
+            may_fail,
+            peers_away: parts
+                .survey
+                .members()
+                .iter()
+                .filter(|member| member.is_away())
+                .count(),
+            missing_chunks: recovery.missing_chunks,
+            missing_bytes: recovery.missing_bytes,
+            recovery_seconds_to_go: recovery.seconds_to_go,
+            lost_chunks: recovery.lost_chunks,
+            recovered_incidents: parts.recovered_incidents(),
+            corrupt_copies,
+            repaired_copies,
+            clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),
+            sessions: parts.living_sessions().unwrap_or_default(),
+            locked_files: locked_files.and_then(Result::ok).unwrap_or_default(),
+            leases,
+            recalls,
+        };
+        let sources = Sources {
+            consensus: &parts.consensus,
+            content: &parts.content,
+            space: &parts.space,
+            placement: &parts.placement,
+            peers: &parts.read_path.peers,
+            tasks: &self.tasks,
+        };
+        MetricsReport::gather(&self.metrics, sources, standing)
+    }
+
+    /// Returns what it saw in the last hour.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Returns its background tasks.
+    pub fn tasks(&self) -> &Arc<Tasks> {
+        &self.tasks
+    }
+
+    /// Returns the cluster to which this node's folder belongs.
+    pub fn membership(&self) -> Option<Membership> {
+        self.folder.membership()
+    }
+
+    /// Returns the parts, once the node knows its cluster and has opened its state.
+    pub fn parts(&self) -> Option<&Parts> {
+        self.parts.get()
+    }
+
+    /// Returns why there are no parts yet.
+    pub fn not_ready(&self) -> String {
+        self.warning()
+            .unwrap_or_else(|| "the node is starting".to_string())
+    }
+}

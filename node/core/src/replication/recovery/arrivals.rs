@@ -1,0 +1,112 @@
+//! The receiving end of replication: stores pushed chunks, forwards them along their chain, and tells the head of the chain when they
+//! have arrived.
+//!
+//! Invariants:
+//! - A relay never waits to forward. If the queue to the next node is full it skips the forward and says so in its answer, so chains
+//!   that cross each other cannot deadlock.
+//! - A chunk that the head is waiting for is on its way, so recovery does not fetch it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_proto::{Chunk, ChunkId, NodeId};
+use quorumfs_wire::{ChunkStatus, PutChunkResponse};
+use tokio::sync::watch;
+
+use super::Recovery;
+use crate::replication::messages::{put_response, put_status};
+
+/// The maximum time for which an answer waits for a chunk. The head asks again for as long as it expects the chunk.
+const WAIT_TIME: Duration = Duration::from_secs(2);
+/// The time after a question during which the chunk counts as on its way: the wait, and a second for the next question.
+const EXPECTED_TIME: Duration = Duration::from_secs(3);
+
+/// The chunks that are on their way to this node.
+#[derive(Default)]
+pub(super) struct Arrivals(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The time of the latest question about each chunk, and where the result of storing it goes.
+    expected: HashMap<ChunkId, (Instant, watch::Sender<Option<PutChunkResponse>>)>,
+    pruned_at: Option<Instant>,
+}
+
+impl Arrivals {
+    pub(super) fn is_expected(&self, id: ChunkId) -> bool {
+        let state = self.0.lock();
+        state
+            .expected
+            .get(&id)
+            .is_some_and(|(asked_at, _)| asked_at.elapsed() < EXPECTED_TIME)
+    }
+
+    fn expect(&self, id: ChunkId) -> watch::Receiver<Option<PutChunkResponse>> {
+        let (mut state, now) = (self.0.lock(), Instant::now());
+        if state.pruned_at.is_none_or(|at| now - at > EXPECTED_TIME) {
+            state
+                .expected
+                .retain(|_, (asked_at, _)| now - *asked_at < EXPECTED_TIME);
+            state.pruned_at = Some(now);
+        }
+        let (asked_at, result) = state
+            .expected
+            .entry(id)
+            .or_insert_with(|| (now, watch::Sender::new(None)));
+        *asked_at = now;
+        result.subscribe()
+    }
+
+    fn arrived(&self, id: ChunkId, response: &PutChunkResponse) {
+        if let Some((_, result)) = self.0.lock().expected.remove(&id) {
+            result.send_replace(Some(response.clone()));
+        }
+    }
+}
+
+impl Recovery {
+    /// Stores a chunk that another node has pushed, and meanwhile pushes it on to the first node of `chain`.
+    pub async fn receive_push(self: &Arc<Self>, chunk: Chunk, chain: &[NodeId]) -> PutChunkResponse {
+        let id = chunk.id();
+        let forward = chain.split_first().and_then(|(next, rest)| {
+            let next = self
+                .consensus
+                .members()
+                .into_iter()
+                .find(|member| member.id == *next)?;
+            self.peers.push(&next, &chunk, rest).ok()
+        });
+        let is_forwarding = forward.is_some();
+        if let Some(forward) = forward {
+            // The head learns the result from the next node itself.
+            quorumfs_runtime::spawn(forward);
+        }
+        let response = PutChunkResponse {
+            is_forwarding,
+            ..put_response(&self.take_copy(chunk).await)
+        };
+        self.arrivals.arrived(id, &response);
+        response
+    }
+
+    /// Answers whether the chunk `id` is on disk here. With `wait` the answer waits a short time for it.
+    pub async fn answer_await(&self, id: ChunkId, wait: bool) -> PutChunkResponse {
+        // Registered before the look at the disk, so that an arrival in between is not missed.
+        let result = wait.then(|| self.arrivals.expect(id));
+        if self.content.holds(id) {
+            return PutChunkResponse {
+                is_forwarding: self.peers.is_forwarding(id),
+                ..put_response(&Ok(()))
+            };
+        }
+        if let Some(mut result) = result
+            && let Ok(Ok(response)) = tokio::time::timeout(WAIT_TIME, result.wait_for(Option::is_some)).await
+            && let Some(response) = response.clone()
+        {
+            return response;
+        }
+        put_status(ChunkStatus::NotFound, String::new())
+    }
+}

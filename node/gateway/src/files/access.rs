@@ -1,0 +1,279 @@
+//! Access to the filesystem for HTTP requests, with a time limit.
+//!
+//! A mount waits while there is no leader (P6); an HTTP client needs an answer. A call whose request no longer waits
+//! runs to its end in the background, so that nothing is left half done: pure waits in it are aborted, and a mutation
+//! that was sent is voided, or its verdict awaited, before a later one is sent.
+//!
+//! Does not know HTTP.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorumfs_client::Client;
+use quorumfs_flow::Activity;
+use quorumfs_fs::interrupt::run_interrupted;
+use quorumfs_fs::{Filesystem, Handle};
+use quorumfs_proto::query::{DirectoryPage, TypedQuery};
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{
+    Acl, Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName,
+};
+use tokio::runtime;
+
+use super::StatusSource;
+use super::error::{ApiError, CallError};
+use quorumfs_runtime::ToEnd;
+
+/// The filesystem as used by one request.
+#[derive(Clone)]
+pub(super) struct Access {
+    pub(super) filesystem: Arc<Filesystem<Client>>,
+    pub(super) timeout: Duration,
+    pub(super) status: StatusSource,
+    /// Whether all nodes know commands with conditions.
+    pub(super) has_conditions: bool,
+    /// The directory of the request's token. Parts of snapshots that were outside of it do not exist for the request.
+    pub(super) home: Option<Arc<[Name]>>,
+}
+
+impl Access {
+    /// Makes a call and waits for it, at most for the timeout of the request. A call may have to wait for written bytes, so the time
+    /// counts only while no put makes progress.
+    pub(super) async fn call<T, Work>(
+        &self,
+        call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
+    ) -> Result<T, CallError>
+    where
+        Work: Future<Output = Result<T, FsError>> + Send + 'static,
+        T: 'static,
+    {
+        self.call_while(self.filesystem.cluster().put_progress(), call)
+            .await
+    }
+
+    /// Like [`Access::call`]; the time counts only while `progress` stands still.
+    pub(super) async fn call_while<T, Work>(
+        &self,
+        progress: &Activity,
+        call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
+    ) -> Result<T, CallError>
+    where
+        Work: Future<Output = Result<T, FsError>> + Send + 'static,
+        T: 'static,
+    {
+        let call = call(Arc::clone(&self.filesystem));
+        let call = ToEnd::with(call, |mut call| {
+            Box::pin(async move { run_interrupted(Pin::new(&mut call)).await })
+        });
+        match progress.timeout(self.timeout, call).await {
+            Some(Err(FsError::TimedOut)) | None => Err(CallError::Unavailable(self.unavailable_reason())),
+            Some(result) => result.map_err(CallError::Verdict),
+        }
+    }
+
+    /// Like [`Access::call`], for a call that changes the filesystem.
+    pub(super) async fn change<T, Work>(
+        &self,
+        call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
+    ) -> Result<T, CallError>
+    where
+        Work: Future<Output = Result<T, FsError>> + Send + 'static,
+        T: 'static,
+    {
+        match self.call(call).await {
+            // The session ended during the call, so the cluster cannot report the outcome.
+            Err(CallError::Verdict(FsError::Io)) => Err(CallError::Unavailable(
+                "the session of this node ended during the request; it is unknown whether the change took effect"
+                    .to_string(),
+            )),
+            result => result,
+        }
+    }
+
+    /// Makes `operations` take effect in one command.
+    pub(super) async fn together(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
+        self.change(|filesystem| async move { filesystem.together(operations).await })
+            .await
+    }
+
+    /// Returns the reason in the status of the node, or else the time-out.
+    fn unavailable_reason(&self) -> String {
+        let status = (self.status)();
+        match status.get("reason").and_then(|reason| reason.as_str()) {
+            Some(reason) if !reason.is_empty() => reason.to_string(),
+            _ => format!("no quorum answered in {} ms", self.timeout.as_millis()),
+        }
+    }
+
+    pub(super) async fn ask<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
+        self.call(|filesystem| async move { filesystem.ask(query).await })
+            .await
+    }
+
+    pub(super) async fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, CallError> {
+        let name = name.clone();
+        let found = self
+            .call(|filesystem| async move { filesystem.lookup(parent, name.as_bytes()).await })
+            .await?;
+        match parent.snapshot() != Some(SnapshotId::LIST) || self.may_enter(found.inode).await? {
+            true => Ok(found),
+            false => Err(CallError::Verdict(FsError::NotFound)),
+        }
+    }
+
+    pub(super) async fn attributes(&self, inode: InodeNumber) -> Result<Attributes, CallError> {
+        self.call(|filesystem| async move { filesystem.attributes(inode, None).await })
+            .await
+    }
+
+    /// Returns the attributes of the inode at `path` from the root; symbolic links are not followed.
+    pub(super) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
+        if self.home.is_some() {
+            // A real directory may have the name too, so the first one that leads into a snapshot counts.
+            for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
+                let top = self.resolve_anywhere(&path[..end]).await?.inode;
+                if !self.may_enter(top).await? {
+                    return Err(CallError::Verdict(FsError::NotFound));
+                }
+                if top.is_past() {
+                    break;
+                }
+            }
+        }
+        self.resolve_anywhere(path).await
+    }
+
+    /// Whether this request may see the present `directory` as `snapshot` has it.
+    pub(super) async fn may_see(
+        &self,
+        directory: InodeNumber,
+        snapshot: SnapshotId,
+    ) -> Result<bool, CallError> {
+        let Some(home) = self.home.clone() else {
+            return Ok(true);
+        };
+        self.call(|filesystem| async move {
+            let home = filesystem.resolve(&home).await?.inode;
+            let mut inode = directory.in_present();
+            while inode != home {
+                let parent = match filesystem.attributes(inode.in_snapshot(snapshot), None).await {
+                    Err(FsError::NotFound | FsError::Stale) => return Ok(false),
+                    found => found?.parent.in_present(),
+                };
+                if parent == inode {
+                    return Ok(false);
+                }
+                inode = parent;
+            }
+            Ok(true)
+        })
+        .await
+    }
+
+    /// Whether this request may see `top`, which is an entry of a `.snapshots`.
+    pub(super) async fn may_enter(&self, top: InodeNumber) -> Result<bool, CallError> {
+        match top.snapshot() {
+            Some(snapshot) => self.may_see(top, snapshot).await,
+            None => Ok(true),
+        }
+    }
+
+    async fn resolve_anywhere(&self, path: &[Name]) -> Result<Attributes, CallError> {
+        let path = path.to_vec();
+        self.call(|filesystem| async move { filesystem.resolve(&path).await })
+            .await
+    }
+
+    pub(super) async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, CallError> {
+        self.call(|filesystem| async move { filesystem.read_link(inode).await })
+            .await
+    }
+
+    /// Returns the extended attributes with their values.
+    pub(super) async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, CallError> {
+        self.call(|filesystem| async move { filesystem.xattrs(inode).await })
+            .await
+    }
+
+    /// Returns the default access control list of `directory`.
+    pub(super) async fn default_acl(&self, directory: &Attributes) -> Result<Option<Acl>, CallError> {
+        if directory.xattr_count == 0 {
+            return Ok(None);
+        }
+        let inode = directory.inode;
+        self.call(|filesystem| async move { filesystem.default_acl(inode).await })
+            .await
+    }
+
+    /// Returns entries with their attributes, after the cookie `after`.
+    pub(super) async fn list_directory(
+        &self,
+        inode: InodeNumber,
+        mut after: u64,
+    ) -> Result<DirectoryPage, CallError> {
+        loop {
+            let mut page = self
+                .call(|filesystem| async move { filesystem.list_directory(inode, after).await })
+                .await?;
+            if inode.snapshot() != Some(SnapshotId::LIST) {
+                return Ok(page);
+            }
+            for entry in std::mem::take(&mut page.entries) {
+                after = entry.cookie;
+                if self.may_enter(entry.inode).await? {
+                    page.entries.push(entry);
+                }
+            }
+            // Callers take an empty page for the last one.
+            if page.end || !page.entries.is_empty() {
+                return Ok(page);
+            }
+        }
+    }
+}
+
+/// An open file. Dropping it closes the file and discards writes that were not committed.
+pub(super) struct OpenFile {
+    filesystem: Arc<Filesystem<Client>>,
+    pub(super) handle: Handle,
+}
+
+impl OpenFile {
+    pub(super) fn new(filesystem: Arc<Filesystem<Client>>, handle: Handle) -> OpenFile {
+        OpenFile { filesystem, handle }
+    }
+
+    /// Returns why written bytes were lost, if they were.
+    pub(super) fn failure(&self) -> Result<(), FsError> {
+        self.filesystem.failure(self.handle)
+    }
+
+    /// Returns the last known attributes.
+    pub(super) fn attributes(&self) -> Result<Attributes, FsError> {
+        self.filesystem.known_attributes(self.handle)
+    }
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        if let Ok(runtime) = runtime::Handle::try_current() {
+            let (filesystem, handle) = (Arc::clone(&self.filesystem), self.handle);
+            runtime.spawn(async move {
+                if let Err(error) = filesystem.discard(handle).await {
+                    tracing::error!(%error, "cannot close a file of an HTTP request");
+                }
+            });
+        }
+    }
+}
+
+/// Separates verdicts, which the caller handles, from unavailability.
+pub(super) fn verdict<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(CallError::Verdict(verdict)) => Ok(Err(verdict)),
+        Err(unavailable) => Err(unavailable.into()),
+    }
+}

@@ -1,0 +1,228 @@
+//! `/dav/`: the files by WebDAV (RFC 4918), so that file managers and office programs work with them.
+//!
+//! Each method that changes something is one command of the filesystem: it takes effect as a whole, or not at all, whenever a node
+//! or the client goes. What must be true for it (preconditions, locks) is part of the command; see [`super::guard`].
+//!
+//! Files are read and stored by the handlers of `/download/` and `/upload/`. Symbolic links are not shown: a client would follow
+//! them by itself, to wherever they lead on its own machine. What is made belongs to the owner of its directory, as with uploads.
+//!
+//! | file | what |
+//! |---|---|
+//! | `place` | which file a URL means, in whichever form of Unicode |
+//! | `listing` | PROPFIND, and directories for browsers |
+//! | `properties` | the properties of a file, and PROPPATCH |
+//! | `locks` | LOCK, UNLOCK and the header `If` |
+//! | `changes` | MKCOL, DELETE, MOVE |
+//! | `copies` | COPY |
+
+mod changes;
+mod copies;
+mod listing;
+mod locks;
+mod place;
+mod properties;
+
+use std::sync::Arc;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use http_body_util::BodyExt as _;
+use http_body_util::Limited;
+use quorumfs_proto::{FileKind, Name, Timestamp};
+
+pub use self::place::{PermittedDirectory, destination, is_same_name};
+use super::Service;
+use super::access::Access;
+use super::conditional::etag;
+use super::download::download_from;
+use super::error::ApiError;
+use super::locate;
+use super::path::FilePath;
+use super::store::Parents;
+use super::upload;
+use crate::connections::{BodyTimeout, ClientProgress};
+
+/// Most bytes of a request with XML.
+const XML_BYTES_MAX: usize = 256 << 10;
+
+/// What is served, in the order of the RFCs.
+const METHODS: &str = "OPTIONS, GET, HEAD, PUT, DELETE, PROPFIND, PROPPATCH, MKCOL, COPY, MOVE, LOCK, UNLOCK";
+
+/// The time at which a client has written a file, in seconds since 1970.
+const MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
+
+/// A request in progress.
+struct Call {
+    service: Arc<Service>,
+    access: Access,
+    headers: HeaderMap,
+    progress: Arc<ClientProgress>,
+    /// The only directory that the client may use; the root if empty.
+    permitted: Vec<Name>,
+}
+
+/// Answers OPTIONS. Clients ask at any path what there is, Windows at the root of the server.
+pub(super) async fn options() -> Response {
+    let headers = [
+        (HeaderName::from_static("dav"), HeaderValue::from_static("1, 2")),
+        (ALLOW, HeaderValue::from_static(METHODS)),
+        // Without it Windows tries another protocol first.
+        (
+            HeaderName::from_static("ms-author-via"),
+            HeaderValue::from_static("DAV"),
+        ),
+        (CONTENT_LENGTH, HeaderValue::from_static("0")),
+    ];
+    (StatusCode::OK, headers).into_response()
+}
+
+/// Answers any method.
+pub(super) async fn serve(
+    State(service): State<Arc<Service>>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    if request.method().as_str() == "OPTIONS" {
+        return Ok(options().await);
+    }
+    let names = super::names_of(request.uri())?;
+    let permitted = request.extensions().get::<PermittedDirectory>();
+    let call = Call {
+        access: service.access().await?,
+        headers: request.headers().clone(),
+        progress: ClientProgress::of(&request, service.timeouts),
+        permitted: permitted.map(|permitted| permitted.0.clone()).unwrap_or_default(),
+        service,
+    };
+    let place = call.place(names).await?;
+    let mut changed = vec![place.names.clone()];
+    changed.extend(destination(&call.headers).ok().flatten());
+    let access = call.access.clone();
+    match call.answer(place, request).await {
+        Err(refusal) if refusal.code == "locked" => {
+            Err(locks::name_the_lock(&access, &changed, refusal).await)
+        }
+        answer => answer,
+    }
+}
+
+impl Call {
+    async fn answer(self, place: place::Place, request: Request) -> Result<Response, ApiError> {
+        match request.method().as_str() {
+            "GET" | "HEAD" => match &place.found {
+                Some(found) if found.kind == FileKind::Directory => {
+                    let found = found.clone();
+                    self.index(place.names, found, request.method().as_str() == "HEAD")
+                        .await
+                }
+                _ => {
+                    let path = FilePath::from_names(place.names).ok_or_else(|| locate::is_directory(&[]))?;
+                    download_from(self.service, path, request).await
+                }
+            },
+            "PUT" => self.put(place, request).await,
+            "PROPFIND" => {
+                let body = body_of(request).await?;
+                self.propfind(place, &body).await
+            }
+            "PROPPATCH" => {
+                let body = body_of(request).await?;
+                self.proppatch(place, &body).await
+            }
+            "MKCOL" => {
+                let body = body_of(request).await?;
+                self.mkcol(place, &body).await
+            }
+            "DELETE" => self.delete(place).await,
+            "MOVE" => self.move_or_copy(place, changes::Transfer::Move).await,
+            "COPY" => self.move_or_copy(place, changes::Transfer::Copy).await,
+            "LOCK" => {
+                let body = body_of(request).await?;
+                self.lock(place, &body).await
+            }
+            "UNLOCK" => self.unlock(place).await,
+            other => {
+                let message = format!("WebDAV has no method {other} here");
+                Err(
+                    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
+                        .header(ALLOW, HeaderValue::from_static(METHODS)),
+                )
+            }
+        }
+    }
+
+    async fn put(self, place: place::Place, request: Request) -> Result<Response, ApiError> {
+        let guard = self.guard(&place).await?;
+        let path = FilePath::from_names(place.names).ok_or_else(|| locate::is_directory(&[]))?;
+        let mtime = self.client_mtime();
+        let stored = upload::store(&self.service, request, &path, guard, Parents::Required, mtime);
+        let (stored, _) = stored.await?;
+        let mut response = match stored.is_new {
+            true => upload::created(&path, &stored),
+            false => StatusCode::NO_CONTENT.into_response(),
+        };
+        if let Ok(tag) = HeaderValue::try_from(etag(&stored.attributes)) {
+            response.headers_mut().insert(ETAG, tag);
+        }
+        if mtime.is_some() {
+            response
+                .headers_mut()
+                .insert(MTIME, HeaderValue::from_static("accepted"));
+        }
+        Ok(response)
+    }
+
+    /// Returns when the client has written the file, if it says so.
+    fn client_mtime(&self) -> Option<Timestamp> {
+        let value = self.headers.get(MTIME)?.to_str().ok()?;
+        let seconds: f64 = value.trim().parse().ok()?;
+        // Fractions of a second are lost on the way of most clients.
+        (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp {
+            seconds: seconds.floor() as i64,
+            nanoseconds: 0,
+        })
+    }
+
+    /// Returns a header that must be text.
+    fn header(&self, name: &'static str) -> Result<Option<&str>, ApiError> {
+        let Some(value) = self.headers.get(name) else {
+            return Ok(None);
+        };
+        match std::str::from_utf8(value.as_bytes()) {
+            Ok(text) => Ok(Some(text)),
+            Err(_) => Err(bad_header(name, "it is not text")),
+        }
+    }
+}
+
+fn bad_header(name: &str, why: impl std::fmt::Display) -> ApiError {
+    ApiError::bad_request(
+        "invalid_header",
+        format!("the header {name} cannot be used: {why}"),
+    )
+}
+
+fn bad_xml(error: &crate::webdav::xml::BadXml) -> ApiError {
+    ApiError::bad_request("invalid_xml", error.to_string())
+}
+
+/// Reads a body with XML.
+async fn body_of(request: Request) -> Result<Bytes, ApiError> {
+    let body = Limited::new(request.into_body(), XML_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| {
+        if BodyTimeout::is_cause_of(&*error) {
+            return ApiError::body_timeout();
+        }
+        let message = format!("the body ended early, or is longer than {XML_BYTES_MAX} bytes: {error}");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
+    });
+    Ok(body?.to_bytes())
+}
+
+/// Returns an answer with XML.
+fn xml(status: StatusCode, body: Body) -> Response {
+    let content_type = HeaderValue::from_static("application/xml; charset=utf-8");
+    (status, [(CONTENT_TYPE, content_type)], body).into_response()
+}

@@ -1,0 +1,228 @@
+//! PROPFIND, and directories for browsers.
+//!
+//! An answer is written while the directories are read, so its size costs no memory. If reading fails, the connection is aborted:
+//! a client that took a part for the whole would delete what is not listed.
+
+use std::pin::Pin;
+
+use crate::webdav::answers::{BEGIN, END};
+use crate::webdav::bodies::wanted_properties;
+use crate::webdav::headers::Depth;
+use crate::webdav::xml::push_text;
+use async_stream::try_stream;
+use axum::body::{Body, Bytes};
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
+use axum::response::{IntoResponse as _, Response};
+use futures::{Stream, StreamExt as _, stream};
+use quorumfs_proto::query::DirectoryPage;
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
+
+use super::super::access::Access;
+use super::super::error::{ApiError, CallError};
+use super::super::limiter::RequestPermit;
+use super::place::{Place, is_shown, url_of};
+use super::properties::Question;
+use super::{Call, bad_header, bad_xml, xml};
+use crate::connections::monitored_body;
+
+/// Bytes after which a part of an answer is sent.
+const PART_BYTES: usize = 64 << 10;
+
+type Parts = Pin<Box<dyn Stream<Item = Result<Bytes, CallError>> + Send>>;
+
+/// A directory that is being listed.
+struct Listed {
+    names: Vec<Name>,
+    inode: InodeNumber,
+    /// Where the next page begins; `None` after the last.
+    after: Option<u64>,
+    /// Directories of the last page that are still to be listed.
+    below: Vec<(Name, InodeNumber)>,
+}
+
+impl Listed {
+    fn new(names: Vec<Name>, inode: InodeNumber) -> Listed {
+        Listed {
+            names,
+            inode,
+            after: Some(0),
+            below: Vec::new(),
+        }
+    }
+
+    /// Returns the next page; an empty one at the end.
+    async fn next_page(&mut self, access: &Access) -> Result<DirectoryPage, CallError> {
+        let Some(after) = self.after else {
+            return Ok(DirectoryPage::default());
+        };
+        let page = match access.list_directory(self.inode, after).await {
+            Ok(page) => page,
+            // It was removed in between.
+            Err(CallError::Verdict(FsError::NotFound | FsError::Stale)) => DirectoryPage {
+                end: true,
+                ..DirectoryPage::default()
+            },
+            Err(other) => return Err(other),
+        };
+        self.after = page
+            .entries
+            .last()
+            .map(|entry| entry.cookie)
+            .filter(|_| !page.end);
+        Ok(page)
+    }
+
+    fn path(&self, name: &Name) -> Vec<Name> {
+        self.names.iter().chain([name]).cloned().collect()
+    }
+}
+
+impl Call {
+    pub(super) async fn propfind(self, place: Place, body: &[u8]) -> Result<Response, ApiError> {
+        let wanted = wanted_properties(body).map_err(|error| bad_xml(&error))?;
+        let depth = match self.header("depth")? {
+            None => Depth::Infinity,
+            Some(value) => {
+                Depth::parse(value).ok_or_else(|| bad_header("Depth", "it is 0, 1 or infinity"))?
+            }
+        };
+        let found = place.existing()?.clone();
+        let question = Question::new(&self.access, wanted, &place.names).await?;
+        let mut first = BEGIN.to_string();
+        question
+            .answer(&self.access, &place.names, &found, &mut first)
+            .await?;
+        if depth == Depth::Zero || found.kind != FileKind::Directory {
+            first.push_str(END);
+            return Ok(xml(StatusCode::MULTI_STATUS, Body::from(first)));
+        }
+        let permit = self.service.permit(&self.service.lists, &self.progress).await?;
+        let access = self.access.clone();
+        let parts = responses(
+            access,
+            permit,
+            question,
+            first,
+            Listed::new(place.names, found.inode),
+            depth,
+        );
+        let body = self.begun(Box::pin(parts)).await?;
+        Ok(xml(StatusCode::MULTI_STATUS, body))
+    }
+
+    /// Returns a directory as a page with links.
+    pub(super) async fn index(
+        self,
+        names: Vec<Name>,
+        found: Attributes,
+        is_head: bool,
+    ) -> Result<Response, ApiError> {
+        let body = match is_head {
+            true => Body::empty(),
+            false => {
+                let permit = self.service.permit(&self.service.lists, &self.progress).await?;
+                let links = links(self.access.clone(), permit, Listed::new(names, found.inode));
+                self.begun(Box::pin(links)).await?
+            }
+        };
+        let headers = [
+            (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
+            (CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox")),
+        ];
+        Ok((StatusCode::OK, headers, body).into_response())
+    }
+
+    /// Returns a body of `parts`.
+    ///
+    /// # Errors
+    /// That of the first part, which has a status of its own.
+    async fn begun(&self, mut parts: Parts) -> Result<Body, ApiError> {
+        let first = parts.next().await.transpose()?;
+        let all = stream::iter(first.map(Ok)).chain(parts);
+        Ok(monitored_body(all, self.progress.clone()))
+    }
+}
+
+/// Returns the answer for `top` and what is below it; `out` has its beginning.
+fn responses(
+    access: Access,
+    permit: RequestPermit,
+    question: Question,
+    mut out: String,
+    top: Listed,
+    depth: Depth,
+) -> impl Stream<Item = Result<Bytes, CallError>> + Send {
+    try_stream! {
+        let _permit = permit;
+        let mut open = vec![top];
+        while let Some(listed) = open.last_mut() {
+            if let Some((name, inode)) = listed.below.pop() {
+                let names = listed.path(&name);
+                open.push(Listed::new(names, inode));
+                continue;
+            }
+            if listed.after.is_none() {
+                open.pop();
+                continue;
+            }
+            let page = listed.next_page(&access).await?;
+            for entry in page.entries {
+                let Some(found) = entry.attributes.filter(|found| is_shown(found.kind)) else {
+                    continue;
+                };
+                question.answer(&access, &listed.path(&entry.name), &found, &mut out).await?;
+                if depth == Depth::Infinity && found.kind == FileKind::Directory {
+                    listed.below.push((entry.name, found.inode));
+                }
+                if out.len() >= PART_BYTES {
+                    yield Bytes::from(std::mem::take(&mut out));
+                }
+            }
+        }
+        out.push_str(END);
+        yield Bytes::from(out);
+    }
+}
+
+fn links(
+    access: Access,
+    permit: RequestPermit,
+    mut listed: Listed,
+) -> impl Stream<Item = Result<Bytes, CallError>> + Send {
+    try_stream! {
+        let _permit = permit;
+        let title = super::super::locate::display_names(&listed.names);
+        let mut out = String::from("<!DOCTYPE html>\n<html><head><meta charset=\"utf-8\"><title>/");
+        push_text(&mut out, &title);
+        out.push_str("</title></head><body><h1>/");
+        push_text(&mut out, &title);
+        out.push_str("</h1><ul>\n");
+        if let Some((_, above)) = listed.names.split_last() {
+            push_link(&mut out, &url_of(above, FileKind::Directory), "..");
+        }
+        while listed.after.is_some() {
+            for entry in listed.next_page(&access).await?.entries {
+                if !is_shown(entry.kind) {
+                    continue;
+                }
+                let slash = if entry.kind == FileKind::Directory { "/" } else { "" };
+                let shown = format!("{}{slash}", String::from_utf8_lossy(entry.name.as_bytes()));
+                push_link(&mut out, &url_of(&listed.path(&entry.name), entry.kind), &shown);
+                if out.len() >= PART_BYTES {
+                    yield Bytes::from(std::mem::take(&mut out));
+                }
+            }
+        }
+        out.push_str("</ul></body></html>\n");
+        yield Bytes::from(out);
+    }
+}
+
+fn push_link(out: &mut String, url: &str, text: &str) {
+    out.push_str("<li><a href=\"");
+    push_text(out, url);
+    out.push_str("\">");
+    push_text(out, text);
+    out.push_str("</a></li>\n");
+}

@@ -1,0 +1,369 @@
+//! LOCK, UNLOCK, and the header `If`, with which clients show their locks.
+//!
+//! The cluster keeps the locks, so that every node knows them and none is lost with a node. A lock ends after the time that its
+//! owner asks for, at most an hour, unless it is extended.
+
+use std::collections::HashMap;
+use std::time::SystemTime;
+
+use crate::webdav::answers::{ActiveLock, lock_answer};
+use crate::webdav::bodies::{WantedLock, owner_text, wanted_lock};
+use crate::webdav::conditions::{IfHeader, State};
+use crate::webdav::headers::{Depth, timeout_seconds};
+use axum::body::Body;
+use axum::http::StatusCode;
+use axum::http::header::{HeaderName, HeaderValue};
+use axum::response::{IntoResponse as _, Response};
+use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::lock::LockMode;
+use quorumfs_proto::path_lock::{LockToken, LockedPath, PathLock, PathLockAction, PathUse};
+use quorumfs_proto::{FileKind, FsError, Name, Operation, Timestamp};
+
+use super::super::access::{Access, verdict};
+use super::super::conditional::{etag, not_as_demanded};
+use super::super::error::ApiError;
+use super::super::guard::{Guard, needs_newer_nodes};
+use super::super::locate::{display_names, refuse_unless_file};
+use super::super::store::{FILE_MODE, UMASK};
+use super::super::times;
+use super::place::{Place, is_shown, names_in, url_of};
+use super::{Call, bad_header, bad_xml, xml};
+
+/// For how long a lock is taken if the client does not say.
+const LOCK_SECONDS: u64 = 600;
+/// The longest time of a lock.
+const LOCK_SECONDS_MAX: u64 = 3600;
+/// Attempts if others make or remove the file meanwhile.
+const ATTEMPTS_MAX: usize = 8;
+
+const TOKEN_PREFIX: &str = "urn:uuid:";
+const LOCK_TOKEN: HeaderName = HeaderName::from_static("lock-token");
+
+/// The locks on some paths, as they were a moment ago.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KnownLocks {
+    locks: Vec<LockedPath>,
+    now: Timestamp,
+}
+
+impl KnownLocks {
+    /// Asks for the locks that concern `path` or what is below it.
+    pub(super) async fn of(access: &Access, path: &[Name]) -> Result<KnownLocks, ApiError> {
+        let now = Timestamp::from(SystemTime::now());
+        if !access.has_conditions {
+            // Then there are none.
+            return Ok(KnownLocks::default());
+        }
+        let path = path.to_vec();
+        let locks = access.call(|filesystem| async move { filesystem.path_locks(path).await });
+        let mut locks = locks.await?;
+        locks.retain(|locked| locked.lock.expires > now);
+        Ok(KnownLocks { locks, now })
+    }
+
+    /// Returns the locks on `path`, and those that cover it.
+    fn on<'a>(&'a self, path: &'a [Name]) -> impl Iterator<Item = &'a LockedPath> {
+        self.locks.iter().filter(move |locked| {
+            locked.path == path || locked.lock.covers_below && path.starts_with(&locked.path)
+        })
+    }
+
+    /// Returns the elements `activelock` for `path`.
+    pub(super) fn describe(&self, path: &[Name]) -> String {
+        let mut out = String::new();
+        for LockedPath { path: root, lock } in self.on(path) {
+            let (token, root) = (text_of(lock.token), url_of(root, FileKind::File));
+            let active = ActiveLock {
+                token: &token,
+                is_shared: lock.mode == LockMode::Shared,
+                covers_below: lock.covers_below,
+                seconds_left: (lock.expires.seconds - self.now.seconds).max(0).unsigned_abs(),
+                owner: std::str::from_utf8(&lock.owner).unwrap_or_default(),
+                root: &root,
+            };
+            active.push(&mut out);
+        }
+        out
+    }
+}
+
+/// Says in a refusal who has locked what, as far as it can still be found.
+pub(super) async fn name_the_lock(access: &Access, paths: &[Vec<Name>], refusal: ApiError) -> ApiError {
+    for path in paths {
+        let mut known = KnownLocks::of(access, path).await.unwrap_or_default().locks;
+        if let Some((_, directory)) = path.split_last() {
+            // A lock on a directory alone is for the names in it.
+            let around = KnownLocks::of(access, directory).await.unwrap_or_default().locks;
+            known.extend(around.into_iter().filter(|locked| locked.path == directory));
+        }
+        let Some(LockedPath { path, lock }) = known.into_iter().next() else {
+            continue;
+        };
+        let owner = owner_text(std::str::from_utf8(&lock.owner).unwrap_or_default());
+        let by = match owner.is_empty() {
+            true => "somebody who gives no name".to_string(),
+            false => owner.chars().take(100).collect(),
+        };
+        let until = times::http_date(lock.expires).unwrap_or_default();
+        let message = format!(
+            "'{}' is locked by {by}, until {until} at the latest",
+            display_names(&path)
+        );
+        return ApiError::new(StatusCode::LOCKED, "locked", message).hint("try again later");
+    }
+    refusal
+}
+
+impl Call {
+    /// Returns what a change of `place` depends on.
+    ///
+    /// # Errors
+    /// 412 if the header `If` is not met.
+    pub(super) async fn guard(&self, place: &Place) -> Result<Guard, ApiError> {
+        let mut guard = Guard::of(&self.headers);
+        let Some(value) = self.header("if")? else {
+            return Ok(guard);
+        };
+        let header = IfHeader::parse(value).map_err(|error| bad_header("If", error))?;
+        guard.tokens = header.tokens().filter_map(token_of).collect();
+        let mut states: HashMap<Option<&str>, (Option<String>, Vec<String>)> = HashMap::new();
+        for subject in header.subjects() {
+            if states.contains_key(&subject) {
+                continue;
+            }
+            let about = match subject {
+                None => place.clone(),
+                // A URL of another server has no state here.
+                Some(url) => match names_in(url) {
+                    Ok(names) => self.place(names).await?,
+                    Err(_) => continue,
+                },
+            };
+            let locks = KnownLocks::of(&self.access, &about.names).await?;
+            let tokens = locks.on(&about.names).map(|locked| text_of(locked.lock.token));
+            let state = (about.found.as_ref().map(etag), tokens.collect());
+            states.insert(subject, state);
+        }
+        let is_met = header.is_met(|about, state| {
+            let known = states.get(&about);
+            known.is_some_and(|(tag, tokens)| match state {
+                State::Tag(wanted) => tag.as_ref() == Some(wanted),
+                State::Token(wanted) => tokens.contains(wanted),
+            })
+        });
+        guard.is_about_version = header.has_tags();
+        let has_lock = states
+            .values()
+            .flat_map(|(_, tokens)| tokens)
+            .any(|token| header.tokens().any(|shown| shown == token));
+        match is_met {
+            true => Ok(guard),
+            false if !guard.tokens.is_empty() && !has_lock => Err(not_locked(
+                "the lock that the request shows has ended, or is not on this path",
+            )),
+            false => Err(not_as_demanded(place.found.as_ref())),
+        }
+    }
+
+    pub(super) async fn lock(self, place: Place, body: &[u8]) -> Result<Response, ApiError> {
+        if !self.access.has_conditions {
+            return Err(needs_newer_nodes("locks"));
+        }
+        let wanted = wanted_lock(body).map_err(|error| bad_xml(&error))?;
+        let seconds = match self.header("timeout")? {
+            None => LOCK_SECONDS,
+            Some(value) => timeout_seconds(value).unwrap_or(LOCK_SECONDS_MAX),
+        };
+        let mut expires = Timestamp::from(SystemTime::now());
+        expires.seconds += seconds.clamp(1, LOCK_SECONDS_MAX) as i64;
+        match wanted {
+            None => self.extend(&place, expires).await,
+            Some(wanted) => self.take(place, wanted, expires).await,
+        }
+    }
+
+    async fn take(
+        self,
+        mut place: Place,
+        wanted: WantedLock,
+        expires: Timestamp,
+    ) -> Result<Response, ApiError> {
+        let covers_below = match self.header("depth")?.map(Depth::parse) {
+            None | Some(Some(Depth::Infinity)) => true,
+            Some(Some(Depth::Zero)) => false,
+            _ => return Err(bad_header("Depth", "a lock has 0 or infinity")),
+        };
+        let token = LockToken(rand::random());
+        let lock = PathLock {
+            token,
+            mode: if wanted.is_shared {
+                LockMode::Shared
+            } else {
+                LockMode::Exclusive
+            },
+            covers_below,
+            expires,
+            owner: wanted.owner.into_bytes().into(),
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            let guard = self.guard(&place).await?;
+            let take = Operation::LockPath {
+                path: place.names.clone(),
+                action: PathLockAction::Take(lock.clone()),
+            };
+            let taken = match &place.found {
+                Some(found) if !is_shown(found.kind) => {
+                    let refusal = refuse_unless_file(&self.access, &place.names, found).await;
+                    return Err(refusal.unwrap_or_else(|| FsError::NotFound.into()));
+                }
+                Some(_) => {
+                    let mut operations = match place.names.is_empty() {
+                        true => Vec::new(),
+                        false => guard.preconditions(&self.access, &self.entry(&place).await?.0)?,
+                    };
+                    operations.push(take);
+                    verdict(self.access.together(operations).await)?.map(|_| StatusCode::OK)
+                }
+                // A client may lock a name before it writes there; the file is empty until then.
+                None => {
+                    let (entry, parent) = self.entry(&place).await?;
+                    let mut then = guard.requirements(&self.access, &entry, PathUse::Adds)?;
+                    then.push(take);
+                    let new = NewInode {
+                        kind: NewKind::File,
+                        mode: FILE_MODE,
+                        uid: parent.uid,
+                        gid: parent.gid,
+                    };
+                    let made = self.access.change(|filesystem| async move {
+                        let name = entry.name();
+                        filesystem
+                            .make_node_if(entry.parent, name.as_bytes(), new, UMASK, &then)
+                            .await
+                    });
+                    verdict(made.await)?.map(|_| StatusCode::CREATED)
+                }
+            };
+            match taken {
+                Ok(status) => {
+                    let mut response = self.show(&place, status).await?;
+                    let token = HeaderValue::try_from(format!("<{}>", text_of(token)));
+                    response
+                        .headers_mut()
+                        .extend(token.ok().map(|token| (LOCK_TOKEN, token)));
+                    return Ok(response);
+                }
+                Err(FsError::Exists | FsError::Stale | FsError::NotFound) => {
+                    place = self.place(place.names).await?;
+                }
+                Err(other) => return Err(other.into()),
+            }
+        }
+        Err(ApiError::unavailable(
+            "others made and removed the file during each attempt",
+        ))
+    }
+
+    async fn extend(self, place: &Place, expires: Timestamp) -> Result<Response, ApiError> {
+        let guard = self.guard(place).await?;
+        let locks = KnownLocks::of(&self.access, &place.names).await?;
+        let known = locks
+            .on(&place.names)
+            .find(|locked| guard.tokens.contains(&locked.lock.token));
+        let Some(LockedPath { path, lock }) = known.cloned() else {
+            return Err(not_locked("the header If shows no lock on this path")
+                .hint("a LOCK without a body extends a lock; a new one needs a body"));
+        };
+        let action = PathLockAction::Extend {
+            token: lock.token,
+            expires,
+        };
+        self.change_lock(path, action).await?;
+        self.show(place, StatusCode::OK).await
+    }
+
+    pub(super) async fn unlock(self, place: Place) -> Result<Response, ApiError> {
+        let value = self
+            .header("lock-token")?
+            .ok_or_else(|| bad_header("Lock-Token", "it is missing"))?;
+        let token = value.trim().trim_start_matches('<').trim_end_matches('>');
+        let locks = KnownLocks::of(&self.access, &place.names).await?;
+        let known = token_of(token)
+            .and_then(|token| locks.on(&place.names).find(|locked| locked.lock.token == token));
+        let Some(LockedPath { path, lock }) = known.cloned() else {
+            return Err(ApiError::conflict(
+                "not_locked",
+                "this path has no lock with this token",
+            ));
+        };
+        self.change_lock(path, PathLockAction::Release { token: lock.token })
+            .await?;
+        Ok(StatusCode::NO_CONTENT.into_response())
+    }
+
+    async fn change_lock(&self, path: Vec<Name>, action: PathLockAction) -> Result<(), ApiError> {
+        // A lock on a directory further up covers the permitted one, and its token is shown there.
+        if path.len() < self.permitted.len() {
+            let message = "the lock is on a directory above the one that the token is for";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "not_permitted", message));
+        }
+        let operations = vec![Operation::LockPath { path, action }];
+        match verdict(self.access.together(operations).await)? {
+            Ok(_) => Ok(()),
+            Err(FsError::NotFound) => Err(not_locked("the lock has ended")),
+            Err(other) => Err(other.into()),
+        }
+    }
+
+    /// Answers with the locks on a path.
+    async fn show(&self, place: &Place, status: StatusCode) -> Result<Response, ApiError> {
+        let locks = KnownLocks::of(&self.access, &place.names).await?;
+        Ok(xml(
+            status,
+            Body::from(lock_answer(&locks.describe(&place.names))),
+        ))
+    }
+}
+
+fn not_locked(message: &str) -> ApiError {
+    ApiError::new(StatusCode::PRECONDITION_FAILED, "not_locked", message)
+}
+
+/// Returns a token as a URI.
+fn text_of(LockToken(bytes): LockToken) -> String {
+    let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let groups = [&hex[..4], &hex[4..6], &hex[6..8], &hex[8..10], &hex[10..]];
+    format!("{TOKEN_PREFIX}{}", groups.map(<[String]>::concat).join("-"))
+}
+
+/// Parses the URI of a token; `None` if it is none of ours.
+fn token_of(text: &str) -> Option<LockToken> {
+    let digits: String = text
+        .strip_prefix(TOKEN_PREFIX)?
+        .chars()
+        .filter(|c| *c != '-')
+        .collect();
+    let is_number = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_number)?;
+    Some(LockToken(number.to_be_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_read_as_it_is_written() {
+        let token = LockToken(*b"0123456789abcdef");
+        assert_eq!(text_of(token), "urn:uuid:30313233-3435-3637-3839-616263646566");
+        assert_eq!(token_of(&text_of(token)), Some(token));
+        for other in [
+            "DAV:no-lock",
+            "urn:uuid:",
+            "urn:uuid:+0313233-3435-3637-3839-61626364656",
+            "opaquelocktoken:1",
+        ] {
+            assert_eq!(token_of(other), None, "{other}");
+        }
+    }
+}

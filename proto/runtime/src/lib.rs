@@ -1,0 +1,11 @@
+//! Runtime support that nodes and mounts share: supervised background tasks, and [`tls`] with certificates that are reloaded
+//! when their files change.
+//!
+//! This crate does not know what the tasks do or what a certificate permits.
+
+mod tasks;
+pub mod tls;
+mod to_end;
+
+pub use self::tasks::*;
+pub use self::to_end::ToEnd;

@@ -1,0 +1,156 @@
+//! What the TLS files had at one moment, and the settings of rustls that follow from it.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow};
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ClientCertVerifierBuilder, ResolvesServerCertUsingSni, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use webpki::EndEntityCert;
+use x509_parser::parse_x509_certificate;
+
+use crate::tls::TlsFiles;
+
+/// A file and its content.
+#[derive(PartialEq)]
+struct Text {
+    path: PathBuf,
+    bytes: Vec<u8>,
+}
+
+impl Text {
+    fn read(path: &Path) -> anyhow::Result<Text> {
+        let bytes =
+            std::fs::read(path).with_context(|| format!("cannot read the TLS file {}", path.display()))?;
+        Ok(Text {
+            path: path.to_path_buf(),
+            bytes,
+        })
+    }
+
+    fn unusable(&self, error: impl Display) -> anyhow::Error {
+        anyhow!("cannot use the TLS file {}: {error}", self.path.display())
+    }
+
+    /// Returns its certificates, at least one.
+    fn certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
+        match found.map_err(|error| self.unusable(error))? {
+            none if none.is_empty() => Err(self.unusable("it has no certificate in the format PEM")),
+            found => Ok(found),
+        }
+    }
+}
+
+/// The content of [`TlsFiles`].
+#[derive(PartialEq)]
+pub struct Texts {
+    authority: Text,
+    /// Certificate and key.
+    identity: Option<(Text, Text)>,
+}
+
+impl Texts {
+    pub fn read(files: &TlsFiles) -> anyhow::Result<Texts> {
+        let authority = Text::read(&files.authority)?;
+        let identity = match &files.identity {
+            Some(own) => Some((Text::read(&own.certificate)?, Text::read(&own.key)?)),
+            None => None,
+        };
+        Ok(Texts { authority, identity })
+    }
+}
+
+/// Files that belong together, ready for handshakes.
+pub struct Material {
+    pub texts: Texts,
+    pub client: Arc<ClientConfig>,
+    pub grpc: Arc<ServerConfig>,
+    pub http: Arc<ServerConfig>,
+    /// The URIs among the names of the own certificate.
+    pub uris: Vec<String>,
+    pub ends_unix_s: i64,
+    /// Why somebody who trusts the same authority would refuse the own certificate now.
+    pub refusal: Option<rustls::Error>,
+}
+
+impl Material {
+    pub fn of(texts: Texts) -> anyhow::Result<Material> {
+        let provider = Arc::new(default_provider());
+        let mut authorities = RootCertStore::empty();
+        // While one authority replaces another the file has both.
+        let mut ends_unix_s = i64::MIN;
+        for certificate in texts.authority.certificates()? {
+            ends_unix_s = ends_unix_s.max(end_of(&certificate));
+            authorities
+                .add(certificate)
+                .map_err(|error| texts.authority.unusable(error))?;
+        }
+        let authorities = Arc::new(authorities);
+        let clients = WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone());
+        let (mut own, mut uris, mut refusal) = (None, Vec::new(), None);
+        if let Some((certificate, key)) = &texts.identity {
+            let chain = certificate.certificates()?;
+            ends_unix_s = ends_unix_s.min(end_of(&chain[0]));
+            uris = uris_of(&chain[0]);
+            refusal = clients
+                .clone()
+                .build()?
+                .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
+                .err();
+            let secret = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|error| key.unusable(error))?;
+            let pair = CertifiedKey::from_der(chain, secret, &provider).map_err(|error| {
+                certificate.unusable(format!("{} is not its key ({error})", key.path.display()))
+            })?;
+            own = Some(Arc::new(SingleCertAndKey::from(pair)));
+        }
+
+        let client = ClientConfig::builder_with_provider(provider.clone())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(authorities);
+        let mut client = match own.clone() {
+            Some(own) => client.with_client_cert_resolver(own),
+            None => client.with_no_client_auth(),
+        };
+        client.alpn_protocols = vec![b"h2".to_vec()];
+        let server = |clients: ClientCertVerifierBuilder, protocols: &[&str]| {
+            let server = ServerConfig::builder_with_provider(provider.clone())
+                .with_safe_default_protocol_versions()?
+                .with_client_cert_verifier(clients.build()?);
+            let mut server = match own.clone() {
+                Some(own) => server.with_cert_resolver(own),
+                // It knows no name, so every handshake fails.
+                None => server.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())),
+            };
+            server.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+            anyhow::Ok(Arc::new(server))
+        };
+        Ok(Material {
+            client: Arc::new(client),
+            grpc: server(clients.clone(), &["h2"])?,
+            http: server(clients.allow_unauthenticated(), &["h2", "http/1.1"])?,
+            texts,
+            uris,
+            refusal,
+            ends_unix_s,
+        })
+    }
+}
+
+/// Whether a certificate can be used at all is for rustls to say.
+fn end_of(certificate: &[u8]) -> i64 {
+    parse_x509_certificate(certificate)
+        .map_or(i64::MAX, |(_, parsed)| parsed.validity().not_after.timestamp())
+}
+
+/// Returns the URIs among the names of a certificate; none if it cannot be read.
+pub fn uris_of(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let parsed = EndEntityCert::try_from(certificate);
+    let uris = parsed.iter().flat_map(|parsed| parsed.valid_uri_names());
+    uris.map(str::to_string).collect()
+}
