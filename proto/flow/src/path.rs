@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The age at which a minimum is replaced, because the route may have changed.
-const MINIMUM_LIFETIME: Duration = Duration::from_secs(600);
+pub(crate) const MINIMUM_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The paths that have a connection, by local and remote address.
 static PATHS: Mutex<BTreeMap<(IpAddr, IpAddr), Weak<Path>>> = Mutex::new(BTreeMap::new());

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::path::MINIMUM_LIFETIME;
 use crate::socket::Sample;
 use crate::trimming::Trimming;
 
@@ -43,6 +44,8 @@ pub(crate) struct SendWindow {
     at_minimum_since: Option<Instant>,
     /// The tolerated queueing delay, and when it was raised above [`QUEUE_TIME`].
     raised: Option<(Duration, Instant)>,
+    /// Whether a round trip has been near the minimum since the tolerance was raised.
+    has_seen_short_queue: bool,
     trimming: Option<Trimming>,
 }
 
@@ -52,6 +55,7 @@ impl SendWindow {
         congested_at: None,
         at_minimum_since: None,
         raised: None,
+        has_seen_short_queue: false,
         trimming: None,
     };
 
@@ -61,7 +65,14 @@ impl SendWindow {
 
     /// Adjusts the window after the peer has acknowledged `acknowledged` of the `in_flight` bytes.
     pub(crate) fn adjust(&mut self, acknowledged: usize, in_flight: usize, sample: &Sample, now: Instant) {
-        self.raised.take_if(|(_, at)| now - *at > MEMORY);
+        self.has_seen_short_queue |= sample.round_trip <= sample.min_round_trip + QUEUE_TIME / 2;
+        // If the delay never went away, the path may have become longer. Its old minimum then has to expire first.
+        let lifetime = if self.has_seen_short_queue {
+            MEMORY
+        } else {
+            MINIMUM_LIFETIME
+        };
+        self.raised.take_if(|(_, at)| now - *at > lifetime);
         let tolerated = self.raised.map_or(QUEUE_TIME, |(delay, _)| delay);
         if sample.round_trip <= sample.min_round_trip + tolerated {
             self.at_minimum_since = None;
@@ -86,6 +97,7 @@ impl SendWindow {
         if self.bytes == BYTES_MIN && now - *self.at_minimum_since.get_or_insert(now) > AT_MINIMUM_TIME_MAX {
             self.at_minimum_since = None;
             self.raised = Some((tolerated * TOLERANCE_FACTOR, now));
+            self.has_seen_short_queue = false;
             // With round trips this long, cautious growth would not get far before the tolerance expires.
             self.congested_at = None;
         }
@@ -185,6 +197,22 @@ mod tests {
         for foreign_s in [0.05, 0.3, 1.0] {
             let share = share_link(1, 10.0, 0.002, foreign_s).bytes_per_s / 1.25e6;
             assert!(share > 0.2, "{foreign_s} s: {share}");
+        }
+    }
+
+    #[test]
+    fn a_path_that_has_become_longer_closes_the_window_only_once() {
+        let (mut window, began) = (SendWindow::INITIAL, Instant::now());
+        let sample = Sample {
+            min_round_trip: Duration::from_millis(4),
+            round_trip: Duration::from_millis(200),
+            acknowledged_bytes: 0,
+            segment_bytes: 1_448,
+        };
+        for round in 0..2_500 {
+            let in_flight = window.bytes().min(250_000);
+            assert!(round < 50 || in_flight == 250_000, "round {round}: {in_flight}");
+            window.adjust(in_flight, in_flight, &sample, began + sample.round_trip * round);
         }
     }
 
