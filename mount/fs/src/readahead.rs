@@ -100,7 +100,9 @@ impl Readahead {
             };
         }
         self.read_to = self.read_to.max(end);
-        let chunks_max = limits.chunks * if self.read_to < self.doubled_to { 2 } else { 1 };
+        // A reader that states its end has chosen a limit that fits its share of the cache.
+        let is_doubled = limits.end.is_none() && self.read_to < self.doubled_to;
+        let chunks_max = limits.chunks * if is_doubled { 2 } else { 1 };
         let first_chunks = if limits.end.is_some() { limits.chunks } else { 1 };
         self.window_chunks = self.window_chunks.clamp(first_chunks, chunks_max);
         // Only when half of the window is used up, so that fetches come in groups.
