@@ -43,10 +43,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Lets the allocator keep free memory for ten seconds instead of one. During a long write it would otherwise return the buffers of
 /// chunks to the kernel and fault them in again all the time, which takes a tenth of the CPU time.
 fn keep_free_memory_longer() {
-    // `mi_option_purge_delay` of mimalloc.h, which the bindings do not name.
-    const PURGE_DELAY_MS: libmimalloc_sys::mi_option_t = 15;
     // SAFETY: no other thread exists yet. The call only sets a number.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_MS, 10_000) };
+    unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, 10_000) };
 }
 
 fn main() -> ExitCode {

@@ -71,7 +71,7 @@ impl Reply {
 impl Http {
     /// The node that serves `address` (`HOST:PORT`).
     pub fn new(address: &str) -> Http {
-        Http::with_client("http", address, Client::builder())
+        Http::with_client("http", address, Client::builder().tls_certs_only([]))
     }
 
     /// Like [`Http::new`], over HTTPS with a certificate of this authority; `papers` is a file with a certificate and its
@@ -79,9 +79,7 @@ impl Http {
     pub fn over_tls(address: &str, authority: &Path, papers: Option<&Path>) -> Http {
         let read = |file: &Path| std::fs::read(file).expect("read a PEM file");
         let authority = Certificate::from_pem(&read(authority)).expect("a certificate");
-        let mut client = Client::builder()
-            .tls_built_in_root_certs(false)
-            .add_root_certificate(authority);
+        let mut client = Client::builder().tls_certs_only([authority]);
         if let Some(papers) = papers {
             client = client.identity(Identity::from_pem(&read(papers)).expect("a certificate and its key"));
         }
@@ -89,6 +87,7 @@ impl Http {
     }
 
     fn with_client(scheme: &'static str, address: &str, client: ClientBuilder) -> Http {
+        quorumfs_runtime::tls::install_crypto_provider();
         Http {
             scheme,
             address: address.to_string(),

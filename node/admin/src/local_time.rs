@@ -2,16 +2,20 @@
 
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
-use jiff::{Span, Timestamp, Zoned};
+use jiff::{Span, Timestamp, ZonedDateTime};
 
 /// Returns a time of the REST interface for a table.
 pub fn shown(rfc3339: &str) -> String {
-    let local = |time: Timestamp| time.to_zoned(TimeZone::system()).strftime("%F %T").to_string();
+    let local = |time: Timestamp| {
+        time.to_zoned_datetime(TimeZone::system())
+            .strftime("%F %T")
+            .to_string()
+    };
     rfc3339.parse().map_or_else(|_| rfc3339.to_string(), local)
 }
 
 /// Reads a time in the past of `now`.
-pub fn parse(text: &str, now: &Zoned) -> Option<Zoned> {
+pub fn parse(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let (text, zone) = (text.trim(), now.time_zone().clone());
     // A number alone could be an hour as well as a span.
     let time_of_day = |text: &str| {
@@ -19,9 +23,9 @@ pub fn parse(text: &str, now: &Zoned) -> Option<Zoned> {
             .or_else(|_| Time::strptime("%H:%M:%S", text))
             .ok()
     };
-    let on = |day: &Zoned, time: Time| day.with().time(time).build().ok();
+    let on = |day: &ZonedDateTime, time: Time| day.with().time(time).build().ok();
     if let Ok(exact) = text.parse::<Timestamp>() {
-        return Some(exact.to_zoned(zone));
+        return Some(exact.to_zoned_datetime(zone));
     }
     for (word, day) in [("today", now.clone()), ("yesterday", now.yesterday().ok()?)] {
         match text.strip_prefix(word).map(str::trim) {
@@ -36,7 +40,7 @@ pub fn parse(text: &str, now: &Zoned) -> Option<Zoned> {
             .or_else(|| on(&now.yesterday().ok()?, time));
     }
     match text.parse::<DateTime>() {
-        Ok(local) => local.to_zoned(zone).ok(),
+        Ok(local) => local.to_zoned_datetime(zone).ok(),
         Err(_) => now.checked_sub(text.parse::<Span>().ok()?.abs()).ok(),
     }
 }
@@ -47,7 +51,7 @@ mod tests {
 
     #[test]
     fn times_are_local_and_in_the_past() {
-        let now: Zoned = "2026-12-25T09:15+01:00[+01:00]".parse().unwrap();
+        let now: ZonedDateTime = "2026-12-25T09:15+01:00[+01:00]".parse().unwrap();
         for (text, meant) in [
             ("8:30", "12-25 08:30"),
             ("14:30", "12-24 14:30"),

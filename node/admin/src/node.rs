@@ -127,16 +127,19 @@ impl Node {
     }
 
     fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
-        let mut client = Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(None);
+        quorumfs_runtime::tls::install_crypto_provider();
+        // Only the cluster's CA is trusted, never the system's.
+        let mut client = Client::builder()
+            .tls_certs_only([])
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(None);
         if is_local {
             client = client.no_proxy();
         }
         if let Some(file) = &identity.tls_ca {
             let authority = Certificate::from_pem(&read(file)?);
             let authority = authority.with_context(|| format!("{} is not a certificate", file.display()))?;
-            client = client
-                .tls_built_in_root_certs(false)
-                .add_root_certificate(authority);
+            client = client.tls_certs_only([authority]);
         }
         match (&identity.tls_cert, &identity.tls_key) {
             (Some(certificate), Some(key)) => {

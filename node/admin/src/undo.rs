@@ -3,7 +3,7 @@
 use std::io::IsTerminal as _;
 
 use anyhow::{Context as _, ensure};
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -218,7 +218,7 @@ pub fn restore(
     let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let to = to.map(|to| format!("{to}{}", if to.ends_with('/') { name } else { "" }));
     // Fixed once, so that "10 minutes ago" means the same in the preview and after the confirmation.
-    let now = Zoned::now();
+    let now = ZonedDateTime::now();
     let request = |dry_run: bool| {
         let ask = |mut body: Value| {
             // Older nodes refuse the field.

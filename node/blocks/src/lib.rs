@@ -93,7 +93,7 @@ pub fn convert(plain: &File, into: File) -> io::Result<()> {
         .rposition(|byte| *byte != 0)
         .map_or(0, |last| last + 1);
     blocks.write(0, &first[..used])?;
-    blocks.sync_data()
+    Ok(blocks.sync_data()?)
 }
 
 /// The file; see the crate documentation.
@@ -252,25 +252,25 @@ impl BlockFile {
 }
 
 impl redb::StorageBackend for BlockFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         let bytes = self.file.metadata()?.len();
         if bytes == 0 {
             return Ok(0);
         }
         let reported = |()| self.reported(damaged(&format!("a file of {bytes} bytes was cut or lengthened")));
-        layout::logical_bytes(bytes).ok_or(()).map_err(reported)
+        Ok(layout::logical_bytes(bytes).ok_or(()).map_err(reported)?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         if offset < BLOCK_BYTES {
             self.header.lock().copy_to(offset as usize, out);
             return Ok(());
         }
         self.read_blocks(offset, out)
-            .map_err(|error| self.reported(error))
+            .map_err(|error| self.reported(error).into())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
         let bytes = layout::physical_bytes(len)
             .ok_or_else(|| invalid("the length of a database must be a multiple of the block size"))?;
         let before = self.len()?;
@@ -287,19 +287,19 @@ impl redb::StorageBackend for BlockFile {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
         // Held throughout: a header written meanwhile would be recorded as synced.
         let mut header = self.header.lock();
         self.file.sync_data()?;
-        header.synced(&self.file)
+        Ok(header.synced(&self.file)?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         if offset < BLOCK_BYTES {
             let mut header = self.header.lock();
             let written = header.write(&self.file, offset as usize, data);
             self.header_number.store(header.number(), Ordering::Release);
-            return written;
+            return Ok(written?);
         }
         let header = self.header_number.load(Ordering::Acquire) + 1;
         let mut rest = data;

@@ -84,7 +84,7 @@ fn a_database_is_found_again() {
     let transaction = again.begin_write().unwrap();
     transaction.delete_table(TABLE).unwrap();
     transaction.commit().unwrap();
-    again.compact().unwrap();
+    again.compact(redb::CompactionMode::Balanced).unwrap();
     for round in 0..5 {
         put(&again, (0..ROWS).filter(|row| row % 5 >= round), round).unwrap();
     }
@@ -158,27 +158,27 @@ struct Crashing {
 }
 
 impl StorageBackend for Crashing {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         self.blocks.len()
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         self.blocks.read(offset, out)
     }
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
         self.blocks.set_len(len)
     }
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
         match self.writes_left.load(Ordering::Relaxed) {
-            0 => Err(io::Error::other("crashed")),
+            0 => Err(io::Error::other("crashed").into()),
             _ => self.blocks.sync_data(),
         }
     }
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         let left = self
             .writes_left
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         if left.is_err() {
-            return Err(io::Error::other("crashed"));
+            return Err(io::Error::other("crashed").into());
         }
         if left != Ok(1) {
             return self.blocks.write(offset, data);
@@ -189,7 +189,8 @@ impl StorageBackend for Crashing {
             return self
                 .blocks
                 .file
-                .write_all_at(&data[..data.len() / 2], slot * BLOCK_BYTES);
+                .write_all_at(&data[..data.len() / 2], slot * BLOCK_BYTES)
+                .map_err(Into::into);
         }
         let mut at = offset;
         for run in layout::runs(blocks_of(offset, data.len())?) {

@@ -82,25 +82,26 @@ fn pieces(offset: u64, length: usize) -> impl Iterator<Item = (u64, std::ops::Ra
 }
 
 impl StorageBackend for UnchangedFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         Ok(self.changes.lock().length)
     }
 
-    fn read(&self, offset: u64, mut out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, mut out: &mut [u8]) -> Result<(), redb::BackendError> {
         pieces(offset, out.len())
-            .try_for_each(|(at, range)| io::Write::write_all(&mut out, &self.block(at)?[range]))
+            .try_for_each(|(at, range)| io::Write::write_all(&mut out, &self.block(at)?[range]))?;
+        Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), redb::BackendError> {
         self.changes.lock().length = length;
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, mut data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, mut data: &[u8]) -> Result<(), redb::BackendError> {
         for (at, range) in pieces(offset, data.len()) {
             let mut block = match range.len() as u64 {
                 BLOCK_BYTES => vec![0; range.len()],

@@ -50,6 +50,7 @@ mod succession;
 mod tests;
 mod types;
 mod unstored;
+mod vote_request;
 mod voters;
 mod wal;
 
@@ -277,7 +278,10 @@ impl Consensus {
         );
         let raft = Raft::new(id, config, network.clone(), log.clone(), machine)
             .await
-            .map_err(|error| ConsensusError::Raft(Box::new(error)))?;
+            .map_err(|error| match error {
+                RaftError::Fatal(fatal) => ConsensusError::Raft(Box::new(fatal)),
+                RaftError::APIError(invalid) => invalid.into(),
+            })?;
         takes_part.store(true, Ordering::Release);
         let admission_units = u32::try_from(options.admission_bytes_max / ADMISSION_UNIT_BYTES)
             .unwrap_or(u32::MAX)

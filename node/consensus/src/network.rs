@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryFutureExt as _};
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftTypeConfig};
@@ -40,6 +40,7 @@ use super::revocable::revocable;
 use super::runtime::VOTE_TIMEOUT;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
+use super::vote_request::WireVoteRequest;
 use quorumfs_transport::{Peer, Purpose, Transport};
 
 /// Most time for the answer to an append: the follower flushes before it answers, and a slow disk is no reason to send
@@ -304,12 +305,12 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let mut answers = self
             .stream_append(Box::pin(futures::stream::iter([rpc])), option)
             .await?;
         match answers.next().await {
-            Some(answer) => answer.map(AppendEntriesResponse::from),
+            Some(answer) => answer,
             None => Err(NetworkError::from_string("the stream ended without an answer").into()),
         }
     }
@@ -318,7 +319,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -327,7 +328,10 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             let answers: BoxStream<'s, _> = Box::pin(input.then(move |request| {
                 let vote = request.vote;
                 let exchange = peer.clone().heartbeat(Arc::clone(&idle), request);
-                heartbeats.clone().send(vote, option.soft_ttl(), exchange)
+                heartbeats
+                    .clone()
+                    .send(vote, option.soft_ttl(), exchange)
+                    .map_ok(|result| result.map_err(Into::into))
             }));
             return Box::pin(std::future::ready(Ok(answers)));
         }
@@ -375,7 +379,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                         position.acknowledged(log_id.index);
                     }
                     go_on = matches!(answer, Ok(Ok(_)));
-                    yield answer;
+                    yield answer.map(|result| result.map_err(Into::into));
                 }
             });
             Ok(answers)
@@ -387,7 +391,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let message = to_wire(&self.address(rpc));
+        let message = to_wire(&self.address(WireVoteRequest::from(rpc)));
         self.ask(RPCTypes::Vote, VOTE_TIMEOUT, |mut peer| async move {
             peer.vote(message).await
         })
@@ -399,7 +403,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let message = to_wire(&self.address(rpc));
+        let message = to_wire(&self.address(WireVoteRequest::from(rpc)));
         self.ask(RPCTypes::Vote, VOTE_TIMEOUT, |mut peer| async move {
             peer.pre_vote(message).await
         })

@@ -7,7 +7,8 @@ use std::time::Instant;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt as _};
 use openraft::alias::SnapshotOf;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest};
 use parking_lot::Mutex;
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
@@ -21,6 +22,7 @@ use super::rescue::{Rescued, rescue_content};
 use super::snapshot::{ReceiveError, SnapshotData, receive_header, receive_rows};
 use super::types::TypeConfig;
 use super::types::VoterId;
+use super::vote_request::WireVoteRequest;
 use quorumfs_metadata::{StorageFault, View};
 
 /// Returns the body of a message, if it is for `this` node and not for an earlier incarnation.
@@ -104,7 +106,7 @@ impl Consensus {
                     if answer.is_ok() {
                         *heard.lock() = Some(Instant::now());
                     }
-                    Ok(to_wire(&answer))
+                    Ok(to_wire(&answer.map_err(StreamAppendError::from)))
                 }
                 Err(fatal) => Err(stopped(fatal)),
             }
@@ -116,17 +118,19 @@ impl Consensus {
 
     /// Handles `Vote`.
     pub async fn vote(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
-        let request: VoteRequest<TypeConfig> = body(self.0.id, &message)?;
+        let request: WireVoteRequest = body(self.0.id, &message)?;
         self.0.intake.admit_vote().await;
+        let request = request.for_voter(self.0.watched.borrow_watched().vote);
         let answer = self.0.raft.vote(request).await.map_err(stopped)?;
         Ok(to_wire(&answer))
     }
 
     /// Handles `PreVote`.
     pub async fn pre_vote(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
-        let request: VoteRequest<TypeConfig> = body(self.0.id, &message)?;
+        let request: WireVoteRequest = body(self.0.id, &message)?;
         // Who could not vote gives no hope either.
         self.0.intake.admit_vote().await;
+        let request = request.for_voter(self.0.watched.borrow_watched().vote);
         let answer = self.0.raft.pre_vote(request).await.map_err(stopped)?;
         Ok(to_wire(&answer))
     }

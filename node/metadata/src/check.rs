@@ -42,7 +42,7 @@ impl MetadataStore {
                     Some(after) => Bound::Excluded(&after[..]),
                     None => Bound::Unbounded,
                 };
-                let rows = base.table(*table).range::<&[u8]>((begin, Bound::Unbounded))?;
+                let rows = base.table(*table).range_owned((begin, Bound::Unbounded))?;
                 for row in rows {
                     let (key, value) = row?;
                     if !ends_in_its_checksum(value.value()) {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use imbl::ordmap::RangedIter;
 use imbl::shared_ptr::DefaultSharedPtr;
-use redb::{AccessGuard, ReadOnlyTable};
+use redb::{AccessGuard, ReadOnlyTable, ReadableTable as _};
 
 use super::database::Database;
 use super::fault::StorageFault;
@@ -335,11 +335,8 @@ pub(super) fn parse_key<R: Rows>(key: &[u8]) -> Result<R::Key, StorageFault> {
 }
 
 type OverlayIterator<'a> = RangedIter<'a, RowKey, Cell, DefaultSharedPtr>;
-type BaseIterator = redb::Range<'static, &'static [u8], &'static [u8]>;
-type BaseRow = (
-    AccessGuard<'static, &'static [u8]>,
-    AccessGuard<'static, &'static [u8]>,
-);
+type BaseIterator<'a> = redb::Range<'a, &'static [u8], &'static [u8]>;
+type BaseRow<'a> = (AccessGuard<'a, &'static [u8]>, AccessGuard<'a, &'static [u8]>);
 
 /// An iterator over an overlay's rows of a range, with the next row at hand.
 struct OverlayRows<'a> {
@@ -361,8 +358,8 @@ struct Scan<'a> {
     direction: Direction,
     /// The active and the frozen overlay.
     overlays: [Option<OverlayRows<'a>>; 2],
-    base: BaseIterator,
-    base_head: Option<BaseRow>,
+    base: BaseIterator<'a>,
+    base_head: Option<BaseRow<'a>>,
 }
 
 impl<'a> Scan<'a> {
@@ -381,7 +378,7 @@ impl<'a> Scan<'a> {
             rows
         };
         let overlays = [Some(rows_of(&layers.active)), layers.frozen.as_ref().map(rows_of)];
-        let base = layers.base.table(table).range::<&[u8]>(range.bounds())?;
+        let base = layers.base.table(table).range(range.bounds())?;
         let mut scan = Scan {
             direction,
             overlays,

@@ -51,11 +51,10 @@ impl Snapshot {
     pub fn rows(&self) -> impl Iterator<Item = Result<Row, StorageFault>> + Send + '_ {
         Table::ALL.into_iter().flat_map(|table| {
             let database = self.base.database();
-            let (mut rows, failed) =
-                match database.guarded(|| Ok(self.base.table(table).range::<&[u8]>(..)?)) {
-                    Ok(rows) => (Some(rows), None),
-                    Err(fault) => (None, Some(Err(fault))),
-                };
+            let (mut rows, failed) = match database.guarded(|| Ok(self.base.table(table).range_owned(..)?)) {
+                Ok(rows) => (Some(rows), None),
+                Err(fault) => (None, Some(Err(fault))),
+            };
             let rows = std::iter::from_fn(move || {
                 let row = database.guarded(|| {
                     let row = rows.as_mut().and_then(Iterator::next).transpose()?;

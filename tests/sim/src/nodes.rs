@@ -109,7 +109,9 @@ impl Nodes {
                 failure: Mutex::default(),
             }
         };
+        quorumfs_runtime::tls::install_crypto_provider();
         let http = reqwest::Client::builder()
+            .tls_certs_only([])
             .no_proxy()
             .build()
             .expect("make a client");

@@ -5,7 +5,7 @@
 //! whole schedule, however long ago its snapshot was made.
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use quorumfs_proto::Name;
 use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotKind};
 
@@ -36,10 +36,10 @@ pub(super) struct Retention {
 }
 
 impl Retention {
-    fn local(&self, unix_s: i64) -> Zoned {
+    fn local(&self, unix_s: i64) -> ZonedDateTime {
         Timestamp::from_second(unix_s)
             .unwrap_or_default()
-            .to_zoned(self.zone.clone())
+            .to_zoned_datetime(self.zone.clone())
     }
 
     /// Returns the name of an automatic snapshot of this minute. An hour that comes twice has its names twice: the second time with

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientCertVerifierBuilder, ResolvesServerCertUsingSni, WebPkiClientVerifier};
@@ -79,9 +79,23 @@ pub struct Material {
     pub refusal: Option<rustls::Error>,
 }
 
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc is a much larger C build"
+)]
+fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+/// Sets the default cryptography provider of this process. reqwest needs one to build any client, even for plain HTTP.
+pub fn install_crypto_provider() {
+    // An error only means that it is already installed.
+    let _ = crypto_provider().install_default();
+}
+
 impl Material {
     pub fn of(texts: Texts) -> anyhow::Result<Material> {
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(crypto_provider());
         let mut authorities = RootCertStore::empty();
         // While one authority replaces another the file has both.
         let mut ends_unix_s = i64::MIN;

@@ -23,8 +23,8 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tracing::{info, warn};
 
-pub use self::material::uris_of;
 use self::material::{Material, Texts};
+pub use self::material::{install_crypto_provider, uris_of};
 
 /// Interval at which the files are compared with what is in use. No notification tells of all ways to replace a file.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);

@@ -109,7 +109,9 @@ impl Access {
             .unwrap_or_else(TimeZone::system);
         let first = format!(
             "{}{ending}",
-            jiff::Timestamp::now().to_zoned(zone).strftime("%Y-%m-%dT%H%M%S")
+            jiff::Timestamp::now()
+                .to_zoned_datetime(zone)
+                .strftime("%Y-%m-%dT%H%M%S")
         );
         let (mut name, mut number) = (first.clone(), 1);
         loop {
