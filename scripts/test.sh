@@ -33,7 +33,7 @@ first_clusters='test(=rest::rest_any_node_takes_what_any_node_serves)
   or test(=p1_durability::p1_kill_of_every_process_at_once_loses_nothing_acknowledged)
   or test(=p7_membership::p7_a_wiped_node_comes_back_by_itself_and_is_whole_again)'
 first_storms=30
-scenes='test(/^scenes::/)'
+scenes='test(/^scenarios::/)'
 units="not (binary(cluster) or $scenes)"
 
 step() { printf '\n=== %s (%s)\n' "$*" "$(date +%T)"; }

@@ -11,11 +11,9 @@
 //!   pages only if it is told at open that they are still valid. It drops them when it is told another size. Look-ups
 //!   are not counted and FORGET does nothing: for inodes without a name the kernel is asked (`inode_use`).
 
-mod answer;
+mod adapter;
 mod convert;
 mod dentries;
-mod edge;
-mod entrances;
 mod file_calls;
 mod groups;
 mod inode_map;
@@ -28,7 +26,9 @@ mod notices;
 mod payloads;
 mod places;
 mod readers;
+mod replies;
 mod session;
+mod snapshot_inodes;
 mod system_call;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -53,25 +53,25 @@ use quorumfs_proto::command::{FileRange, NewKind};
 use quorumfs_proto::query::EntryDetail;
 
 use crate::statistics::Verb;
-use answer::{
+use adapter::{close_directory, name_bytes};
+use convert::SetAttrFields;
+use groups::Unprivileged;
+use lock_calls::LockArguments;
+use places::EntryLocation;
+use quorumfs_fs::{Cluster, Order, Reader};
+use replies::{
     answer_attr, answer_changed, answer_entries, answer_made, answer_moved, answer_names, answer_ok,
     answer_space, answer_xattr,
 };
-use convert::SetAttrFields;
-use edge::{close_directory, name_bytes};
-use groups::Unprivileged;
-use lock_calls::LockArguments;
-use places::Place;
-use quorumfs_fs::{Cluster, Order, Reader};
 
-pub use edge::FuseEdge;
+pub use adapter::FuseAdapter;
 pub use session::serve_kernel;
 
 /// Bytes of a listing read at once. fuser does not reveal how much space the kernel offers: as much as the C library,
 /// 32 KiB, or a page with an older kernel.
 const LISTING_BYTES: usize = 32 << 10;
 
-impl<C: Cluster> fuser::Filesystem for FuseEdge<C> {
+impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         session::negotiate(config)
     }
@@ -234,7 +234,7 @@ impl<C: Cluster> fuser::Filesystem for FuseEdge<C> {
 
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name_bytes(name);
-        let place = Place::In(parent, name.clone());
+        let place = EntryLocation::In(parent, name.clone());
         let (inode, parent) = (self.cluster_inode(inode), self.cluster_inode(parent));
         self.serve(
             (Verb::Link, request.pid(), reply),

@@ -1,6 +1,6 @@
 //! The FUSE client of QuorumFS: mounts a cluster as a local directory.
 //!
-//! **One write.** A fuser thread reads the kernel's WRITE; [`fuse::FuseEdge`] decodes it and calls
+//! **One write.** A fuser thread reads the kernel's WRITE; [`fuse::FuseAdapter`] decodes it and calls
 //! [`quorumfs_fs::Filesystem::write`], which puts the bytes into the file's [`quorumfs_fs::write_buffer`] and returns:
 //! the program continues. Full chunks are put at once, in the background, by [`quorumfs_client::Client::put_chunk`].
 //! `close` arrives as FLUSH: [`quorumfs_fs::Filesystem::flush`] waits for the puts and sends one command that names all

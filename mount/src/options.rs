@@ -277,7 +277,7 @@ fn request_of(spec: &str, directory: PathBuf, words: MountWords) -> Result<Mount
         .parse()
         .map_err(|error: SpecError| Usage::Invalid(error.to_string()))?;
     let tls = tls_files(words.tls_ca, words.tls_cert, words.tls_key)?;
-    let disk_cache = match (words.cache_folder, words.cache_bytes) {
+    let disk_cache = match (words.cache_directory, words.cache_bytes) {
         (Some(folder), bytes_max) => Some(DiskCacheOptions {
             folder,
             bytes_max: bytes_max.unwrap_or(CACHE_BYTES_MAX),

@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::daemon::{Readiness, Report};
-use crate::fuse::{FuseEdge, serve_kernel};
+use crate::fuse::{FuseAdapter, serve_kernel};
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
 use crate::options::{Access, DiskCacheOptions, MountRequest};
@@ -247,7 +247,7 @@ impl<C: Cluster> Service<C> {
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let mut committing = spawn_commit(async move {
-            filesystem.drain_journal().await;
+            filesystem.drain_queue().await;
             filesystem.commit_all().await
         });
         let mut notice = std::pin::pin!(tokio::time::sleep(FLUSH_TIMEOUT).fuse());
@@ -357,7 +357,7 @@ async fn start(
         filesystem_options(request, root, durability),
         &tasks,
     );
-    let edge = FuseEdge::new(
+    let edge = FuseAdapter::new(
         Arc::clone(&filesystem),
         root,
         request.kernel_cache,

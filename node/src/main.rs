@@ -12,7 +12,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorumfs_node::server::{self, StartAgain};
 use quorumfs_node_core::config::{Config, RecoverSettings, Settings};
 use quorumfs_node_core::logging::Limited;
-use quorumfs_node_core::membership::identity::DataFolder;
+use quorumfs_node_core::membership::identity::DataDirectory;
 use quorumfs_node_core::membership::recover::{Consent, recover, rejoin};
 use quorumfs_node_core::private_files;
 use sd_notify::NotifyState;
@@ -104,7 +104,7 @@ fn usage(error: &dyn std::error::Error) -> ExitCode {
 fn check(settings: Settings) -> ExitCode {
     match settings
         .resolve()
-        .map(|config| DataFolder::require_slot(&config.data, config.slot))
+        .map(|config| DataDirectory::require_slot(&config.data, config.slot))
     {
         Err(error) => usage(&error),
         Ok(Err(error)) => usage(&error),

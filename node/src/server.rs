@@ -4,9 +4,9 @@
 //! other requests with the reason. Once the cluster is found, the stores are opened, the consensus starts, and
 //! [`Node::parts`] is set.
 
-mod edges;
 mod first_log;
 mod leaving;
+mod listeners;
 mod log_only;
 mod own_client;
 mod stores;
@@ -23,21 +23,21 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use self::edges::{serve_grpc, serve_http, service_ended};
 use self::first_log::{bootstrap, note_took_part};
 use self::leaving::leave;
+use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
-use self::stores::{consensus_options, has_others, is_damaged_metadata, lost_state, open_stores};
+use self::stores::{consensus_options, has_others, is_corrupt_metadata, lost_state, open_stores};
 use self::watching::keep_history;
 use quorumfs_consensus::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
 use quorumfs_node_core::config::Config;
+use quorumfs_node_core::connection_info::require_role_of_node;
 use quorumfs_node_core::disk_reads::DiskReads;
-use quorumfs_node_core::incoming::require_role_of_node;
 use quorumfs_node_core::integrity::audit::Auditor;
-use quorumfs_node_core::integrity::repair::{Repair, RepairOptions, RepairParts};
+use quorumfs_node_core::integrity::repair::{Repair, RepairComponents, RepairOptions};
 use quorumfs_node_core::integrity::sweep::Sweeper;
 use quorumfs_node_core::leader::calls::LeaderCalls;
 use quorumfs_node_core::leader::eviction::Evictor;
@@ -53,13 +53,13 @@ use quorumfs_node_core::membership::bootstrap::{find_membership, watch_members};
 use quorumfs_node_core::membership::changes::MembershipChanges;
 use quorumfs_node_core::membership::features;
 use quorumfs_node_core::membership::formats::{
-    LOG_FOLDER, METADATA_FILE, note_program, require_known_formats,
+    LOG_DIRECTORY, METADATA_FILE, note_program, require_known_formats,
 };
-use quorumfs_node_core::membership::identity::DataFolder;
+use quorumfs_node_core::membership::identity::DataDirectory;
+use quorumfs_node_core::membership::rejoin::{Leave, Renouncing, StateDiscarded};
 use quorumfs_node_core::membership::relocation::Relocations;
-use quorumfs_node_core::membership::renounce::{Leave, Renounced, Renouncing};
-use quorumfs_node_core::node::{Node, Parts};
-use quorumfs_node_core::observe::clock::{ClockMonitor, StampClock};
+use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_core::observe::clock::{ClockMonitor, CommandClock};
 use quorumfs_node_core::observe::health::HealthMonitor;
 use quorumfs_node_core::observe::metrics::{Metrics, summary};
 use quorumfs_node_core::observe::survey::Survey;
@@ -76,7 +76,7 @@ use quorumfs_transport::Transport;
 const EFFECTS_QUEUED_MAX: usize = 4096;
 
 /// Most time for the last refusals to reach their clients; downloads are not waited for.
-const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(250);
+const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The node cannot continue, but can start again in the same process, without a service manager.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +84,7 @@ pub enum StartAgain {
     /// Its promises are lost, or its metadata is wrong. Its files were set aside and it has a new incarnation, with
     /// which it asks the cluster to accept it, with the content that it kept.
     #[error(transparent)]
-    AsNew(#[from] Renounced),
+    AsNew(#[from] StateDiscarded),
     /// It could not be rebuilt after all (other nodes failed at the same time), or need not be: its disk is intact.
     #[error("{0}; the node starts again unchanged")]
     AsItWas(String),
@@ -122,7 +122,7 @@ async fn serve_with(
         require_role_of_node(identity, &config.data)?;
     }
     require_known_formats(&config.data)?;
-    let folder = DataFolder::open(&config.data, config.slot)?;
+    let folder = DataDirectory::open(&config.data, config.slot)?;
     note_program(&folder);
     let addresses = Addresses {
         grpc: config.grpc.clone(),
@@ -189,7 +189,7 @@ async fn serve_with(
         result = run => match result {
             Err(error) => {
                 if let Some(StartAgain::AsNew(_)) = error.downcast_ref() {
-                    node.folder().renounce(&[LOG_FOLDER, METADATA_FILE])?;
+                    node.folder().renounce(&[LOG_DIRECTORY, METADATA_FILE])?;
                 }
                 Err(error)
             }
@@ -204,7 +204,7 @@ async fn serve_with(
     leave(&node, &stop).await;
     node.history().save();
     if !http_server.is_finished() {
-        let _ = tokio::time::timeout(LAST_ANSWERS_TIMEOUT, http_server).await;
+        let _ = tokio::time::timeout(LAST_REPLIES_TIMEOUT, http_server).await;
     }
     result
 }
@@ -265,8 +265,8 @@ async fn run_parts(
         options: options.clone(),
     };
     let metadata = match metadata {
-        Err(error) if is_damaged_metadata(&error) && has_others(config) => {
-            let why = Renounced::Metadata {
+        Err(error) if is_corrupt_metadata(&error) && has_others(config) => {
+            let why = StateDiscarded::Metadata {
                 reason: format!("{error:#}"),
                 entry: None,
             };
@@ -275,7 +275,7 @@ async fn run_parts(
         metadata => metadata?,
     };
     if let Some(index) = node.folder().contradicted_at() {
-        let why = Renounced::State { index };
+        let why = StateDiscarded::State { index };
         return Err(log_only.begin(why, metadata.durable_position()).await.into());
     }
 
@@ -300,7 +300,7 @@ async fn run_parts(
             return Err(log_only.begin(lost_state(&fatal), known).await.into());
         }
         Err(error) if error.costs_incarnation() && has_others(config) => {
-            return Err(StartAgain::AsNew(Renounced::Log(error)).into());
+            return Err(StartAgain::AsNew(StateDiscarded::Log(error)).into());
         }
         Err(error) => return Err(error).context("cannot start the consensus"),
     };
@@ -345,7 +345,7 @@ async fn run_parts(
         recovery.clone(),
     );
     let repair = Repair::new(
-        RepairParts {
+        RepairComponents {
             consensus: consensus.clone(),
             metadata: metadata.clone(),
             content: content.clone(),
@@ -368,7 +368,7 @@ async fn run_parts(
         Duration::from_secs(config.sweep_interval_s),
     );
     let stamped = metadata.clone();
-    let stamps = Arc::new(StampClock::new(move || stamped.last_stamp()));
+    let stamps = Arc::new(CommandClock::new(move || stamped.last_stamp()));
     let clock = ClockMonitor::new(config.ntp.clone(), Duration::from_millis(config.ntp_interval_ms));
     let health = HealthMonitor::new(
         Duration::from_millis(config.probe_interval_ms),
@@ -500,7 +500,7 @@ async fn run_parts(
         read_path: read_path.clone(),
         snapshots: snapshots.clone(),
     };
-    let parts = Parts {
+    let parts = Components {
         cluster: membership.cluster,
         consensus,
         metadata,
@@ -540,7 +540,7 @@ async fn run_parts(
             (reason.to_string(), reason.is_storage_failure())
         }
         stopped = content_fault.fatal() => (stopped.to_string(), true),
-        index = audited.contradicted() => return Err(StartAgain::AsNew(Renounced::State { index }).into()),
+        index = audited.contradicted() => return Err(StartAgain::AsNew(StateDiscarded::State { index }).into()),
     };
     // If content cannot be flushed, the consensus stops too, and its signal may arrive first.
     if let Some(stopped) = content_fault.fatal().now_or_never()

@@ -8,7 +8,7 @@ use crate::error::FsError;
 use crate::ids::{ChunkId, InodeNumber, RequestId, SessionId, SessionSecret};
 use crate::member::Member;
 use crate::outcome::Outcome;
-use crate::query::{Answer, Query};
+use crate::query::{Query, Reply};
 
 /// A request of a client. Mutations and queries are separate types; only mutations carry a request id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub enum ClientRequest {
     },
     /// States that the session is alive, and answers the question that came with the last keep-alive. Sending it again
     /// has no further effect.
-    AnswerUnlinked {
+    UnlinkedReplies {
         /// Id of the session.
         session: SessionId,
         /// `from` of the question.
@@ -96,7 +96,7 @@ pub enum ClientResponse {
     /// The result of a mutation, or why it was refused. It is final: every retry gets the same.
     Outcome(Result<Outcome, FsError>),
     /// The answer to a query.
-    Answer(Result<Answer, FsError>),
+    Reply(Result<Reply, FsError>),
     /// The session is known and alive.
     Session(SessionState),
     /// Nothing was decided; the client tries again as the reason says.
@@ -203,7 +203,7 @@ mod tests {
         }
         for reply in [
             ClientResponse::Outcome(Err(FsError::Stale)),
-            ClientResponse::Answer(Err(FsError::Stale)),
+            ClientResponse::Reply(Err(FsError::Stale)),
             ClientResponse::Session(SessionState::default()),
         ] {
             let reply = codec::encode(&reply);

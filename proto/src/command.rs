@@ -284,7 +284,7 @@ pub enum Operation {
     },
     /// States that the session has shown the effect of the next operation to its programs before, under write leases. The
     /// next operation creates, links, removes or renames, or changes attributes other than the size. Answers `Done`.
-    HeldBack {
+    Deferred {
         /// When it took effect for the programs. It counts as that time, but not as later than the command.
         at: Timestamp,
         /// The number of the inode that a creation makes, from `ReserveInodes` (or `CreateUnlinked`, as earlier mounts have it);
@@ -344,7 +344,7 @@ pub enum Operation {
     },
     /// Makes a directory that has no name yet, with the permissions and the quota that it would have in `parent`. The session
     /// holds it, fills it, and names it with `Link`; if the session ends, it is removed. Answers `Entry`.
-    CreateApart {
+    CreateDetached {
         /// The directory that is to have it.
         parent: Target,
         /// The new inode; its kind must be [`NewKind::Directory`].
@@ -368,7 +368,7 @@ pub enum Operation {
         count: u32,
     },
     /// What earlier versions send in place of [`Operation::DeferredWrite`]. Answers `Done`.
-    HeldBackWrite {
+    DeferredWriteV1 {
         /// The file.
         inode: InodeNumber,
         /// The version of its content over which they were written. If it has another, which only happens after the leases have
@@ -377,10 +377,10 @@ pub enum Operation {
     },
     /// Sets the durability of mounts that do not choose one. Answers `Done`.
     SetDurability(Durability),
-    /// Like [`Operation::HeldBack`], before a change of mode, owner or group. If the inode has other permissions than those on which it
+    /// Like [`Operation::Deferred`], before a change of mode, owner or group. If the inode has other permissions than those on which it
     /// was decided, which only happens after the leases have lapsed, the command is refused with [`FsError::Stale`]. Answers `Done`.
-    HeldBackPermissions {
-        /// As for `HeldBack`.
+    DeferredPermissions {
+        /// As for `Deferred`.
         at: Timestamp,
         /// The inode.
         inode: InodeNumber,
@@ -391,14 +391,14 @@ pub enum Operation {
         /// Its group before.
         gid: u32,
     },
-    /// Like [`Operation::HeldBack`], before an operation that removes a name: unlink, rmdir or rename. If the change is late and an inode
+    /// Like [`Operation::Deferred`], before an operation that removes a name: unlink, rmdir or rename. If the change is late and an inode
     /// is no longer as the sender saw it, the command is rejected with [`FsError::Stale`]. Responds with `Done`.
     DeferredRemoval {
-        /// As for `HeldBack`.
+        /// As for `Deferred`.
         at: Timestamp,
-        /// As for `HeldBack`.
+        /// As for `Deferred`.
         inode: InodeNumber,
-        /// As for `HeldBack`.
+        /// As for `Deferred`.
         other: Option<InodeNumber>,
         /// The tenure in which the change was made. Within it the inode may differ: a program elsewhere that still has a removed file
         /// open may write to it, as on a local filesystem.
@@ -474,7 +474,7 @@ impl Operation {
             }
             Operation::Create { inode, .. }
             | Operation::CreateUnlinked { inode }
-            | Operation::CreateApart { inode, .. }
+            | Operation::CreateDetached { inode, .. }
                 if inode.mode > 0o7777 =>
             {
                 Err(FsError::InvalidArgument)

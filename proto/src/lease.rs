@@ -53,8 +53,8 @@ pub struct Allowance {
 impl Allowance {
     /// The allowance where no quota is near: the maximum size of a write-back queue.
     pub const MAX: Allowance = Allowance {
-        bytes: crate::limits::JOURNAL_BYTES_MAX,
-        inodes: crate::limits::JOURNAL_ENTRIES_MAX as u64,
+        bytes: crate::limits::QUEUE_BYTES_MAX,
+        inodes: crate::limits::QUEUE_ENTRIES_MAX as u64,
     };
 
     /// Combines the bytes of both, and the inodes of both, with `combine`.

@@ -5,12 +5,12 @@
 pub const FIRST: u32 = 1;
 /// `LogBody::SetReplicas`, `LogBody::Audit`, and a root directory whose times are not those of 1970.
 pub const AUDITS: u32 = 2;
-/// The work of every command is bounded (`ApplyResult::Crowded`); fragmented files are noted and rewritten (`LogBody::Rewrite`);
+/// The work of every command is bounded (`ApplyResult::TooFragmented`); fragmented files are noted and rewritten (`LogBody::Rewrite`);
 /// every write drops file capabilities; names of extended attributes must be in a known namespace; `LogBody::OpenSessionWithKey`
 /// to `LogBody::NoteSilences`, with an unlink that writes no row for each session; the time of a write is not after the stamp of
 /// its command.
 pub const BOUNDED_WORK: u32 = 3;
-/// `Operation::Locks` and `Operation::HeldBack`; a write changes ctime to the time of the program's write.
+/// `Operation::Locks` and `Operation::Deferred`; a write changes ctime to the time of the program's write.
 pub const LOCKS: u32 = 4;
 /// `Operation::Allocate`, `Operation::CopyRange` and `Operation::Accessed`, `RenameMode::Whiteout`, and access control lists.
 pub const RANGES: u32 = 5;
@@ -18,15 +18,15 @@ pub const RANGES: u32 = 5;
 pub const QUOTAS: u32 = 6;
 /// Tokens (`LogBody::SetToken`).
 pub const TOKENS: u32 = 7;
-/// `Operation::Remove`, `Operation::CreateApart`, `Operation::Require` and `Operation::LockPath`.
+/// `Operation::Remove`, `Operation::CreateDetached`, `Operation::Require` and `Operation::LockPath`.
 pub const CONDITIONS: u32 = 8;
 /// Snapshots (`Operation::Snapshot`); no new entry is called `.snapshots`.
 pub const SNAPSHOTS: u32 = 9;
-/// `Operation::ReserveInodes` and `Operation::HeldBackWrite`.
-pub const JOURNALS: u32 = 10;
+/// `Operation::ReserveInodes` and `Operation::DeferredWriteV1`.
+pub const WRITE_BACK: u32 = 10;
 /// `Operation::SetDurability`; a cluster that is founded at this level has `fsync`.
 pub const DURABILITY: u32 = 11;
-/// `Operation::HeldBackPermissions`.
+/// `Operation::DeferredPermissions`.
 pub const PERMISSIONS: u32 = 12;
 /// Write leases are recorded in the log (`Operation::RecordWriteLeases`, `LogBody::WriteLeases`), and none are granted below this
 /// level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and `Operation::SetWriteBack`. Quotas do not reject deferred changes.

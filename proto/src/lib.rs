@@ -46,5 +46,5 @@ pub use ids::{ChunkId, InodeNumber, Lane, RequestId, SessionId, SessionSecret};
 pub use member::{Addresses, ClusterId, Member, NodeId};
 pub use name::{Name, SymlinkTarget, XattrName};
 pub use outcome::{OperationResult, Outcome};
-pub use query::{Answer, Query};
+pub use query::{Query, Reply};
 pub use steady::SteadyTime;

@@ -35,10 +35,10 @@ pub const COMMAND_OPERATIONS_MAX: usize = 256;
 pub const RESERVED_INODES_MAX: u32 = 1024;
 
 /// Maximum bytes of file data in the write-back queue of a mount. Every node reserves this much for each holder of write leases.
-pub const JOURNAL_BYTES_MAX: u64 = 8 << 20;
+pub const QUEUE_BYTES_MAX: u64 = 8 << 20;
 
 /// Maximum number of entries in the write-back queue of a mount: some tens of milliseconds of work on a fast network.
-pub const JOURNAL_ENTRIES_MAX: usize = 2048;
+pub const QUEUE_ENTRIES_MAX: usize = 2048;
 
 /// Maximum number of write leases of one session. They all fit into one log entry and one recall.
 pub const WRITE_LEASES_MAX: usize = 16 << 10;
@@ -80,10 +80,10 @@ pub const LINKS_MAX: u32 = 65_000;
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 
 /// Most bytes of the entries in one answer to a directory listing.
-pub const DIRECTORY_ANSWER_BYTES_MAX: u32 = 1 << 20;
+pub const DIRECTORY_REPLY_BYTES_MAX: u32 = 1 << 20;
 
 /// Most extents in one answer.
-pub const EXTENTS_ANSWER_MAX: u32 = 8192;
+pub const EXTENTS_REPLY_MAX: u32 = 8192;
 
 /// Largest gRPC message that either side accepts: a chunk or command with room for its envelope.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;

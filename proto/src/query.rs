@@ -16,54 +16,54 @@ use crate::snapshot::{DeletedEntries, SnapshotList, Version};
 /// A query. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Asks for the inode with this name: [`Answer::Attributes`].
+    /// Asks for the inode with this name: [`Reply::Attributes`].
     Lookup {
         /// Inode number of the directory.
         parent: InodeNumber,
         /// Name of the entry.
         name: Name,
     },
-    /// Asks for the attributes of an inode: [`Answer::Attributes`].
+    /// Asks for the attributes of an inode: [`Reply::Attributes`].
     Attributes {
         /// Number of the inode.
         inode: InodeNumber,
     },
-    /// Asks for the inode at this path (symbolic links are not followed): [`Answer::Attributes`].
+    /// Asks for the inode at this path (symbolic links are not followed): [`Reply::Attributes`].
     Resolve {
         /// The directory where the path begins.
         from: InodeNumber,
         /// The names, outermost first; empty means `from` itself.
         path: Vec<Name>,
     },
-    /// Asks for entries of a directory in the order of their cookies: [`Answer::Entries`].
+    /// Asks for entries of a directory in the order of their cookies: [`Reply::Entries`].
     ReadDirectory {
         /// Inode number of the directory.
         inode: InodeNumber,
         /// Entries after this cookie; 0 for the first.
         after: u64,
-        /// Approximate size of the answer; at most [`crate::limits::DIRECTORY_ANSWER_BYTES_MAX`].
+        /// Approximate size of the answer; at most [`crate::limits::DIRECTORY_REPLY_BYTES_MAX`].
         bytes_max: u32,
         /// Whether each entry comes with its attributes.
         detail: EntryDetail,
     },
-    /// Asks for the target of a symbolic link: [`Answer::Target`].
+    /// Asks for the target of a symbolic link: [`Reply::Target`].
     ReadLink {
         /// Inode number of the link.
         inode: InodeNumber,
     },
-    /// Asks for the value of an extended attribute: [`Answer::XattrValue`].
+    /// Asks for the value of an extended attribute: [`Reply::XattrValue`].
     GetXattr {
         /// Number of the inode.
         inode: InodeNumber,
         /// The attribute's name.
         name: XattrName,
     },
-    /// Asks for the names of all extended attributes: [`Answer::XattrNames`].
+    /// Asks for the names of all extended attributes: [`Reply::XattrNames`].
     ListXattrs {
         /// Number of the inode.
         inode: InodeNumber,
     },
-    /// Asks for the extents of a file, and its attributes at the same moment: [`Answer::Extents`].
+    /// Asks for the extents of a file, and its attributes at the same moment: [`Reply::Extents`].
     Extents {
         /// Inode number of the file.
         inode: InodeNumber,
@@ -71,48 +71,48 @@ pub enum Query {
         from: u64,
         /// End of the range (exclusive).
         to: u64,
-        /// Most extents in the answer; never more than [`crate::limits::EXTENTS_ANSWER_MAX`].
+        /// Most extents in the answer; never more than [`crate::limits::EXTENTS_REPLY_MAX`].
         extents_max: u32,
     },
-    /// Asks for the space and the counts of the cluster: [`Answer::Space`].
+    /// Asks for the space and the counts of the cluster: [`Reply::Space`].
     Space,
-    /// Asks for the locks on a file: [`Answer::Locks`].
+    /// Asks for the locks on a file: [`Reply::Locks`].
     Locks {
         /// Inode number of the file.
         inode: InodeNumber,
     },
     /// Asks for the quotas towards which an inode counts, the innermost first; those of a directory begin with its own, if
-    /// it has one: [`Answer::Quotas`].
+    /// it has one: [`Reply::Quotas`].
     Quotas {
         /// Number of the inode.
         inode: InodeNumber,
     },
-    /// Asks for the locks on a path and below it, and those that cover it from above: [`Answer::PathLocks`].
+    /// Asks for the locks on a path and below it, and those that cover it from above: [`Reply::PathLocks`].
     PathLocks {
         /// Names from the root.
         path: Vec<Name>,
     },
     /// Asks about the snapshots. No lease covers the answer.
     Past(PastQuery),
-    /// Asks for the durability of mounts that do not choose one: [`Answer::Durability`].
+    /// Asks for the durability of mounts that do not choose one: [`Reply::Durability`].
     Durability,
-    /// Asks for the settings for deferred changes: [`Answer::WriteBack`].
+    /// Asks for the settings for deferred changes: [`Reply::WriteBack`].
     WriteBack,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PastQuery {
-    /// Asks which there are: [`Answer::Snapshots`].
+    /// Asks which there are: [`Reply::Snapshots`].
     List,
-    /// Asks what a path was in each: [`Answer::Versions`].
+    /// Asks what a path was in each: [`Reply::Versions`].
     Versions {
         /// Names from the root.
         path: Vec<Name>,
         /// So many of them lead to the outermost directory whose snapshots may be seen.
         depth_min: u16,
     },
-    /// Asks for the names that this directory has lost: [`Answer::Deleted`].
+    /// Asks for the names that this directory has lost: [`Reply::Deleted`].
     Deleted(InodeNumber),
 }
 
@@ -127,7 +127,7 @@ pub enum EntryDetail {
 
 /// The answer to a [`Query`]; each query names its variant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Reply {
     /// The attributes of the inode asked for.
     Attributes(Attributes),
     /// Entries of a directory.
@@ -160,12 +160,12 @@ pub enum Answer {
     WriteBack(WriteBackSettings),
 }
 
-impl Answer {
+impl Reply {
     /// Returns the attributes that it has of inodes which were found by their names.
     pub fn found(&self) -> impl Iterator<Item = &Attributes> {
         let (one, entries) = match self {
-            Answer::Attributes(found) => (Some(found), &[][..]),
-            Answer::Entries(page) => (None, &page.entries[..]),
+            Reply::Attributes(found) => (Some(found), &[][..]),
+            Reply::Entries(page) => (None, &page.entries[..]),
             _ => (None, &[][..]),
         };
         let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
@@ -194,13 +194,13 @@ pub struct ExtentsPage {
 }
 
 /// Takes the answer to a query of one type; the answer to another query is returned unchanged.
-pub type TakeAnswer<A> = fn(Answer) -> Result<A, Box<Answer>>;
+pub type TakeReply<A> = fn(Reply) -> Result<A, Box<Reply>>;
 
 /// A query with the type of its answer, `A`.
 #[derive(Clone, Debug)]
 pub struct TypedQuery<A> {
     query: Query,
-    take: TakeAnswer<A>,
+    take: TakeReply<A>,
 }
 
 impl<A> TypedQuery<A> {
@@ -210,7 +210,7 @@ impl<A> TypedQuery<A> {
     }
 
     /// Returns the query in the form that is sent, and the function that takes its answer.
-    pub fn into_parts(self) -> (Query, TakeAnswer<A>) {
+    pub fn into_parts(self) -> (Query, TakeReply<A>) {
         (self.query, self.take)
     }
 }
@@ -219,7 +219,7 @@ impl<A> TypedQuery<A> {
 macro_rules! take {
     ($variant:ident) => {
         |answer| match answer {
-            Answer::$variant(value) => Ok(value),
+            Reply::$variant(value) => Ok(value),
             other => Err(Box::new(other)),
         }
     };

@@ -44,7 +44,7 @@ impl Browser {
         wait_until("chromedriver answers", PATIENCE, || {
             driver.try_get("/status").ok()
         });
-        let profile = sandbox.make_folder("browser");
+        let profile = sandbox.make_directory("browser");
         let arguments = [
             "--headless",
             // Tests run as root, where Chromium does not start with its sandbox.

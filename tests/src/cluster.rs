@@ -13,11 +13,11 @@ use serde::Deserialize;
 
 pub use self::builder::ClusterBuilder;
 use crate::Sandbox;
-pub use crate::answers::{MemberView, RecoveryStatus, Status, StatusLeader, StatusNode, StatusWal};
 use crate::environment::{HANG, binary, wait_for, wait_until};
 use crate::http::Http;
 use crate::mount::{Mount, MountOptions};
 use crate::process::{ManagedProcess, read_log};
+pub use crate::responses::{MemberView, RecoveryStatus, Status, StatusLeader, StatusNode, StatusWal};
 use crate::shell::FAILS;
 use crate::simulated::Host;
 use crate::stopwatch::Stopwatch;
@@ -112,7 +112,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The data folder of one node.
-    pub fn data_folder(&self, slot: usize) -> &Path {
+    pub fn data_directory(&self, slot: usize) -> &Path {
         &self.node(slot).data
     }
 

@@ -12,7 +12,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// The folder that cargo built this test into: `target/debug` or `target/release`.
-fn profile_folder() -> PathBuf {
+fn profile_directory() -> PathBuf {
     let exe = std::env::current_exe().expect("path of the test binary");
     let deps = exe.parent().expect("a binary lies in a folder");
     match deps.file_name() {
@@ -22,13 +22,13 @@ fn profile_folder() -> PathBuf {
 }
 
 /// Cargo's target folder.
-pub fn target_folder() -> PathBuf {
-    let profile = profile_folder();
+pub fn target_directory() -> PathBuf {
+    let profile = profile_directory();
     profile.parent().map(Path::to_path_buf).unwrap_or(profile)
 }
 
 /// The top of the source tree.
-pub fn workspace_folder() -> PathBuf {
+pub fn workspace_directory() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.parent().expect("tests/ lies in the workspace").to_path_buf()
 }
@@ -36,14 +36,14 @@ pub fn workspace_folder() -> PathBuf {
 /// The program `name` of this workspace, as new as its sources: it is built (once for each test process) unless
 /// `QUORUMFS_BIN_DIR` says where it is.
 pub fn binary(name: &str) -> PathBuf {
-    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    let folder = FOLDER.get_or_init(|| match std::env::var_os("QUORUMFS_BIN_DIR") {
+    static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+    let folder = DIRECTORY.get_or_init(|| match std::env::var_os("QUORUMFS_BIN_DIR") {
         Some(folder) => PathBuf::from(folder),
         None => {
-            let folder = profile_folder();
+            let folder = profile_directory();
             let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
             cargo
-                .current_dir(workspace_folder())
+                .current_dir(workspace_directory())
                 // The runner sets it. Build scripts that look at it would run again, and all that depends on them.
                 .env_remove("CARGO_MANIFEST_DIR")
                 .args([
@@ -54,7 +54,7 @@ pub fn binary(name: &str) -> PathBuf {
                     "--bin=quorumfs",
                 ])
                 .arg("--target-dir")
-                .arg(target_folder());
+                .arg(target_directory());
             if folder.ends_with("release") {
                 cargo.arg("--release");
             }
@@ -74,7 +74,7 @@ pub fn binary(name: &str) -> PathBuf {
 
 /// The program `name` of the release at `commit`.
 pub fn earlier_binary(commit: &str, name: &str) -> PathBuf {
-    let path = target_folder().join("earlier").join(commit).join(name);
+    let path = target_directory().join("earlier").join(commit).join(name);
     assert!(
         path.is_file(),
         "{} is missing: scripts/earlier.sh {commit}",
@@ -135,7 +135,7 @@ pub fn wait_for(what: &str, limit: Duration, mut look: impl FnMut() -> bool) {
 /// there.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut folders = vec![target_folder().join("tools/bin")];
+    let mut folders = vec![target_directory().join("tools/bin")];
     folders.extend(std::env::split_paths(&path));
     let found = folders
         .into_iter()

@@ -28,8 +28,8 @@ pub fn number(of: &Value, field: &str) -> u64 {
 }
 
 /// Where a node keeps its content.
-pub fn content_folder(cluster: &Cluster, slot: usize) -> PathBuf {
-    cluster.data_folder(slot).join("content")
+pub fn content_directory(cluster: &Cluster, slot: usize) -> PathBuf {
+    cluster.data_directory(slot).join("content")
 }
 
 /// What a folder takes on disk.
@@ -103,7 +103,7 @@ pub fn damage(cluster: &Cluster, slot: usize, (_, seed, length): &SeededFile, at
     let mut bytes = Vec::new();
     std::io::copy(&mut Content::new(*seed, *length), &mut bytes).expect("made in memory");
     let from = (at / 4096 * 4096) as usize;
-    let places = find_bytes(&content_folder(cluster, slot), &bytes[from..from + 64]);
+    let places = find_bytes(&content_directory(cluster, slot), &bytes[from..from + 64]);
     assert_eq!(places.len(), 1, "the content lies once on node {slot}");
     let (file, place) = &places[0];
     flip(file, place + (at - from as u64).min(63));

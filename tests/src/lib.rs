@@ -32,9 +32,9 @@
 //! | `QUORUMFS_TEST_SCREENSHOTS` | a folder for pictures of the pages, as the tests see them |
 //! | `QUORUMFS_TEST_PAUSE_MAX_MS` | longest pause that a failover may cause; default 60000, which only a hang takes |
 
-mod answers;
 pub mod browser;
 pub mod cluster;
+pub mod concurrent;
 pub mod damage;
 pub mod environment;
 pub mod healing;
@@ -47,13 +47,13 @@ pub mod posix;
 pub mod prober;
 pub mod process;
 pub mod random;
+mod responses;
 pub mod sandbox;
 pub mod shell;
 pub mod simulated;
 pub mod slow_link;
 pub mod sources;
 pub mod stopwatch;
-pub mod together;
 pub mod trace;
 pub mod tree;
 pub mod wire_client;

@@ -12,7 +12,7 @@ use crate::sandbox::Sandbox;
 use crate::shell::output_of;
 
 /// The folders that are a machine's own.
-const FOLDERS: [&str; 4] = ["etc/quorumfs", "home", "mnt", "var/lib"];
+const DIRECTORIES: [&str; 4] = ["etc/quorumfs", "home", "mnt", "var/lib"];
 
 /// Makes a machine, and waits for ever. `$1` is its name, `$2` the folder with its own folders.
 const BEGIN: &str = r#"
@@ -71,8 +71,8 @@ pub fn machines<const N: usize>(sandbox: &Sandbox, programs: &Path, names: [&str
 
 impl Machine {
     fn begin(sandbox: &Sandbox, name: &str, path: String) -> Machine {
-        let folder: PathBuf = sandbox.make_folder(name);
-        for own in FOLDERS {
+        let folder: PathBuf = sandbox.make_directory(name);
+        for own in DIRECTORIES {
             std::fs::create_dir_all(folder.join(own)).expect("make a folder of the machine");
         }
         let mut command = Command::new("unshare");

@@ -76,7 +76,7 @@ impl Mount {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let directory = options
             .directory
-            .unwrap_or_else(|| sandbox.make_folder(format!("mount-{number}")));
+            .unwrap_or_else(|| sandbox.make_directory(format!("mount-{number}")));
         let below = options
             .subdirectory
             .map(|path| format!(":{path}"))

@@ -23,7 +23,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::environment::target_folder;
+use crate::environment::target_directory;
 use crate::process::{processes_under, read_log, spawn_surviving};
 use crate::simulated::World;
 
@@ -164,7 +164,7 @@ impl Sandbox {
             ports_end: PORTS_FIRST + PORTS_PER_BLOCK,
             place: Place::Simulated(Some(world)),
         };
-        sandbox.make_folder("logs");
+        sandbox.make_directory("logs");
         sandbox
     }
 
@@ -186,7 +186,7 @@ impl Sandbox {
     }
 
     /// Makes a folder below it.
-    pub fn make_folder(&self, below: impl AsRef<Path>) -> PathBuf {
+    pub fn make_directory(&self, below: impl AsRef<Path>) -> PathBuf {
         let path = self.path(below);
         std::fs::create_dir_all(&path).expect("make a folder in the sandbox");
         path
@@ -194,7 +194,7 @@ impl Sandbox {
 
     /// Makes a folder on a disk of its own with so much room.
     pub fn small_disk(&self, name: &str, mebibytes: u64) -> PathBuf {
-        let folder = self.make_folder(name);
+        let folder = self.make_directory(name);
         let disk = folder.display();
         crate::shell(&format!("mount -t tmpfs -o size={mebibytes}m none '{disk}'"));
         folder.join("data")
@@ -241,7 +241,7 @@ impl Sandbox {
     }
 
     fn report_failure(&self, logs: &[(String, String)]) {
-        let kept = target_folder().join("test-logs").join(&self.name);
+        let kept = target_directory().join("test-logs").join(&self.name);
         let _ = std::fs::remove_dir_all(&kept);
         let _ = std::fs::create_dir_all(&kept);
         for (name, text) in logs {
@@ -306,14 +306,14 @@ fn watch(name: &str, folder: &Path, limit: Duration, over: Arc<AtomicBool>) {
     });
 }
 
-fn locks_folder() -> PathBuf {
+fn locks_directory() -> PathBuf {
     let folder = std::env::temp_dir().join("quorumfs-test-locks");
     std::fs::create_dir_all(&folder).expect("make the folder for locks");
     folder
 }
 
 fn try_lock(name: &str) -> Option<Flock<File>> {
-    let path = locks_folder().join(name);
+    let path = locks_directory().join(name);
     let file = File::options()
         .create(true)
         .append(true)
@@ -369,7 +369,7 @@ mod tests {
     fn a_sandbox_leaves_nothing_not_even_a_process_or_a_mount() {
         let sandbox = Sandbox::light("sandbox");
         let folder = sandbox.folder().to_path_buf();
-        let inner = sandbox.make_folder("tmpfs");
+        let inner = sandbox.make_directory("tmpfs");
         crate::shell(&format!("mount -t tmpfs none '{}'", inner.display()));
         std::fs::write(inner.join("file"), "content").unwrap();
         std::fs::write(folder.join("endless"), "").unwrap();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::environment::workspace_folder;
+use crate::environment::workspace_directory;
 
 /// Every source file below `folder` of the workspace, by its path from there.
 pub fn sources(folder: &str) -> Vec<(PathBuf, String)> {
@@ -17,7 +17,7 @@ pub fn sources(folder: &str) -> Vec<(PathBuf, String)> {
             }
         }
     }
-    let root = workspace_folder();
+    let root = workspace_directory();
     let mut paths = Vec::new();
     collect(&root.join(folder), &mut paths);
     paths.sort();

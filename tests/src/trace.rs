@@ -51,7 +51,7 @@ pub fn now() -> Duration {
 impl Trace {
     /// Watches the process `id` and its threads, present and future.
     pub fn attach(sandbox: &Sandbox, name: &str, id: i32) -> Trace {
-        let prefix = sandbox.make_folder(format!("trace-{name}")).join("thread");
+        let prefix = sandbox.make_directory(format!("trace-{name}")).join("thread");
         let mut command = Command::new("strace");
         command
             .args([

@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn a_made_up_tree_is_large_enough() {
         let sandbox = Sandbox::light("made-up");
-        let folder = sandbox.make_folder("tree");
+        let folder = sandbox.make_directory("tree");
         make_up(
             &folder,
             TreeSize {

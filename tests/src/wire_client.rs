@@ -9,8 +9,8 @@ use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::codec::{decode, encode};
 use quorumfs_proto::command::{Command, IfExists, NewInode, NewKind, Operation, Target};
 use quorumfs_proto::{
-    Answer, ChunkBody, ChunkId, InodeNumber, Lane, Name, NewChunk, Query, RequestId, SessionId,
-    SessionSecret, Sha256,
+    ChunkBody, ChunkId, InodeNumber, Lane, Name, NewChunk, Query, Reply, RequestId, SessionId, SessionSecret,
+    Sha256,
 };
 use quorumfs_wire as wire;
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -106,9 +106,9 @@ impl WireClient {
 
     /// Asks whoever leads.
     #[track_caller]
-    pub fn query(&self, query: Query) -> Answer {
+    pub fn query(&self, query: Query) -> Reply {
         match self.decided(&ClientRequest::Query(query)) {
-            ClientResponse::Answer(Ok(answer)) => answer,
+            ClientResponse::Reply(Ok(answer)) => answer,
             other => panic!("a query was answered {other:?}"),
         }
     }

@@ -21,10 +21,10 @@ const CORE_LAYERS: &[&str] = &[
     "replication",
     "config",
     "call_stream",
-    "incoming",
+    "connection_info",
     "logging",
     "private_files",
-    "pace",
+    "rate",
     "disk_reads",
     "wall_clock",
     "numbered",
@@ -49,10 +49,10 @@ fn all_sources() -> Vec<(PathBuf, String)> {
         .collect()
 }
 
-/// The top-level module that a file of `crate_folder/src` belongs to.
-fn module_of(path: &Path, crate_folder: &str) -> String {
+/// The top-level module that a file of `crate_directory/src` belongs to.
+fn module_of(path: &Path, crate_directory: &str) -> String {
     let below = path
-        .strip_prefix(Path::new(crate_folder).join("src"))
+        .strip_prefix(Path::new(crate_directory).join("src"))
         .expect("a file of the crate");
     let first = below.components().next().expect("a file has a name");
     let first = Path::new(first.as_os_str());
@@ -112,11 +112,11 @@ fn first_word(text: &str) -> Option<String> {
 }
 
 /// What points up in the layers.
-fn wrong_uses(crate_folder: &str, layers: &[&str]) -> Vec<String> {
+fn wrong_uses(crate_directory: &str, layers: &[&str]) -> Vec<String> {
     let rank = |module: &str| layers.iter().position(|layer| *layer == module);
     let mut wrong = Vec::new();
-    for (path, text) in sources(&format!("{crate_folder}/src")) {
-        let own = module_of(&path, crate_folder);
+    for (path, text) in sources(&format!("{crate_directory}/src")) {
+        let own = module_of(&path, crate_directory);
         for used in modules_used(&text) {
             let upwards = matches!((rank(&own), rank(&used)), (Some(own), Some(used)) if used < own);
             if upwards {

@@ -21,8 +21,8 @@ use tonic::{Response, Status, Streaming};
 
 use crate::cluster::Cluster;
 use crate::connector::Purpose;
-use crate::interface::{Covered, JournalHolder};
-use crate::leader_link::{LeaderLink, Protocol, Verdict};
+use crate::interface::{Covered, WriteBackHolder};
+use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
 use crate::node_addresses::NodeAddresses;
 
@@ -57,8 +57,8 @@ impl Protocol for Calls {
         lease.describe(request);
         request.takes_leases = lease.holder().is_some();
         request.accepts_partial_listings = request.takes_leases;
-        request.takes_write_leases = lease.journal().is_some();
-        request.holds_changes = lease.journal().is_some_and(JournalHolder::holds_all_changes);
+        request.takes_write_leases = lease.queue().is_some();
+        request.holds_changes = lease.queue().is_some_and(WriteBackHolder::holds_all_changes);
         request.hello = cluster.hello().filter(|hello| hello.session != *announced);
         if let Some(hello) = &request.hello {
             request.local_addresses = cluster.local_addresses();
@@ -111,7 +111,7 @@ impl Protocol for Calls {
         };
         let given_up = lease.give_up();
         // The commit runs in a task of its own.
-        drop(lease.journal().map(JournalHolder::commit));
+        drop(lease.queue().map(WriteBackHolder::commit));
         let forgotten = holder.forget_all();
         let cluster = Arc::clone(cluster);
         quorumfs_runtime::spawn(async move {
@@ -121,11 +121,11 @@ impl Protocol for Calls {
         });
     }
 
-    fn verdict(response: &CallResponse) -> Verdict {
+    fn verdict(response: &CallResponse) -> LinkOutcome {
         match ClientResponse::encoded_refusal(&response.reply) {
-            Some(Refusal::NotLeader { leader }) => Verdict::NotLeader { hint: leader },
-            Some(Refusal::Unavailable { reason }) => Verdict::Unavailable { reason },
-            _ => Verdict::Decided,
+            Some(Refusal::NotLeader { leader }) => LinkOutcome::NotLeader { hint: leader },
+            Some(Refusal::Unavailable { reason }) => LinkOutcome::Unavailable { reason },
+            _ => LinkOutcome::Decided,
         }
     }
 }
@@ -164,7 +164,7 @@ pub(crate) fn invalid_call(reason: &str) -> FsError {
 pub(crate) fn describe_reply(reply: &ClientResponse) -> String {
     match reply {
         ClientResponse::Outcome(_) => String::from("the outcome of a mutation"),
-        ClientResponse::Answer(_) => String::from("the answer to a query"),
+        ClientResponse::Reply(_) => String::from("the answer to a query"),
         ClientResponse::Session(_) => String::from("the state of a session"),
         ClientResponse::Refused(refusal) => match refusal {
             Refusal::NotLeader { .. } => String::from("the node is not the leader"),
@@ -210,7 +210,7 @@ impl LeaderLink<Calls> {
         };
         let session = SessionId(lease.session());
         let number = recall.number;
-        if !lease.begin_answer(number) {
+        if !lease.begin_reply(number) {
             return;
         }
         let returned = move |released| CallRequest {
@@ -221,7 +221,7 @@ impl LeaderLink<Calls> {
             }),
             ..CallRequest::default()
         };
-        let commit = || OptionFuture::from(lease.journal().map(JournalHolder::commit));
+        let commit = || OptionFuture::from(lease.queue().map(WriteBackHolder::commit));
         let mut forgotten = match &recall.scope {
             RecallScope::Inodes(recalled) => holder.recall(recall.index, recalled),
             RecallScope::Writes(none) if none.is_empty() => holder.commit_all().map(|()| Vec::new()).boxed(),
@@ -232,8 +232,8 @@ impl LeaderLink<Calls> {
             RecallScope::IdleWrites(inodes) => {
                 let idle = lease.give_up_idle_writes(number, inodes);
                 // An idle directory may lead to new inodes with deferred changes.
-                let journal = lease.journal().filter(|_| !idle.is_empty());
-                let committed = OptionFuture::from(journal.map(|journal| journal.commit_for_idle(&idle)));
+                let queue = lease.queue().filter(|_| !idle.is_empty());
+                let committed = OptionFuture::from(queue.map(|queue| queue.commit_for_idle(&idle)));
                 committed.map(|_| idle).boxed()
             }
             RecallScope::All => {
@@ -251,7 +251,7 @@ impl LeaderLink<Calls> {
         // Mostly nothing has to be waited for, and then this costs no task.
         let link = self.clone();
         let answer = move |released| {
-            link.cluster().lease().end_answer(number);
+            link.cluster().lease().end_reply(number);
             link.send(returned(released));
         };
         match (&mut forgotten).now_or_never() {

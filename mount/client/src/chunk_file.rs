@@ -70,7 +70,7 @@ impl ChunkFiles {
         offset: u32,
         length: u32,
     ) -> io::Result<Bytes> {
-        let file = Arc::new(ChunkFile::from_answer(answer)?);
+        let file = Arc::new(ChunkFile::from_reply(answer)?);
         let bytes = file.read(offset, length).await?;
         self.places.insert(id, file);
         Ok(bytes)
@@ -96,7 +96,7 @@ enum Patience {
 }
 
 impl ChunkFile {
-    fn from_answer(answer: GetChunkResponse) -> io::Result<ChunkFile> {
+    fn from_reply(answer: GetChunkResponse) -> io::Result<ChunkFile> {
         let place = answer.place.ok_or(io::ErrorKind::NotFound)?;
         let path = Path::new(OsStr::from_bytes(&place.path));
         let name = path.file_name().unwrap_or_default().as_bytes();

@@ -339,7 +339,7 @@ impl NodeReader {
             biased;
             answer = self.calls.call(request, ()) => {
                 self.answered.fetch_max(number, Ordering::Relaxed);
-                answer.map_err(|error| ReadError::Failed(error.to_string())).and_then(good_answer)
+                answer.map_err(|error| ReadError::Failed(error.to_string())).and_then(good_reply)
             }
             () = self.overtaken(number) => Err(ReadError::Failed(String::from("it answers later requests only"))),
         };
@@ -408,7 +408,7 @@ impl NodeReader {
 }
 
 /// Converts the status of an answer.
-fn good_answer(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
+fn good_reply(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
     match answer.status() {
         ChunkStatus::Ok => Ok(answer),
         ChunkStatus::NotFound => Err(ReadError::NotFound),

@@ -18,11 +18,11 @@ use crate::checksums::Checksums;
 use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
 use crate::connector::Purpose;
-use crate::leader_link::{LeaderLink, Protocol, Verdict};
+use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::stand_ins::StandIns;
 
 /// Times that a chunk may arrive damaged; after that the copy in this process is considered damaged.
-const DAMAGED_MAX: u32 = 4;
+const CORRUPT_MAX: u32 = 4;
 /// The smallest window: enough to keep this link busy while earlier chunks pass the two further links of their chains.
 const WINDOW_BYTES_MIN: usize = 8 << 20;
 /// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a client that makes no
@@ -52,15 +52,15 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
         cluster.put_progress.advance();
     }
 
-    fn verdict(response: &PutChunkResponse) -> Verdict {
+    fn verdict(response: &PutChunkResponse) -> LinkOutcome {
         match response.status() {
-            ChunkStatus::NotLeader => Verdict::NotLeader {
+            ChunkStatus::NotLeader => LinkOutcome::NotLeader {
                 hint: Some(response.leader.clone()).filter(|leader| !leader.is_empty()),
             },
-            ChunkStatus::Unavailable => Verdict::Unavailable {
+            ChunkStatus::Unavailable => LinkOutcome::Unavailable {
                 reason: response.detail.clone(),
             },
-            _ => Verdict::Decided,
+            _ => LinkOutcome::Decided,
         }
     }
 }
@@ -140,7 +140,7 @@ impl ChunkWriter {
             match response.status() {
                 ChunkStatus::Ok => return Ok(()),
                 ChunkStatus::NoSpace => return Err(FsError::NoSpace),
-                ChunkStatus::Corrupt if damaged < DAMAGED_MAX => damaged += 1,
+                ChunkStatus::Corrupt if damaged < CORRUPT_MAX => damaged += 1,
                 status => {
                     tracing::warn!(
                         chunk = %chunk.id(),

@@ -10,8 +10,8 @@ use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::statistics::ClientStatistics;
 use quorumfs_proto::{
-    Answer, ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Outcome, Query,
-    Refusal, SessionId, SessionSecret, Timestamp, codec,
+    ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Outcome, Query,
+    Refusal, Reply, SessionId, SessionSecret, Timestamp, codec,
 };
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
@@ -26,7 +26,7 @@ use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
 use crate::disk_cache::DiskCache;
-use crate::interface::{Covered, JournalHolder, LeaseHolder, LockHandler};
+use crate::interface::{Covered, LeaseHolder, LockHandler, WriteBackHolder};
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::{LeaderLink, Protocol};
 use crate::mutation::{Abandoned, Mutator};
@@ -225,7 +225,7 @@ impl Client {
             sessions,
             runtime: tokio::runtime::Handle::current(),
             abandoned: Abandoned::default(),
-            unlinked_answer: tokio::sync::Mutex::default(),
+            unlinked_reply: tokio::sync::Mutex::default(),
         });
         let keep_alive = Arc::new(KeepAlive::new(mutator.clone()));
         let keeping = (closing.clone(), keep_alive.clone());
@@ -298,7 +298,7 @@ impl Client {
     }
 
     /// Takes write leases from now on, under which `holder` holds changes back. Only the first call has an effect.
-    pub fn take_writes(&self, holder: Box<dyn JournalHolder>) {
+    pub fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
         self.inner.cluster.lease().take_writes(holder);
     }
 
@@ -361,12 +361,12 @@ impl Client {
     ///
     /// # Errors
     /// The verdict on the query; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
-    pub async fn query(&self, query: Query) -> Result<Answer, FsError> {
+    pub async fn query(&self, query: Query) -> Result<Reply, FsError> {
         self.query_covered(query).await.value
     }
 
     /// Like [`Client::query`]; also returns how long the answer may be kept.
-    pub async fn query_covered(&self, query: Query) -> Covered<Result<Answer, FsError>> {
+    pub async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         let answered = self.bounded(async {
             let permit = self.inner.queries.acquire().await;
             let _permit = permit.expect("never closed");
@@ -379,7 +379,7 @@ impl Client {
                 .await
                 .ok_or(FsError::Io)?;
             Ok(reply.map(|reply| match reply {
-                ClientResponse::Answer(answer) => answer,
+                ClientResponse::Reply(answer) => answer,
                 ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
                 reply => {
                     tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");

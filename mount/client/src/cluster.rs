@@ -27,7 +27,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::clock::LeaderClock;
 use crate::connector::{Backoff, Connector, Purpose};
-use crate::discovery::{Answers, Search, Suspect};
+use crate::discovery::{Replies, Search, Suspect};
 use crate::lease::Lease;
 use crate::node_addresses::NodeAddresses;
 
@@ -407,7 +407,7 @@ impl Cluster {
     ) -> Option<(Member, String)> {
         let (addresses, mut answers) = {
             let state = self.state.lock();
-            let answers = Answers::new(search, state.suspect.clone(), state.nodes.count());
+            let answers = Replies::new(search, state.suspect.clone(), state.nodes.count());
             (state.nodes.addresses(), answers)
         };
         clients.retain(|address, _| addresses.contains(address));

@@ -40,7 +40,7 @@ struct Vote {
 
 /// The answers of one round of a search.
 #[derive(Debug)]
-pub(crate) struct Answers {
+pub(crate) struct Replies {
     search: Search,
     suspect: Suspect,
     /// Known number of nodes of the cluster.
@@ -48,9 +48,9 @@ pub(crate) struct Answers {
     votes: BTreeMap<NodeId, Vote>,
 }
 
-impl Answers {
-    pub(crate) fn new(search: Search, suspect: Suspect, nodes: usize) -> Answers {
-        Answers {
+impl Replies {
+    pub(crate) fn new(search: Search, suspect: Suspect, nodes: usize) -> Replies {
+        Replies {
             search,
             suspect,
             nodes,
@@ -138,12 +138,12 @@ mod tests {
         }
     }
 
-    fn answers(search: Search, suspect: u16, votes: &[(u16, u16)]) -> Answers {
+    fn answers(search: Search, suspect: u16, votes: &[(u16, u16)]) -> Replies {
         let suspect = Suspect {
             id: (suspect > 0).then(|| member(suspect).id),
             address: None,
         };
-        let mut answers = Answers::new(search, suspect, 3);
+        let mut answers = Replies::new(search, suspect, 3);
         for (node, leader) in votes {
             answers.add(member(*node).id, (*leader > 0).then(|| member(*leader)));
         }
@@ -198,7 +198,7 @@ mod tests {
             id: None,
             address: Some(member(1).addresses.grpc),
         };
-        let mut answers = Answers::new(Search::OtherLeader, suspect, 3);
+        let mut answers = Replies::new(Search::OtherLeader, suspect, 3);
         answers.add(member(2).id, Some(member(1)));
         answers.add(member(3).id, Some(member(1)));
         assert_eq!(answers.final_leader(), None);

@@ -35,7 +35,7 @@ const BLOCKS_MAX: usize = (CHUNK_BYTES_MAX / BLOCK_BYTES) as usize;
 /// Most chunks that wait to be written: on a slower disk than the network others are not kept.
 const WRITES_MAX: usize = 16;
 /// Folders in which the files lie, so that none gets too many.
-const FOLDERS: u64 = 256;
+const DIRECTORIES: u64 = 256;
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -148,7 +148,7 @@ impl DiskCache {
 }
 
 fn path_of(folder: &Path, id: ChunkId) -> PathBuf {
-    let inner = format!("{:02x}", id.counter % FOLDERS);
+    let inner = format!("{:02x}", id.counter % DIRECTORIES);
     folder
         .join(inner)
         .join(format!("{:016x}-{:016x}", id.session.0, id.counter))
@@ -165,7 +165,7 @@ fn remove(path: &Path) {
 /// Returns the chunks in `folder` with the space that they take and the time of their last use.
 fn find(folder: &Path) -> io::Result<Vec<(ChunkId, u64, SystemTime)>> {
     let mut found = Vec::new();
-    for inner in (0..FOLDERS).map(|number| folder.join(format!("{number:02x}"))) {
+    for inner in (0..DIRECTORIES).map(|number| folder.join(format!("{number:02x}"))) {
         let entries = match fs::read_dir(&inner) {
             Ok(entries) => entries,
             Err(error) if error.kind() == ErrorKind::NotFound => continue,

@@ -11,7 +11,7 @@ use quorumfs_flow::Activity;
 use crate::{Client, FreshChunk};
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{RecalledInode, WriteLease, WriteTerms};
-use quorumfs_proto::query::{Answer, TakeAnswer, TypedQuery};
+use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
 use quorumfs_proto::{
     ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
 };
@@ -36,13 +36,13 @@ pub trait LeaseHolder: Send + Sync + 'static {
 }
 
 /// Who holds changes back under write leases. No call may block.
-pub trait JournalHolder: Send + Sync + 'static {
+pub trait WriteBackHolder: Send + Sync + 'static {
     /// Whether it holds back all kinds of changes, not only new files.
     fn holds_all_changes(&self) -> bool;
     /// Commits all that is held back, because write leases were given up. The future resolves when it is decided, however long that
     /// takes; the commit goes on if the future is dropped.
     fn commit(&self) -> BoxFuture<'static, ()>;
-    /// Like [`JournalHolder::commit`], if only the leases on `idle` were given up, so that work elsewhere need not be disturbed.
+    /// Like [`WriteBackHolder::commit`], if only the leases on `idle` were given up, so that work elsewhere need not be disturbed.
     fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()>;
 }
 
@@ -115,7 +115,7 @@ pub trait Cluster: Send + Sync + 'static {
     ///
     /// # Errors
     /// The verdict on the query.
-    fn query(&self, query: Query) -> impl Future<Output = Result<Answer, FsError>> + Send {
+    fn query(&self, query: Query) -> impl Future<Output = Result<Reply, FsError>> + Send {
         async move { self.query_covered(query).await.value }
     }
 
@@ -127,13 +127,13 @@ pub trait Cluster: Send + Sync + 'static {
     ) -> impl Future<Output = Covered<Result<Outcome, FsError>>> + Send;
 
     /// Like [`Cluster::query`]; also returns how long the answer may be kept.
-    fn query_covered(&self, query: Query) -> impl Future<Output = Covered<Result<Answer, FsError>>> + Send;
+    fn query_covered(&self, query: Query) -> impl Future<Output = Covered<Result<Reply, FsError>>> + Send;
 
     /// Reads metadata and returns the answer in the type of the query.
     fn ask<A>(&self, query: TypedQuery<A>) -> impl Future<Output = Result<A, FsError>> + Send {
         let (query, take) = query.into_parts();
         let answer = self.query(query);
-        async move { take_answer(take, answer.await?) }
+        async move { take_reply(take, answer.await?) }
     }
 
     /// Assigns a chunk id to `payload`. Chunks that exist before an earlier one is put may be hashed together with it, which is faster.
@@ -170,7 +170,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn take_leases(&self, _holder: Box<dyn LeaseHolder>) {}
 
     /// Takes write leases from now on, under which `holder` holds changes back. Only the first call has an effect.
-    fn take_writes(&self, _holder: Box<dyn JournalHolder>) {}
+    fn take_writes(&self, _holder: Box<dyn WriteBackHolder>) {}
 
     /// Returns this session's write lease on `inode`, and notes that it is in use.
     fn write_lease(&self, _inode: InodeNumber) -> Option<WriteLease> {
@@ -207,7 +207,7 @@ pub trait Cluster: Send + Sync + 'static {
 ///
 /// # Errors
 /// [`FsError::Io`] if it has another.
-pub fn take_answer<A>(take: TakeAnswer<A>, answer: Answer) -> Result<A, FsError> {
+pub fn take_reply<A>(take: TakeReply<A>, answer: Reply) -> Result<A, FsError> {
     take(answer).map_err(|_| {
         tracing::error!("the cluster answered a different query than the one that was sent");
         FsError::Io
@@ -241,7 +241,7 @@ impl Cluster for Client {
         Box::pin(Client::mutate_covered(self, command, stored)).await
     }
 
-    async fn query_covered(&self, query: Query) -> Covered<Result<Answer, FsError>> {
+    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         Box::pin(Client::query_covered(self, query)).await
     }
 
@@ -269,7 +269,7 @@ impl Cluster for Client {
         Client::take_leases(self, holder);
     }
 
-    fn take_writes(&self, holder: Box<dyn JournalHolder>) {
+    fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
         Client::take_writes(self, holder);
     }
 

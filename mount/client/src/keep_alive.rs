@@ -84,7 +84,7 @@ impl KeepAlive {
         // They are closed after the answer, when the leader knows a newer connection.
         let _retired = self.mutator.calls.cluster().connector().retired().take();
         // A release that the handler enables waits until the answer is decided.
-        let _answering = self.mutator.unlinked_answer.lock().await;
+        let _answering = self.mutator.unlinked_reply.lock().await;
         loop {
             let source = self.statistics.lock().clone();
             let cluster = self.mutator.calls.cluster();
@@ -143,7 +143,7 @@ impl KeepAlive {
                     from,
                     through,
                     inodes,
-                }) => ClientRequest::AnswerUnlinked {
+                }) => ClientRequest::UnlinkedReplies {
                     session,
                     from,
                     through,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_wire::calls::{
-    CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, describe, next_answer,
+    CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, describe, next_reply,
 };
 use quorumfs_wire::chunk_stream::Channel;
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -86,12 +86,12 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     fn ended(_cluster: &Arc<Cluster>) {}
 
     /// Returns whether the leader decided.
-    fn verdict(response: &Self::Response) -> Verdict;
+    fn verdict(response: &Self::Response) -> LinkOutcome;
 }
 
 /// The part of an answer that concerns the link.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum LinkOutcome {
     /// The leader decided; the answer goes to the caller.
     Decided,
     /// The leader could not decide: the request is submitted again after a delay.
@@ -107,10 +107,10 @@ pub(crate) enum Verdict {
 }
 
 /// The calls of one protocol. Each holds the time at which it was first sent on the current stream, for the lease.
-type Calls<P> = Multiplexer<<P as Protocol>::Request, Answer<P>, BootTime, Preparer<P>>;
+type Calls<P> = Multiplexer<<P as Protocol>::Request, Reply<P>, BootTime, Preparer<P>>;
 
 /// An answer, and what the link learned from it.
-type Answer<P> = (<P as Protocol>::Response, <P as Protocol>::Learned);
+type Reply<P> = (<P as Protocol>::Response, <P as Protocol>::Learned);
 
 /// Completes requests according to their protocol.
 struct Preparer<P> {
@@ -190,7 +190,7 @@ impl<P: Protocol> LeaderLink<P> {
             let submitted = self.calls.submit(request.clone(), BootTime::now());
             let ((response, learned), more) = submitted.answer().await.ok()?;
             sends += more;
-            let Verdict::Unavailable { reason } = P::verdict(&response) else {
+            let LinkOutcome::Unavailable { reason } = P::verdict(&response) else {
                 return Some((response, learned, sends));
             };
             tracing::debug!(
@@ -317,9 +317,9 @@ impl<P: Protocol> Stream<'_, P> {
         calls.opened();
         loop {
             tokio::select! {
-                answer = next_answer(&mut answers) => match answer {
+                answer = next_reply(&mut answers) => match answer {
                     Ok(answer) => {
-                        if let Some(end) = self.handle_answer(answer) {
+                        if let Some(end) = self.handle_reply(answer) {
                             return end;
                         }
                     }
@@ -344,7 +344,7 @@ impl<P: Protocol> Stream<'_, P> {
     }
 
     /// Processes an answer and delivers it to its caller.
-    fn handle_answer(&mut self, answer: P::Response) -> Option<End> {
+    fn handle_reply(&mut self, answer: P::Response) -> Option<End> {
         let (cluster, calls) = (&self.link.cluster, &self.link.calls);
         if let Some(pending_from) = answer.pending_from() {
             calls.note_progress(pending_from);
@@ -359,26 +359,26 @@ impl<P: Protocol> Stream<'_, P> {
         }
         let call_id = answer.call_id();
         // If the request was sent several times, this may be the answer to the first.
-        let sent_at = calls.note_answer(call_id);
+        let sent_at = calls.note_reply(call_id);
         let learned = sent_at.map(|sent_at| P::learn(&answer, cluster, sent_at));
         let verdict = P::verdict(&answer);
-        self.is_refusing = verdict != Verdict::Decided;
+        self.is_refusing = verdict != LinkOutcome::Decided;
         if !self.is_refusing {
             P::progressed(cluster);
         }
         match verdict {
-            Verdict::NotLeader { hint } => return Some(End::NotLeader { hint }),
-            Verdict::Unavailable { reason } => {
+            LinkOutcome::NotLeader { hint } => return Some(End::NotLeader { hint }),
+            LinkOutcome::Unavailable { reason } => {
                 // Another node may lead its quorum now.
                 self.is_suspected = true;
                 cluster.report_unresponsive(self.view.version, Instant::now(), &reason);
             }
-            Verdict::Decided if !self.confirmed || self.is_suspected => {
+            LinkOutcome::Decided if !self.confirmed || self.is_suspected => {
                 cluster.confirm(self.view.version);
                 self.confirmed = true;
                 self.is_suspected = false;
             }
-            Verdict::Decided => {}
+            LinkOutcome::Decided => {}
         }
         calls.answer(call_id, (answer, learned.unwrap_or_default()));
         self.answered = true;

@@ -16,7 +16,7 @@ use quorumfs_proto::lease::{Allowance, Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::{InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 
-use crate::interface::{JournalHolder, LeaseHolder, LockHandler};
+use crate::interface::{LeaseHolder, LockHandler, WriteBackHolder};
 
 /// A time of CLOCK_BOOTTIME (clock_gettime(2)): since the start of the machine, including suspension.
 /// `std::time::Instant` stops during suspension, so a lease measured with it would outlast the leader's.
@@ -63,7 +63,7 @@ pub(crate) struct Lease {
     /// Keeps what is learned, and forgets what is recalled. Without it the client takes no leases.
     holder: OnceLock<Box<dyn LeaseHolder>>,
     /// Holds changes back. Without it the client takes no write leases.
-    journal: OnceLock<Box<dyn JournalHolder>>,
+    queue: OnceLock<Box<dyn WriteBackHolder>>,
     /// Is told of changes of locks.
     locks: OnceLock<LockHandler>,
 }
@@ -97,13 +97,13 @@ impl Lease {
     }
 
     /// Sets who holds changes back: from now on the client takes write leases. Only the first call has an effect.
-    pub(crate) fn take_writes(&self, holder: Box<dyn JournalHolder>) {
-        let _ = self.journal.set(holder);
+    pub(crate) fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
+        let _ = self.queue.set(holder);
     }
 
     /// Returns who holds changes back.
-    pub(crate) fn journal(&self) -> Option<&dyn JournalHolder> {
-        self.journal.get().map(|holder| &**holder)
+    pub(crate) fn queue(&self) -> Option<&dyn WriteBackHolder> {
+        self.queue.get().map(|holder| &**holder)
     }
 
     /// Sets who is told of changes of locks. Only the first call has an effect.
@@ -128,12 +128,12 @@ impl Lease {
 
     /// Notes that the recall `number` has arrived. Returns false if it is being answered already: the leader repeats a recall for as
     /// long as a commit takes.
-    pub(crate) fn begin_answer(&self, number: u64) -> bool {
+    pub(crate) fn begin_reply(&self, number: u64) -> bool {
         self.state.lock().answering.insert(number)
     }
 
-    /// Ends what [`Lease::begin_answer`] has begun.
-    pub(crate) fn end_answer(&self, number: u64) {
+    /// Ends what [`Lease::begin_reply`] has begun.
+    pub(crate) fn end_reply(&self, number: u64) {
         self.state.lock().answering.remove(&number);
     }
 
@@ -196,14 +196,14 @@ impl Lease {
         let (state, now) = (self.state.lock(), BootTime::now().0);
         request.session = state.session;
         request.lease_term = state.lease.term(now);
-        request.leases_lapse_in_ms = in_ms(state.lease.lapses_in(now));
-        request.earlier_leases_lapse_in_ms = in_ms(state.lease.earlier_lapses_in(now));
+        request.leases_lapse_in_ms = in_ms(state.lease.expires_in(now));
+        request.earlier_leases_lapse_in_ms = in_ms(state.lease.earlier_expires_in(now));
     }
 
     /// Returns the time until everything has lapsed that was granted to this client.
-    pub(crate) fn lapses_in(&self) -> Duration {
+    pub(crate) fn expires_in(&self) -> Duration {
         let state = self.state.lock();
-        state.lease.lapses_in(BootTime::now().0)
+        state.lease.expires_in(BootTime::now().0)
     }
 
     /// Gives up everything that was granted so far: answers to earlier requests grant nothing more. Returns the time of that.
@@ -219,7 +219,7 @@ impl Lease {
     pub(crate) async fn forget(&self, given_up: BootTime, forgotten: BoxFuture<'static, bool>) {
         match forgotten.await {
             true => self.state.lock().lease.forgotten(given_up.0),
-            false => tokio::time::sleep(self.lapses_in()).await,
+            false => tokio::time::sleep(self.expires_in()).await,
         }
     }
 
@@ -278,6 +278,6 @@ mod tests {
             None,
             "given up with the rest"
         );
-        assert!(lease.lapses_in() > Duration::from_secs(50));
+        assert!(lease.expires_in() > Duration::from_secs(50));
     }
 }

@@ -65,6 +65,6 @@ pub use chunk::FreshChunk;
 pub use client::{Client, ClientOptions, ConnectError};
 pub use disk_cache::DiskCache;
 pub use interface::{
-    Cluster, Covered, FreshContent, JournalHolder, LeaseHolder, LockHandler, UnlinkedHandler, take_answer,
+    Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder, take_reply,
 };
 pub use time_limit::{has_time_limit, without_time_limit};

@@ -45,7 +45,7 @@ pub(crate) struct Mutator {
     pub(crate) abandoned: Abandoned,
     /// Held while a question about unlinked inodes is answered. Invariant: an answer that reports an inode as held is
     /// decided before the release of the same inode, which would otherwise have no effect.
-    pub(crate) unlinked_answer: tokio::sync::Mutex<()>,
+    pub(crate) unlinked_reply: tokio::sync::Mutex<()>,
 }
 
 /// The number of abandoned mutations without a verdict: at most one for each lane.
@@ -85,7 +85,7 @@ impl Drop for AbandonedGuard {
 /// The end of a mutation.
 enum Settled {
     /// The verdict of the cluster, or why the command was voided before it took effect.
-    Verdict(Covered<Result<Outcome, FsError>>),
+    LinkOutcome(Covered<Result<Outcome, FsError>>),
     /// Its session has ended, and the mutation did not and will not take effect: the lanes of the session prove it, or
     /// it was sent once and the cluster did not know the session at that time.
     NotApplied,
@@ -106,7 +106,7 @@ impl Mutator {
         let refused = |error| Covered::by_nothing(Err(error));
         let releases = |operation: &Operation| matches!(operation, Operation::ReleaseUnlinked { .. });
         if command.operations.iter().any(releases) {
-            drop(self.unlinked_answer.lock().await);
+            drop(self.unlinked_reply.lock().await);
         }
         loop {
             self.abandoned.all_settled().await;
@@ -141,7 +141,7 @@ impl Mutator {
                 abandoned: self.abandoned.clone(),
             };
             match settled.await {
-                Settled::Verdict(verdict) => return verdict,
+                Settled::LinkOutcome(verdict) => return verdict,
                 Settled::NotApplied => {}
                 Settled::Unknown => return refused(FsError::Io),
             }
@@ -233,7 +233,7 @@ impl PendingMutation {
                     };
                     // The verdict on a command that was sent before may be of an earlier time.
                     let lease = lease.filter(|_| sends == 1);
-                    return Settled::Verdict(Covered { value, as_of, lease });
+                    return Settled::LinkOutcome(Covered { value, as_of, lease });
                 }
                 (ClientResponse::Refused(Refusal::PutAgain { chunks }), None) => {
                     let put_again = async {
@@ -251,7 +251,7 @@ impl PendingMutation {
                 (ClientResponse::Refused(Refusal::NeverDecided), given_up) => {
                     sessions.mark_lost(&self.epoch, "it has ended");
                     return match given_up {
-                        Some(error) => Settled::Verdict(Covered::by_nothing(Err(error))),
+                        Some(error) => Settled::LinkOutcome(Covered::by_nothing(Err(error))),
                         None => Settled::NotApplied,
                     };
                 }

@@ -5,7 +5,7 @@
 //! may arrive in two parts. The kernel holds the inode's lock meanwhile, so the second part is this mount's next append
 //! to the file, directly after the answer to the first.
 //!
-//! A sole writer may defer a short append instead (`journal::content`).
+//! A sole writer may defer a short append instead (`write_back::content`).
 //!
 //! The kernel shows the length of a write(2) while the call waits for an answer, but not that of other calls.
 //!
@@ -78,7 +78,7 @@ impl<C: Cluster> Filesystem<C> {
         let may_continue = may_continue(data.len(), more_bytes);
         if may_continue {
             self.within_call_time(interruptible(
-                self.dirty.wait_for_room(node, || self.write_back_all()).map(Ok),
+                self.dirty.wait_for_space(node, || self.write_back_all()).map(Ok),
             ))
             .await?;
         }

@@ -42,7 +42,7 @@ impl<C: Cluster> Filesystem<C> {
             changes,
         };
         if let Some(attributes) = self
-            .hold_back(&set)
+            .defer(&set)
             .and_then(|held| held.attributes_of(inode).cloned())
         {
             return Ok(self.present(attributes).await);

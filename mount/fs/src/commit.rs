@@ -21,7 +21,7 @@ use super::{Cluster, Durability, Filesystem, OpenInode, Put};
 use crate::commit_lock::{lock_after_append, lock_in_background};
 use crate::handles::{InodeState, Scope};
 use crate::interrupt::{check_interrupted, interruptible};
-use crate::journal::Waiting;
+use crate::write_back::Waiting;
 use crate::write_buffer::Pack;
 
 /// Most puts of one file that are under way. That keeps network and disks busy; more would only wait there, before the puts and
@@ -34,8 +34,8 @@ const AWAITED_PUTS_MAX: usize = 8;
 impl<C: Cluster> Filesystem<C> {
     /// Commits the bytes written before the call.
     pub(super) async fn commit(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
-        if self.goes_with_journal(node.inode) {
-            let committed = Box::pin(self.commit_with_journal(node, scope)).await;
+        if self.goes_with_queue(node.inode) {
+            let committed = Box::pin(self.commit_with_queue(node, scope)).await;
             if committed.inspect_err(|_| node.state.lock().commit_later())? {
                 return Ok(());
             }
@@ -71,7 +71,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Commits the journal; if possible with the bytes of `node`, in one command. Returns whether that was possible.
-    async fn commit_with_journal(&self, node: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
+    async fn commit_with_queue(&self, node: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
         if scope != Scope::Everything {
             return Ok(false);
         }
@@ -83,7 +83,7 @@ impl<C: Cluster> Filesystem<C> {
         if !self.append_content(node, Waiting::Caller) {
             return Ok(false);
         }
-        self.commit_journal().await?;
+        self.commit_queue().await?;
         if self.options.durability == Durability::Close {
             // Attributes that were set meanwhile are durable with this close.
             self.make_way_for(node.inode).await?;

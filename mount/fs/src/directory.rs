@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorumfs_proto::limits::DIRECTORY_ANSWER_BYTES_MAX;
+use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Query};
 
@@ -269,7 +269,7 @@ impl<C: Cluster> Filesystem<C> {
         self.ask(Query::read_directory(
             inode,
             after,
-            DIRECTORY_ANSWER_BYTES_MAX,
+            DIRECTORY_REPLY_BYTES_MAX,
             detail,
         ))
         .await

@@ -82,7 +82,7 @@ impl<Put> DirtyBytes<Put> {
     }
 
     /// Waits until there is room for more dirty bytes of `node`. Calls `write_back_all` each time there is none.
-    pub(super) async fn wait_for_room(&self, node: &SharedInode<Put>, write_back_all: impl Fn()) {
+    pub(super) async fn wait_for_space(&self, node: &SharedInode<Put>, write_back_all: impl Fn()) {
         let kept = self.bytes_max / KEPT_PART;
         loop {
             let freed = self.freed.notified();

@@ -11,7 +11,7 @@
 //! - A recall is applied to the cache at once, in the order in which the leader sent it; then the edge makes the kernel
 //!   forget.
 //!
-//! The entries of the [`crate::journal`] take effect in the cache first, and their commands change nothing there. What the cache
+//! The entries of the [`crate::write_back`] take effect in the cache first, and their commands change nothing there. What the cache
 //! lacks of them, the cluster is asked after their commit.
 //!
 //! Under a lease a listing is asked for in large pages with attributes, so that the calls for the single files that follow
@@ -23,10 +23,10 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join};
 use parking_lot::Mutex;
-use quorumfs_client::{LeaseHolder, take_answer};
+use quorumfs_client::{LeaseHolder, take_reply};
 use quorumfs_proto::lease::RecalledInode;
-use quorumfs_proto::limits::DIRECTORY_ANSWER_BYTES_MAX;
-use quorumfs_proto::query::{Answer, DirectoryPage, EntryDetail, TypedQuery};
+use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
+use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, Query,
 };
@@ -34,7 +34,7 @@ use quorumfs_proto::{
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::counted::Counted;
 use crate::interrupt::interruptible;
-use crate::journal::{Journal, Numbers};
+use crate::write_back::{Numbers, WriteBackQueue};
 use crate::{Cluster, Filesystem, OpenInode};
 
 mod effects;
@@ -44,7 +44,7 @@ use effects::Effects;
 /// What the leases of the session cover. Its lock is held for one access, never across an await, and taken before the state of a file.
 pub(crate) struct Leased<C: Cluster> {
     pub(crate) view: LeaseView,
-    pub(crate) journal: Journal<OpenInode<C>>,
+    pub(crate) queue: WriteBackQueue<OpenInode<C>>,
     pub(crate) numbers: Numbers,
     pub(crate) changing: Changing,
     /// Changes without a known outcome since the start. Each cleared the cache.
@@ -55,7 +55,7 @@ impl<C: Cluster> Default for Leased<C> {
     fn default() -> Leased<C> {
         Leased {
             view: LeaseView::default(),
-            journal: Journal::default(),
+            queue: WriteBackQueue::default(),
             numbers: Numbers::default(),
             changing: Changing::default(),
             undecided: 0,
@@ -65,9 +65,9 @@ impl<C: Cluster> Default for Leased<C> {
 
 impl<C: Cluster> Leased<C> {
     /// Whether `answer` lacks entries of the journal, because it shows an inode by a name that was not known here.
-    fn is_ahead_of(&self, answer: &Result<Answer, FsError>) -> bool {
-        let mut found = answer.iter().flat_map(Answer::found);
-        !self.journal.is_empty() && found.any(|found| self.journal.changes(found.inode))
+    fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
+        let mut found = answer.iter().flat_map(Reply::found);
+        !self.queue.is_empty() && found.any(|found| self.queue.changes(found.inode))
     }
 }
 
@@ -103,12 +103,12 @@ impl<C: Cluster> LeaseHolder for Holder<C> {
             let leased = &mut *filesystem.leased.lock();
             let is_deferred = recalled
                 .iter()
-                .any(|recalled| leased.journal.changes(recalled.inode));
+                .any(|recalled| leased.queue.changes(recalled.inode));
             (leased.view.recall(index, recalled), is_deferred)
         };
         // A deferred removal needs no write lease on its file. No other session may get one before it is committed, or the two journals
         // could wait for each other.
-        let committed = OptionFuture::from(is_deferred.then(|| filesystem.drain_journal()));
+        let committed = OptionFuture::from(is_deferred.then(|| filesystem.drain_queue()));
         let forgotten = OptionFuture::from(filesystem.edge.get().map(|edge| edge.recall(index, recalled)));
         let both = join(forgotten, committed).map(move |(forgotten, _)| {
             released.retain(|inode| {
@@ -135,7 +135,7 @@ impl<C: Cluster> LeaseHolder for Holder<C> {
         let committing = quorumfs_runtime::spawn(async move {
             let filesystem = filesystem?;
             // The response tells the leader that all closed files are committed, so the timeout of calls must not end this wait.
-            filesystem.drain_journal().await;
+            filesystem.drain_queue().await;
             filesystem.commit_all().await.ok()
         });
         committing.map(drop).boxed()
@@ -209,17 +209,17 @@ impl<C: Cluster> Filesystem<C> {
         let leased = &mut *self.leased.lock();
         let is_certain = undecided == Some(leased.undecided);
         let lease = decided.lease.filter(|_| is_certain);
-        leased.journal.forget(through);
+        leased.queue.forget(through);
         if through > 0 && self.has_unleased_directory(&outcome) {
             // No recall of it will tell this mount when others look into it.
-            leased.journal.expose_all();
+            leased.queue.expose_all();
         }
-        leased.journal.content_changed(&effects.written, &outcome);
+        leased.queue.content_changed(&effects.written, &outcome);
         // The outcome lacks the later entries. What the cache has with them stays true, unless more than entries has changed it.
         let later = outcome
             .touched
             .iter()
-            .filter(|touched| leased.journal.changes(touched.inode));
+            .filter(|touched| leased.queue.changes(touched.inode));
         let later = Vec::from_iter(later.map(|touched| {
             let ahead = lease.and_then(|lease| leased.view.attributes(lease, touched.inode));
             let has_content = |ahead: &Attributes| {
@@ -267,13 +267,13 @@ impl<C: Cluster> Filesystem<C> {
     /// Queries the cluster, or the cache; ends early if the caller is interrupted.
     pub async fn ask<A>(&self, query: TypedQuery<A>) -> Result<A, FsError> {
         let (query, take) = query.into_parts();
-        take_answer(take, self.query(query).await?)
+        take_reply(take, self.query(query).await?)
     }
 
-    pub(crate) async fn query(&self, query: Query) -> Result<Answer, FsError> {
-        match self.cached_answer(&query) {
+    pub(crate) async fn query(&self, query: Query) -> Result<Reply, FsError> {
+        match self.cached_reply(&query) {
             Some(known) => {
-                if let (Query::ReadDirectory { inode, after: 0, .. }, Ok(Answer::Entries(page))) =
+                if let (Query::ReadDirectory { inode, after: 0, .. }, Ok(Reply::Entries(page))) =
                     (&query, &known)
                 {
                     Box::pin(self.lease_for_removals(*inode, page)).await;
@@ -285,13 +285,13 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    fn cached_answer(&self, query: &Query) -> Option<Result<Answer, FsError>> {
+    fn cached_reply(&self, query: &Query) -> Option<Result<Reply, FsError>> {
         let number = self.lease_number()?;
         let mut leased = self.leased.lock();
         // Others cannot see an inode on which this session has a write lease, or that only this session knows.
         let is_own = || match query {
             Query::Attributes { inode } => {
-                leased.journal.is_private(*inode) || self.cluster.write_lease(*inode).is_some()
+                leased.queue.is_private(*inode) || self.cluster.write_lease(*inode).is_some()
             }
             _ => false,
         };
@@ -301,20 +301,20 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    async fn query_cluster(&self, mut query: Query) -> Result<Answer, FsError> {
+    async fn query_cluster(&self, mut query: Query) -> Result<Reply, FsError> {
         let is_concerned = {
             let leased = self.leased.lock();
-            leased.journal.concerns(&leased.view, &query)
+            leased.queue.concerns(&leased.view, &query)
         };
         if is_concerned {
-            if let Err(error) = self.commit_journal().await {
+            if let Err(error) = self.commit_queue().await {
                 let leased = self.leased.lock();
                 // While the journal waits for space, all that it does not change can still be read.
-                if error != FsError::NoSpace || leased.journal.changes_answer(&leased.view, &query) {
+                if error != FsError::NoSpace || leased.queue.changes_reply(&leased.view, &query) {
                     return Err(error);
                 }
             }
-            if let Some(known) = self.cached_answer(&query) {
+            if let Some(known) = self.cached_reply(&query) {
                 return known;
             }
         }
@@ -326,25 +326,25 @@ impl<C: Cluster> Filesystem<C> {
             && self.lease_number().is_some()
         {
             wanted = Some((*bytes_max as usize, *detail));
-            (*bytes_max, *detail) = (DIRECTORY_ANSWER_BYTES_MAX, EntryDetail::Attributes);
+            (*bytes_max, *detail) = (DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Attributes);
         }
         let ask = || interruptible(self.cluster.query_covered(query.clone()).map(Ok));
         let mut answered = ask().await?;
         if self.leased.lock().is_ahead_of(&answered.value) {
-            self.commit_journal().await?;
+            self.commit_queue().await?;
             answered = ask().await?;
         }
         let mut leased = self.leased.lock();
         if let Some(lease) = answered.lease
             && undecided == Some(leased.undecided)
-            && !leased.journal.concerns(&leased.view, &query)
+            && !leased.queue.concerns(&leased.view, &query)
             && !leased.is_ahead_of(&answered.value)
         {
             leased.view.keep(lease, answered.as_of, &query, &answered.value);
         }
         Ok(match (answered.value?, wanted) {
-            (Answer::Entries(page), Some((bytes_max, detail))) => {
-                Answer::Entries(shortened(page, bytes_max, detail))
+            (Reply::Entries(page), Some((bytes_max, detail))) => {
+                Reply::Entries(shortened(page, bytes_max, detail))
             }
             (answer, _) => answer,
         })

@@ -17,7 +17,7 @@
 //!
 //! Invariants: commands that change the content of one file are sent one after another, in the order of the writes
 //! (`SharedInode::commit_lock`); mtime is the time of the write, not of its commit; attributes are never set before
-//! bytes that were written earlier are committed; no decision of the cluster is anticipated, except by the `journal`.
+//! bytes that were written earlier are committed; no decision of the cluster is anticipated, except by the `queue`.
 //!
 //! Every operation must be polled to completion; a caller that may be dropped spawns it. An operation that only waits
 //! ends early if its caller is interrupted ([`crate::interrupt`]), but not while it commits bytes of other callers.
@@ -28,6 +28,7 @@
 mod access_times;
 mod acl;
 mod append;
+mod atomic_changes;
 mod attributes;
 pub mod caches;
 mod commit;
@@ -38,7 +39,6 @@ mod dirty;
 mod failures;
 pub mod handles;
 pub mod interrupt;
-mod journal;
 mod leased;
 mod lock_table;
 mod locks;
@@ -55,10 +55,10 @@ mod seek;
 mod send;
 mod snapshots;
 mod synchronous;
-mod together;
 mod unlinked;
 mod unnamed;
 mod write;
+mod write_back;
 pub mod write_buffer;
 
 #[cfg(test)]
@@ -78,18 +78,18 @@ use quorumfs_runtime::Tasks;
 use tokio::sync::Semaphore;
 use tokio::time::{Interval, MissedTickBehavior};
 
+pub use self::atomic_changes::Detached;
 pub use self::commit::spawn_commit;
 pub use self::directory::DirectoryItem;
 pub use self::locks::WantedLock;
 pub use self::namespace::MovedDirectories;
 pub use self::open::{NewFile, Opened};
 pub use self::pages::PageCache;
-pub use self::quota::Room;
+pub use self::quota::FreeSpace;
 pub use self::ranges::Allocation;
 pub use self::recent_lookups::ThreadId;
 pub use self::seek::Sought;
 pub use self::synchronous::Synchronous;
-pub use self::together::Apart;
 pub use self::unlinked::{KernelInodes, UnlinkedBy};
 pub use self::unnamed::{Destination, Stored};
 pub use self::write::WritePosition;
@@ -103,10 +103,10 @@ pub use quorumfs_proto::Durability;
 use self::access_times::AccessTimes;
 use self::directory::OpenDirectories;
 use self::dirty::DirtyBytes;
-use self::journal::Commits;
 use self::leased::Leased;
 use self::recent_lookups::RecentLookups;
 use self::unlinked::Unlinked;
+use self::write_back::Commits;
 use crate::caches::chunk_cache::ChunkCache;
 use crate::caches::page_versions::PageVersions;
 use crate::handles::{OpenFiles, Scope, SharedInode};
@@ -216,7 +216,7 @@ impl<C: Cluster> Filesystem<C> {
         let (cluster, own) = (&filesystem.cluster, &filesystem.own);
         cluster.take_leases(Box::new(leased::Holder(own.clone())));
         if !filesystem.options.read_only && filesystem.options.synchronous == Synchronous::Nothing {
-            cluster.take_writes(Box::new(journal::Holder(
+            cluster.take_writes(Box::new(write_back::Holder(
                 own.clone(),
                 filesystem.options.durability,
             )));
@@ -299,7 +299,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Commits all changes and written bytes, and returns the first failure. Programs are still told of theirs.
     pub async fn commit_all(&self) -> Result<(), FsError> {
-        let journal = self.commit_journal().await;
+        let queue = self.commit_queue().await;
         let commit = |node| async move { self.commit(&node, Scope::Everything).await }.boxed();
         // Collected, because the compiler cannot show that a stream with this closure may pass between threads.
         let commits: Vec<_> = self.dirty.nodes().into_iter().map(commit).collect();
@@ -307,7 +307,7 @@ impl<C: Cluster> Filesystem<C> {
             .buffer_unordered(CONCURRENT_COMMITS_MAX)
             .collect::<Vec<_>>()
             .await;
-        journal.and(results.into_iter().collect())
+        queue.and(results.into_iter().collect())
     }
 
     /// Commits entries of the journal and dirty bytes that are older than [`FsOptions::dirty_age_ms`]. Returns when
@@ -353,18 +353,18 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Makes a change without content: here alone if it can be held back, else in the cluster.
     async fn mutate(&self, operation: Operation) -> Result<Outcome, FsError> {
-        self.mutate_with(operation, &[], Self::hold_back).await
+        self.mutate_with(operation, &[], Self::defer).await
     }
 
-    /// Sends `operation` and the others that follow it in one command, unless it is alone and `hold_back` takes it.
+    /// Sends `operation` and the others that follow it in one command, unless it is alone and `defer` takes it.
     async fn mutate_with(
         &self,
         operation: Operation,
         then: &[Operation],
-        hold_back: fn(&Self, &Operation) -> Option<Outcome>,
+        defer: fn(&Self, &Operation) -> Option<Outcome>,
     ) -> Result<Outcome, FsError> {
         if then.is_empty() {
-            if let Some(outcome) = hold_back(self, &operation) {
+            if let Some(outcome) = defer(self, &operation) {
                 return Ok(outcome);
             }
             if let Some(outcome) = Box::pin(self.piggyback(&operation)).await? {

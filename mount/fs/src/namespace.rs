@@ -107,7 +107,7 @@ impl<C: Cluster> Filesystem<C> {
             inode,
             existing: IfExists::Refuse,
         };
-        let outcome = self.mutate_with(make, &then, Self::hold_back).await?;
+        let outcome = self.mutate_with(make, &then, Self::defer).await?;
         let (made, _) = entry_of(&outcome)?;
         self.recent_lookups.add(made.inode);
         Ok(made)
@@ -133,7 +133,7 @@ impl<C: Cluster> Filesystem<C> {
             name: Name::new(name.to_vec())?,
             existing: IfExists::Refuse,
         };
-        let outcome = match self.open.find(inode).filter(|node| !self.hold_back_content(node)) {
+        let outcome = match self.open.find(inode).filter(|node| !self.defer_content(node)) {
             Some(node) => self.commit_with(&node, link).await?,
             None => self.mutate(link).await?,
         };
@@ -240,7 +240,7 @@ impl<C: Cluster> Filesystem<C> {
         let Some(node) = node else {
             return Ok(());
         };
-        if !self.hold_back_content(&node) {
+        if !self.defer_content(&node) {
             self.commit_before_change(&node).await?;
         }
         // A file that has lost bytes must not replace a good one before its program has heard of that.

@@ -200,7 +200,7 @@ impl<C: Cluster> Filesystem<C> {
         // Another mount may unlink the file before it is acquired here.
         let _pending = self.unlinked.begin_call();
         let made = loop {
-            let making = self.mutate_with(create.clone(), &lists, Self::hold_back_until_close);
+            let making = self.mutate_with(create.clone(), &lists, Self::defer_until_close);
             match making.await {
                 Err(FsError::Exists) if !flags.exclusive => {}
                 made => break made,
@@ -247,16 +247,16 @@ impl<C: Cluster> Filesystem<C> {
         let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
         if !file.flags.write {
             // It may have created the file.
-            return match is_strict && self.follows_journal(node.inode) {
-                true => self.commit_journal().await.and(file.take_failure()),
+            return match is_strict && self.follows_queue(node.inode) {
+                true => self.commit_queue().await.and(file.take_failure()),
                 false => Ok(()),
             };
         }
-        let committed = match self.hold_back_content(node) {
+        let committed = match self.defer_content(node) {
             true => Ok(()),
             false => self.commit(node, Scope::Everything).await,
         };
-        self.leased.lock().journal.closed(node.inode);
+        self.leased.lock().queue.closed(node.inode);
         file.take_failure().and(committed)
     }
 
@@ -301,10 +301,10 @@ impl<C: Cluster> Filesystem<C> {
             )
         };
         // Bytes written through a mapping may arrive after the close.
-        if is_dirty && !self.hold_back_content(&file.node) {
+        if is_dirty && !self.defer_content(&file.node) {
             self.commit_in_background(&file.node, Scope::Everything);
         }
-        self.leased.lock().journal.closed(file.node.inode);
+        self.leased.lock().queue.closed(file.node.inode);
         self.open.release(&file.node);
         if is_unlinked && self.open.use_count(file.node.inode) == 0 {
             self.unlinked.add(file.node.inode, UnlinkedBy::Another);

@@ -193,7 +193,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Like [`Filesystem::prepare_size`], for the answer to a write through pages up to `end`. Only one page can be in
     /// the way: one that a short read filled after the write was sent. The kernel may hold the locks of other pages of
     /// the write until the answer.
-    pub(super) async fn prepare_write_answer(&self, node: &OpenInode<C>, end: u64) {
+    pub(super) async fn prepare_write_reply(&self, node: &OpenInode<C>, end: u64) {
         {
             let mut state = node.state.lock();
             if !state.tail.has_zeros_below(end) {

@@ -7,7 +7,7 @@ use super::{Cluster, Filesystem};
 
 /// The space that a directory has, as statfs(2) tells it: what its quotas permit, or else that of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct FreeSpace {
     /// Bytes of content that there can be.
     pub capacity_bytes: u64,
     /// Bytes of it that are not used.
@@ -20,7 +20,7 @@ pub struct Room {
     pub free_inodes: Option<u64>,
 }
 
-impl Room {
+impl FreeSpace {
     /// Reduces the room to what `quota` permits.
     fn limit(&mut self, quota: &Quota) {
         if let Some(limit) = quota.limits.bytes.filter(|limit| *limit < self.capacity_bytes) {
@@ -67,10 +67,10 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the space that an inode and its neighbours have.
-    pub async fn room(&self, inode: InodeNumber) -> Result<Room, FsError> {
+    pub async fn room(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
         let (space, quotas) = futures::join!(self.ask(Query::space()), self.ask(Query::quotas(inode)));
         let space = space?;
-        let mut room = Room {
+        let mut room = FreeSpace {
             capacity_bytes: space.capacity_bytes,
             free_bytes: space.available_bytes,
             available_bytes: space.available_bytes,
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn the_narrowest_quota_counts() {
-        let cluster = Room {
+        let cluster = FreeSpace {
             capacity_bytes: 1000,
             free_bytes: 50,
             available_bytes: 50,
@@ -117,7 +117,7 @@ mod tests {
         let mut room = cluster;
         room.limit(&quota((10, 100), (3, 10)));
         room.limit(&quota((20, 5000), (9, 11)));
-        let expected = Room {
+        let expected = FreeSpace {
             capacity_bytes: 100,
             free_bytes: 90,
             available_bytes: 50,

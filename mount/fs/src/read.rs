@@ -41,7 +41,7 @@ const CONCURRENT_FETCHES_MAX: usize = 16;
 
 /// The content of a range as of one moment.
 #[derive(Debug)]
-struct Snapshot {
+struct RangeView {
     /// The version of the committed content.
     version: u64,
     /// The requested range, cut at the end of the file.
@@ -174,7 +174,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Takes a snapshot of `range`: dirty parts and extents without a commit in between.
-    async fn snapshot(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<Snapshot, FsError> {
+    async fn snapshot(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let known = {
             let state = node.state.lock();
             match state.held_append {
@@ -189,7 +189,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Like `snapshot`; queries the extents that are not known.
-    async fn look_up_snapshot(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<Snapshot, FsError> {
+    async fn look_up_snapshot(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let mut outdated = 0;
         loop {
             if node.state.lock().held_append.is_some() {
@@ -205,7 +205,7 @@ impl<C: Cluster> Filesystem<C> {
             let is_current = if outdated < OUTDATED_LOOKUPS_MAX {
                 self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?
             } else {
-                self.commit_journal().await?;
+                self.commit_queue().await?;
                 let _lock = lock_commits(node).await?;
                 // Past the journal, whose commit may need this lock.
                 let query = Query::extents(node.inode, from, FILE_BYTES_MAX, EXTENTS_PER_QUERY_MAX);
@@ -303,7 +303,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the bytes of `snapshot` if one entry of the cache has all of them.
-    fn cached(&self, snapshot: &Snapshot) -> Option<Bytes> {
+    fn cached(&self, snapshot: &RangeView) -> Option<Bytes> {
         let [(extent, _)] = snapshot.extents[..] else {
             return None;
         };
@@ -317,8 +317,8 @@ impl<C: Cluster> Filesystem<C> {
         self.chunks.cached(part.chunk, range)
     }
 
-    async fn assemble(&self, snapshot: Snapshot, pattern: Pattern) -> Result<Bytes, FsError> {
-        let Snapshot {
+    async fn assemble(&self, snapshot: RangeView, pattern: Pattern) -> Result<Bytes, FsError> {
+        let RangeView {
             range,
             dirty,
             extents,
@@ -420,7 +420,7 @@ fn missing_chunk<Put>(node: &SharedInode<Put>, offset: u64) -> FsError {
 }
 
 /// Takes a snapshot of `range`; if extents are unknown, the error is the offset of the first unknown one.
-fn snapshot_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<Snapshot, u64> {
+fn snapshot_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView, u64> {
     let (size, version) = state
         .committed
         .as_ref()
@@ -436,7 +436,7 @@ fn snapshot_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<Snapsh
         let used = |extent| (extent, state.extents.chunk_end(&extent));
         extents.into_iter().map(used).collect()
     };
-    Ok(Snapshot {
+    Ok(RangeView {
         version,
         range,
         dirty,

@@ -1,6 +1,6 @@
 //! Where a file has content: SEEK_DATA and SEEK_HOLE of lseek(2), with which programs copy sparse files quickly.
 
-use quorumfs_proto::limits::{EXTENTS_ANSWER_MAX, FILE_BYTES_MAX};
+use quorumfs_proto::limits::{EXTENTS_REPLY_MAX, FILE_BYTES_MAX};
 use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{FsError, Query};
 
@@ -35,7 +35,7 @@ impl<C: Cluster> Filesystem<C> {
         let _recorded = self.commit(node, Scope::Everything).await;
         let mut at = from;
         loop {
-            let query = Query::extents(node.inode, at, FILE_BYTES_MAX, EXTENTS_ANSWER_MAX);
+            let query = Query::extents(node.inode, at, FILE_BYTES_MAX, EXTENTS_REPLY_MAX);
             let page = self.ask(query).await?;
             let size = page.attributes.size;
             if from >= size {

@@ -11,7 +11,7 @@ use quorumfs_proto::command::{Privileges, Signature, Target};
 use quorumfs_proto::{Command, FsError, NewChunk, Operation, Outcome, SessionId, Timestamp};
 
 use super::{Cluster, Filesystem, FreshContent, OpenInode};
-use crate::journal::Entries;
+use crate::write_back::Entries;
 use crate::write_buffer::Pack;
 
 /// Most times that the chunks of one command are replaced after the cluster declared them dead although their session

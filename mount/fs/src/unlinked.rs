@@ -117,7 +117,7 @@ impl Unlinked {
     }
 
     /// Ends what [`Unlinked::is_apart`] began.
-    pub(super) fn no_longer_apart(&self, inode: InodeNumber) {
+    pub(super) fn no_longer_detached(&self, inode: InodeNumber) {
         self.apart.lock().remove(&inode);
     }
 
@@ -178,7 +178,7 @@ impl<C: Cluster> Filesystem<C> {
         let mut unaffected = self.unlinked.pending.lock().unaffected(inodes);
         unaffected.retain(|inode| !self.unlinked.holds(*inode));
         // If a deferred link or rename of it comes too late, its data must still be there to be saved.
-        unaffected.retain(|inode| !self.leased.lock().journal.changes(*inode));
+        unaffected.retain(|inode| !self.leased.lock().queue.changes(*inode));
         let mut unknown = self.recent_lookups.not_recent(&unaffected);
         if let Some(kernel) = self.unlinked.kernel.get() {
             // Dropping cached names may block, so `unused` finds out later whether a program uses the others.

@@ -155,7 +155,7 @@ impl<C: Cluster> Filesystem<C> {
         file.failure()?;
         let node = &file.node;
         let destination = self.make_excess_directories(destination).await?;
-        self.commit_journal().await?;
+        self.commit_queue().await?;
         let outcome = {
             let _lock = lock_after_append(node).await?;
             let last = self.seal(node, Scope::Everything);

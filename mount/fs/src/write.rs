@@ -97,7 +97,7 @@ impl<C: Cluster> Filesystem<C> {
             self.page_versions.forget(file.node.inode);
             self.drop_pages(&file.node, offset).await;
         }
-        self.prepare_answer(&file, position, offset + u64::from(length), order)
+        self.prepare_reply(&file, position, offset + u64::from(length), order)
             .await;
         if matches!(position, WritePosition::End { .. }) {
             self.restart_second_part_wait(&file.node);
@@ -112,13 +112,13 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Called before the answer to a write up to `end`, from which the kernel concludes that the file has this length.
-    async fn prepare_answer(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
+    async fn prepare_reply(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
         if file.flags.append {
             // The write bypassed the page cache, so the kernel holds no page lock until the answer.
             return self.prepare_size(&file.node, end).await;
         }
         match position {
-            WritePosition::At(_) => Box::pin(self.prepare_write_answer(&file.node, end)).await,
+            WritePosition::At(_) => Box::pin(self.prepare_write_reply(&file.node, end)).await,
             WritePosition::End { offset, .. } => {
                 let mut state = file.node.state.lock();
                 // The kernel's pages have the bytes at `offset`.
@@ -168,7 +168,7 @@ impl<C: Cluster> Filesystem<C> {
         page_write: Option<PageWrite>,
     ) -> Result<(), FsError> {
         self.within_call_time(interruptible(
-            self.dirty.wait_for_room(node, || self.write_back_all()).map(Ok),
+            self.dirty.wait_for_space(node, || self.write_back_all()).map(Ok),
         ))
         .await?;
         let due = {

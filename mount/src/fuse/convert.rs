@@ -271,15 +271,15 @@ pub enum XattrFit {
     Data,
 }
 
-/// Decides how to answer with `length` bytes a program that offers `room_bytes`; 0 asks for the size.
+/// Decides how to answer with `length` bytes a program that offers `space_bytes`; 0 asks for the size.
 ///
 /// # Errors
 /// [`FsError::Range`] if the data does not fit.
-pub fn xattr_fit(length: usize, room_bytes: u32) -> Result<XattrFit, FsError> {
+pub fn xattr_fit(length: usize, space_bytes: u32) -> Result<XattrFit, FsError> {
     let length = u32::try_from(length).map_err(|_| FsError::TooBig)?;
-    if room_bytes == 0 {
+    if space_bytes == 0 {
         Ok(XattrFit::Size(length))
-    } else if length > room_bytes {
+    } else if length > space_bytes {
         Err(FsError::Range)
     } else {
         Ok(XattrFit::Data)

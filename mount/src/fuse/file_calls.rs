@@ -10,10 +10,10 @@ use quorumfs_fs::{Cluster, Filesystem, Opened, Order, Sought};
 use quorumfs_proto::command::FileRange;
 use quorumfs_proto::{Attributes, FsError, Name};
 
-use super::answer::{GENERATION, answer_ok, open_flags};
-use super::edge::{FuseEdge, close, name_bytes, new_file};
+use super::adapter::{FuseAdapter, close, name_bytes, new_file};
 use super::groups::Unprivileged;
-use super::places::Place;
+use super::places::EntryLocation;
+use super::replies::{GENERATION, answer_ok, open_flags};
 use super::{convert, write_call};
 use crate::statistics::Verb;
 
@@ -23,7 +23,7 @@ const COPY_BYTES_MAX: u64 = 1 << 30;
 /// The flag with which the kernel opens a program for execve(2).
 const FMODE_EXEC: i32 = 0x20;
 
-impl<C: Cluster> FuseEdge<C> {
+impl<C: Cluster> FuseAdapter<C> {
     /// Opens a file with these flags of open(2).
     pub(super) fn open_file(&self, request: &Request, inode: INodeNo, flags: i32, reply: ReplyOpen) {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
@@ -59,7 +59,10 @@ impl<C: Cluster> FuseEdge<C> {
         reply: ReplyCreate,
     ) {
         let name = name_bytes(name);
-        let (place, parent) = (Place::In(parent, name.clone()), self.cluster_inode(parent));
+        let (place, parent) = (
+            EntryLocation::In(parent, name.clone()),
+            self.cluster_inode(parent),
+        );
         let (caller, new) = (request.pid(), new_file(permissions, request));
         let view = self.view.clone();
         self.serve_opening(

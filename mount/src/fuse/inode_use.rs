@@ -10,8 +10,8 @@ use fuser::INodeNo;
 use quorumfs_fs::{KernelInodes, UnlinkedBy};
 use quorumfs_proto::InodeNumber;
 
-use super::answer::View;
 use super::notices::Notices;
+use super::replies::View;
 
 /// See the module documentation.
 pub(super) struct InodeUse {

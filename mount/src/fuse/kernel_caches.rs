@@ -28,11 +28,11 @@ use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
-use super::entrances::entrance_of;
 use super::inode_map::InodeMap;
 use super::name_times::NameTimes;
 use super::notices::Notices;
 use super::places::Places;
+use super::snapshot_inodes::entrance_of;
 
 /// Most numbers in each half of [`Told`], about 8 MiB; beyond it everything counts as told.
 const TOLD_MAX: usize = 512 << 10;
@@ -177,7 +177,7 @@ impl KernelCaches {
         });
         // After a panic the kernel's time-outs end with the leases.
         let is_forgotten = forgotten.await.unwrap_or(false);
-        let lapsed = self.name_times.lock().all_lapsed();
+        let lapsed = self.name_times.lock().all_expired();
         tokio::time::sleep_until(lapsed.into()).await;
         is_forgotten
     }

@@ -10,8 +10,8 @@ use quorumfs_fs::{Cluster, WantedLock};
 use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
 
-use super::answer::answer_ok;
-use super::edge::{FuseEdge, Refuse};
+use super::adapter::{FuseAdapter, Refuse};
+use super::replies::answer_ok;
 use super::system_call::{self, SystemCall};
 use crate::statistics::Verb;
 
@@ -107,7 +107,7 @@ fn process(owner: KernelOwner) -> LockOwner {
     LockOwner::Process(owner.0)
 }
 
-impl<C: Cluster> FuseEdge<C> {
+impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn set_lock(&self, request: &Request, lock: LockArguments, waits: bool, reply: ReplyEmpty) {
         let thread = request.pid();
         self.serve(

@@ -8,21 +8,21 @@ use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{FsError, Name};
 
-use super::answer::{answer_entry, answer_made, answer_ok};
+use super::adapter::{FuseAdapter, name_bytes};
 use super::convert;
-use super::edge::{FuseEdge, name_bytes};
 use super::groups::Unprivileged;
-use super::places::Place;
+use super::places::EntryLocation;
+use super::replies::{answer_entry, answer_made, answer_ok};
 use crate::statistics::Verb;
 
-impl<C: Cluster> FuseEdge<C> {
+impl<C: Cluster> FuseAdapter<C> {
     /// Serves a look-up.
     pub(super) fn find(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (caller, name) = (request.pid(), name_bytes(name));
         let list = (name == "..")
             .then(|| self.view.entrances.list_above(parent))
             .flatten();
-        let (place, parent) = (Place::of(parent, &name), self.cluster_inode(parent));
+        let (place, parent) = (EntryLocation::of(parent, &name), self.cluster_inode(parent));
         let enters_snapshot = parent.is_ok_and(|parent| parent.snapshot() == Some(SnapshotId::LIST))
             && name != "."
             && name != "..";
@@ -56,7 +56,7 @@ impl<C: Cluster> FuseEdge<C> {
         (verb, reply): (Verb, ReplyEntry),
     ) {
         let name = name_bytes(name);
-        let place = Place::In(parent, name.clone());
+        let place = EntryLocation::In(parent, name.clone());
         let parent = self.cluster_inode(parent);
         let (uid, gid) = (request.uid(), request.gid());
         self.serve(

@@ -86,7 +86,7 @@ impl NameTimes {
     }
 
     /// Returns when all names have lapsed that the kernel keeps.
-    pub fn all_lapsed(&self) -> Instant {
+    pub fn all_expired(&self) -> Instant {
         self.last.unwrap_or_else(Instant::now)
     }
 
@@ -135,7 +135,7 @@ mod tests {
             times.recalled([BUSY].into_iter(), later),
             later + CONTENDED + LATE
         );
-        assert_eq!(times.all_lapsed(), later + CALM + LATE);
+        assert_eq!(times.all_expired(), later + CALM + LATE);
         assert_eq!(times.keep(BUSY, LEASE, later + CONTENDED_FOR), CALM);
     }
 

@@ -36,7 +36,7 @@ const SLOT_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 
 /// Folders for the unnamed file; a file in memory is useless, and so is one that waits for another machine or this
 /// process.
-const FOLDERS: [&str; 3] = ["/var/tmp", "/var/cache", "/tmp"];
+const DIRECTORIES: [&str; 3] = ["/var/tmp", "/var/cache", "/tmp"];
 const TMPFS: FsType = FsType(0x0102_1994);
 const RAMFS: FsType = FsType(0x8584_58f6_u32 as _);
 const FUSE: FsType = FsType(0x6573_5546);
@@ -57,7 +57,7 @@ impl WaitingPayloads {
     pub fn new() -> WaitingPayloads {
         WaitingPayloads::bounded(
             WAITING_BYTES_MAX,
-            FOLDERS.iter().find_map(|folder| open(Path::new(folder))),
+            DIRECTORIES.iter().find_map(|folder| open(Path::new(folder))),
         )
     }
 
@@ -96,7 +96,7 @@ impl WaitingPayloads {
         let slots = self.file.as_ref().ok_or_else(|| {
             io::Error::other(format!(
                 "no folder of {} is on a disk of this machine",
-                FOLDERS.join(", ")
+                DIRECTORIES.join(", ")
             ))
         })?;
         let slot = Slots::take(slots)?;

@@ -35,7 +35,7 @@ const TAGS_MAX: usize = 32;
 
 /// The place at which an answer names an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum EntryLocation {
     /// By this name in this directory of the kernel.
     In(INodeNo, Bytes),
     /// As the directory of the request, ".".
@@ -44,13 +44,13 @@ pub enum Place {
     Above(INodeNo),
 }
 
-impl Place {
+impl EntryLocation {
     /// Returns the place of the result of a look-up of `name` in `parent`.
-    pub fn of(parent: INodeNo, name: &Bytes) -> Place {
+    pub fn of(parent: INodeNo, name: &Bytes) -> EntryLocation {
         match &name[..] {
-            b"." => Place::Itself(parent),
-            b".." => Place::Above(parent),
-            _ => Place::In(parent, name.clone()),
+            b"." => EntryLocation::Itself(parent),
+            b".." => EntryLocation::Above(parent),
+            _ => EntryLocation::In(parent, name.clone()),
         }
     }
 }
@@ -106,16 +106,16 @@ impl PlaceTable {
 
 impl Places {
     /// Returns the number for the kernel of the directory `plain` (a number without a tag) at `place`.
-    pub fn number(&self, plain: INodeNo, place: Place) -> INodeNo {
+    pub fn number(&self, plain: INodeNo, place: EntryLocation) -> INodeNo {
         if plain == INodeNo::ROOT {
             return plain;
         }
         let mut state = self.state.lock();
         let known = state.directories.get(&plain);
         let (parent, name) = match place {
-            Place::Itself(number) => return number,
-            Place::Above(_) => return known.map_or(plain, |known| known.number(plain)),
-            Place::In(parent, name) => (parent, name),
+            EntryLocation::Itself(number) => return number,
+            EntryLocation::Above(_) => return known.map_or(plain, |known| known.number(plain)),
+            EntryLocation::In(parent, name) => (parent, name),
         };
         let known = match known {
             Some(known) if known.parent == parent && known.name == name => return known.number(plain),
@@ -207,8 +207,8 @@ pub fn is_tagged(number: INodeNo) -> bool {
 mod tests {
     use super::*;
 
-    const OLD: Place = Place::In(INodeNo(10), Bytes::from_static(b"name"));
-    const NEW: Place = Place::In(INodeNo(11), Bytes::from_static(b"name"));
+    const OLD: EntryLocation = EntryLocation::In(INodeNo(10), Bytes::from_static(b"name"));
+    const NEW: EntryLocation = EntryLocation::In(INodeNo(11), Bytes::from_static(b"name"));
 
     #[test]
     fn a_directory_keeps_its_number_until_another_mount_moves_it() {
@@ -219,8 +219,14 @@ mod tests {
         assert_ne!(second, directory);
         assert_eq!(untagged(second), directory);
         assert_eq!(places.number(directory, NEW), second);
-        assert_eq!(places.number(directory, Place::Above(INodeNo(99))), second);
-        assert_eq!(places.number(directory, Place::Itself(directory)), directory);
+        assert_eq!(
+            places.number(directory, EntryLocation::Above(INodeNo(99))),
+            second
+        );
+        assert_eq!(
+            places.number(directory, EntryLocation::Itself(directory)),
+            directory
+        );
         let third = places.number(directory, OLD);
         assert!(
             third != directory && third != second,
@@ -251,7 +257,7 @@ mod tests {
             given.insert(0, places.number(directory, place));
         }
         places.moved(directory, INodeNo(12));
-        let renamed = Place::of(INodeNo(12), &Bytes::from_static(b"renamed"));
+        let renamed = EntryLocation::of(INodeNo(12), &Bytes::from_static(b"renamed"));
         assert_eq!(places.number(directory, renamed), given[0]);
         assert_eq!(places.numbers(directory), given);
         let name = Bytes::from_static(b"name");

@@ -7,7 +7,7 @@ use fuser::{Config, InitFlags, KernelConfig, Session, SessionACL};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use tokio::sync::oneshot;
 
-use super::FuseEdge;
+use super::FuseAdapter;
 use super::notices::Notices;
 use crate::options::Access;
 use quorumfs_fs::Cluster;
@@ -21,7 +21,7 @@ const THREADS_MAX: usize = 8;
 /// # Errors
 /// If INIT fails or no thread can be started; the mount is not served then.
 pub fn serve_kernel<C: Cluster>(
-    edge: FuseEdge<C>,
+    edge: FuseAdapter<C>,
     device: OwnedFd,
     access: Access,
 ) -> io::Result<oneshot::Receiver<io::Result<()>>> {

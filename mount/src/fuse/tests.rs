@@ -32,7 +32,7 @@ use quorumfs_proto::InodeNumber;
 use quorumfs_runtime::Tasks;
 use quorumfs_tests::environment::HANG;
 
-use super::{FuseEdge, serve_kernel};
+use super::{FuseAdapter, serve_kernel};
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::{Access, Stacking};
 use quorumfs_fs::{Durability, Filesystem, FsOptions};
@@ -101,7 +101,7 @@ fn mount_as(cluster: &Arc<MemoryCluster>, session: u64, flags: MsFlags, options:
         let _inside = runtime.enter();
         Filesystem::with_leases(cluster.connect(session), options, &tasks)
     };
-    let edge = FuseEdge::new(
+    let edge = FuseAdapter::new(
         Arc::clone(&filesystem),
         root,
         Duration::ZERO,

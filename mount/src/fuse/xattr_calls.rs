@@ -8,10 +8,10 @@ use fuser::{INodeNo, ReplyEmpty, ReplyXattr, Request};
 use quorumfs_fs::Cluster;
 use quorumfs_proto::{AclKind, FsError};
 
-use super::answer::{answer_ok, answer_xattr};
+use super::adapter::FuseAdapter;
 use super::convert;
-use super::edge::FuseEdge;
 use super::groups::Unprivileged;
+use super::replies::{answer_ok, answer_xattr};
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
 use crate::unmount::LEAVING;
@@ -24,7 +24,7 @@ fn require_root(request: &Request) -> Result<(), FsError> {
     }
 }
 
-impl<C: Cluster> FuseEdge<C> {
+impl<C: Cluster> FuseAdapter<C> {
     /// Serves setxattr(2).
     pub(super) fn set_attribute(
         &self,
@@ -67,17 +67,17 @@ impl<C: Cluster> FuseEdge<C> {
         );
     }
 
-    /// Serves getxattr(2), for a program that offers `room_bytes`.
+    /// Serves getxattr(2), for a program that offers `space_bytes`.
     pub(super) fn get_attribute(
         &self,
         request: &Request,
         inode: INodeNo,
         name: &OsStr,
-        room_bytes: u32,
+        space_bytes: u32,
         reply: ReplyXattr,
     ) {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
-            return self.answer_statistics(room_bytes, reply);
+            return self.answer_statistics(space_bytes, reply);
         }
         let is_leaving = inode == INodeNo::ROOT && name.as_bytes() == LEAVING.to_bytes();
         let (call, inode) = ((Verb::GetXattr, request.pid(), reply), self.cluster_inode(inode));
@@ -85,7 +85,7 @@ impl<C: Cluster> FuseEdge<C> {
             return self.serve(
                 call,
                 |fs| async move { fs.prepare_to_leave().await.map(|()| Bytes::new()) },
-                answer_xattr(room_bytes),
+                answer_xattr(space_bytes),
             );
         }
         if name == quota_text::ATTRIBUTE {
@@ -95,14 +95,14 @@ impl<C: Cluster> FuseEdge<C> {
                     let quota = fs.quota(inode?).await?;
                     Ok(Bytes::from(quota_text::format(&quota)))
                 },
-                answer_xattr(room_bytes),
+                answer_xattr(space_bytes),
             );
         }
         let name = convert::xattr_name(name.as_bytes());
         self.serve(
             call,
             move |fs| async move { fs.get_xattr(inode?, name?.as_bytes()).await },
-            answer_xattr(room_bytes),
+            answer_xattr(space_bytes),
         );
     }
 

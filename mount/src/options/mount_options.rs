@@ -63,8 +63,8 @@ pub struct MountWords {
     /// `cache_ms=N`: how long the kernel may keep names and attributes without asking. Changes of other mounts become
     /// visible that much later.
     pub kernel_cache: Duration,
-    /// `cache-dir=FOLDER`: keeps what is read on a local disk.
-    pub cache_folder: Option<PathBuf>,
+    /// `cache-dir=DIRECTORY`: keeps what is read on a local disk.
+    pub cache_directory: Option<PathBuf>,
     /// `cache-size=SIZE`: most bytes there.
     pub cache_bytes: Option<u64>,
     /// `snapdir=NAME`, or `nosnapdir`: the name under which each directory shows its snapshots.
@@ -89,7 +89,7 @@ impl Default for MountWords {
             tls_key: None,
             log_file: None,
             kernel_cache: Duration::ZERO,
-            cache_folder: None,
+            cache_directory: None,
             cache_bytes: None,
             snapshots_name: Some(Name::of_snapshots()),
             manages_snapshots: false,
@@ -199,7 +199,7 @@ impl MountWords {
                     .map_err(|_| bad(text, "a number of milliseconds"))?;
                 self.kernel_cache = Duration::from_millis(u64::from(ms));
             }
-            "cache-dir" | "cache_dir" => self.cache_folder = path()?,
+            "cache-dir" | "cache_dir" => self.cache_directory = path()?,
             "cache-size" | "cache_size" => {
                 let text = needed("SIZE")?;
                 let size = text.parse::<ByteSize>().ok().filter(|size| size.0 > 0);
@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(words.log_file, Some("/l".into()));
         assert_eq!(words.kernel_cache, Duration::from_millis(250));
         assert_eq!(words.stacking, Stacking::Cover);
-        assert_eq!(words.cache_folder, Some("/d".into()));
+        assert_eq!(words.cache_directory, Some("/d".into()));
         assert_eq!(words.cache_bytes, Some(20_000_000_000));
     }
 

@@ -23,7 +23,7 @@ use unpack::{TEXT_BYTES_MAX, Tree};
 use crate::tar_members::TarStream;
 
 const COMPLETE: &str = "snapshot.json";
-const UNDER_WAY: &str = "receiving.json";
+const IN_FLIGHT: &str = "receiving.json";
 /// The format in which each file is whole, and the one in which files may build on their earlier versions.
 const FORMAT_WHOLE: u32 = 1;
 const FORMAT_REUSING: u32 = 2;
@@ -68,7 +68,7 @@ pub fn last_received(folder: &Path) -> anyhow::Result<Option<String>> {
 
 /// Returns the name of the snapshot that `folder` has in part.
 pub fn interrupted(folder: &Path) -> anyhow::Result<Option<String>> {
-    Ok(read_about(&folder.join(UNDER_WAY))?.map(|about| about.snapshot.name))
+    Ok(read_about(&folder.join(IN_FLIGHT))?.map(|about| about.snapshot.name))
 }
 
 /// Makes the backup in `folder` like the snapshot of `stream`. It is on the disk when this returns.
@@ -116,7 +116,7 @@ pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Re
             "the backup in {folder} is not whole until the same is sent again{remedy}"
         ))
     })?;
-    fs::rename(folder.join(UNDER_WAY), folder.join(COMPLETE))?;
+    fs::rename(folder.join(IN_FLIGHT), folder.join(COMPLETE))?;
     // So that the sender does not find its pipe closed.
     io::copy(&mut archive.into_rest(), &mut io::sink())?;
     Ok(locked.sync_all()?)
@@ -131,7 +131,7 @@ fn begin(about: &mut About, folder: &Path) -> anyhow::Result<File> {
         .try_lock()
         .ok()
         .context("another one is being received there")?;
-    let interrupted = read_about(&folder.join(UNDER_WAY))?;
+    let interrupted = read_about(&folder.join(IN_FLIGHT))?;
     match &interrupted {
         Some(interrupted) => ensure!(
             (&interrupted.snapshot, &interrupted.since) == (&about.snapshot, &about.since),
@@ -150,7 +150,7 @@ fn begin(about: &mut About, folder: &Path) -> anyhow::Result<File> {
         let mut note = tempfile::NamedTempFile::new_in(folder)?;
         note.write_all(&serde_json::to_vec(about)?)?;
         note.as_file().sync_all()?;
-        note.persist(folder.join(UNDER_WAY))?;
+        note.persist(folder.join(IN_FLIGHT))?;
         locked.sync_all()?;
     }
     Ok(locked)

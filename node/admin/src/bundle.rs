@@ -44,7 +44,7 @@ const COMMANDS: [(&str, &[&str]); 6] = [
 ];
 
 /// Longest time for an answer of this machine: that of a log with many lines.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Files of this machine.
 const FILES: [&str; 2] = [crate::settings::DEFAULT_FILE, "/proc/mounts"];
@@ -106,10 +106,10 @@ fn answer_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u
         // Nobody waits any more if it took too long.
         let _ = sender.send(Command::new(program).args(arguments).output());
     });
-    match answer.recv_timeout(ANSWER_TIMEOUT) {
+    match answer.recv_timeout(REPLY_TIMEOUT) {
         Ok(Ok(output)) => [output.stdout, output.stderr].concat(),
         Ok(Err(error)) => format!("{error}\n").into_bytes(),
-        Err(_) => format!("no answer within {} s\n", ANSWER_TIMEOUT.as_secs()).into_bytes(),
+        Err(_) => format!("no answer within {} s\n", REPLY_TIMEOUT.as_secs()).into_bytes(),
     }
 }
 

@@ -31,7 +31,7 @@ const CIFS_SUPER_MAGIC: FsType = FsType(0xFF53_4D42);
 /// How a check ended; the later one is worse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Verdict {
+enum CheckResult {
     Good,
     Notice,
     Problem,
@@ -40,7 +40,7 @@ enum Verdict {
 /// What was found, and what to do about it.
 #[derive(Debug, Serialize)]
 struct Finding {
-    verdict: Verdict,
+    verdict: CheckResult,
     subject: String,
     text: String,
 }
@@ -50,7 +50,7 @@ struct Finding {
 struct Examination(Vec<Finding>);
 
 impl Examination {
-    fn note(&mut self, verdict: Verdict, subject: &str, text: impl Into<String>) {
+    fn note(&mut self, verdict: CheckResult, subject: &str, text: impl Into<String>) {
         let (subject, text) = (subject.to_string(), text.into());
         self.0.push(Finding {
             verdict,
@@ -67,7 +67,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
         Ok(Some(settings)) => {
             node(&mut found, &settings);
             if let Some(refusal) = refusal_of_node(file) {
-                found.note(Verdict::Problem, "settings", refusal);
+                found.note(CheckResult::Problem, "settings", refusal);
             }
             let files = [&settings.tls_ca, &settings.tls_cert, &settings.tls_key]
                 .into_iter()
@@ -75,12 +75,12 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
             for text in
                 service_user::unreadable(settings.data.as_deref(), files.map(AsRef::as_ref).chain([file]))
             {
-                found.note(Verdict::Problem, "permissions", text);
+                found.note(CheckResult::Problem, "permissions", text);
             }
         }
-        Err(error) => found.note(Verdict::Problem, "settings", format!("{error:#}")),
+        Err(error) => found.note(CheckResult::Problem, "settings", format!("{error:#}")),
         Ok(None) => found.note(
-            Verdict::Notice,
+            CheckResult::Notice,
             "settings",
             format!(
                 "there is no {}; only the machine is checked (--config FILE names another one)",
@@ -101,16 +101,16 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
         } in &findings
         {
             let verdict = match verdict {
-                Verdict::Good => "ok",
-                Verdict::Notice => "notice",
-                Verdict::Problem => "PROBLEM",
+                CheckResult::Good => "ok",
+                CheckResult::Notice => "notice",
+                CheckResult::Problem => "PROBLEM",
             };
             say!("{verdict:<8} {subject}: {text}");
         }
     }
     let worst = findings.iter().map(|finding| finding.verdict).max();
     Ok(match worst {
-        Some(Verdict::Problem) => ExitCode::from(ATTENTION),
+        Some(CheckResult::Problem) => ExitCode::from(ATTENTION),
         _ => ExitCode::SUCCESS,
     })
 }
@@ -141,7 +141,7 @@ fn node(found: &mut Examination, settings: &Settings) {
         match address {
             Some(address) => port(found, what, address),
             None => found.note(
-                Verdict::Problem,
+                CheckResult::Problem,
                 what,
                 "the settings do not say this node's address; set slot, members and http",
             ),
@@ -153,9 +153,9 @@ fn node(found: &mut Examination, settings: &Settings) {
             .and_then(|addresses| addresses.first().copied());
         let Some(address) = address else { continue };
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-            Ok(_) => found.note(Verdict::Good, member, "answers"),
+            Ok(_) => found.note(CheckResult::Good, member, "answers"),
             Err(error) => found.note(
-                Verdict::Notice,
+                CheckResult::Notice,
                 member,
                 format!("cannot be reached: {error}; if its node runs, a firewall closes the port"),
             ),
@@ -163,7 +163,11 @@ fn node(found: &mut Examination, settings: &Settings) {
     }
     match &settings.data {
         Some(data) => disk(found, data),
-        None => found.note(Verdict::Problem, "data", "the settings name no folder; set data"),
+        None => found.note(
+            CheckResult::Problem,
+            "data",
+            "the settings name no folder; set data",
+        ),
     }
     match (&settings.tls_ca, &settings.tls_cert, &settings.tls_key) {
         (Some(authority), Some(certificate), Some(key)) => {
@@ -172,12 +176,12 @@ fn node(found: &mut Examination, settings: &Settings) {
             found.note(verdict, "TLS", text);
         }
         (None, None, None) => found.note(
-            Verdict::Notice,
+            CheckResult::Notice,
             "TLS",
             "not set: the node serves this machine only; `quorumfs tls` makes certificates",
         ),
         _ => found.note(
-            Verdict::Problem,
+            CheckResult::Problem,
             "TLS",
             "tls-ca, tls-cert and tls-key go together; set all three",
         ),
@@ -194,7 +198,7 @@ fn names(found: &mut Examination, settings: &Settings) {
         match resolved(member) {
             Ok(addresses) => elsewhere |= addresses.iter().any(|address| !address.ip().is_loopback()),
             Err(error) => found.note(
-                Verdict::Problem,
+                CheckResult::Problem,
                 member,
                 format!("{error}; its name must be in DNS or in /etc/hosts"),
             ),
@@ -209,22 +213,22 @@ fn names(found: &mut Examination, settings: &Settings) {
              give it the machine's address in /etc/hosts",
             here[0].ip()
         );
-        found.note(Verdict::Problem, own, text);
+        found.note(CheckResult::Problem, own, text);
     }
 }
 
 fn port(found: &mut Examination, what: &str, address: &str) {
     match TcpListener::bind(address) {
-        Ok(_) => found.note(Verdict::Good, what, format!("{address} is free")),
+        Ok(_) => found.note(CheckResult::Good, what, format!("{address} is free")),
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
-            found.note(Verdict::Notice, what, format!("{address} is in use; by a node that runs already?"));
+            found.note(CheckResult::Notice, what, format!("{address} is in use; by a node that runs already?"));
         }
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => found.note(
-            Verdict::Problem,
+            CheckResult::Problem,
             what,
             format!("{address} is no address of this machine; is the slot right? (or set listen-grpc and listen-http)"),
         ),
-        Err(error) => found.note(Verdict::Problem, what, format!("{address}: {error}")),
+        Err(error) => found.note(CheckResult::Problem, what, format!("{address}: {error}")),
     }
 }
 
@@ -237,7 +241,11 @@ fn disk(found: &mut Examination, data: &Path) {
     let filesystem = match statfs(there) {
         Ok(filesystem) => filesystem,
         Err(errno) => {
-            return found.note(Verdict::Problem, "data", format!("{}: {errno}", there.display()));
+            return found.note(
+                CheckResult::Problem,
+                "data",
+                format!("{}: {errno}", there.display()),
+            );
         }
     };
     let free = filesystem.blocks_available() * filesystem.block_size() as u64;
@@ -251,21 +259,21 @@ fn disk(found: &mut Examination, data: &Path) {
     ];
     let (verdict, text) = match free {
         _ if kind == TMPFS_MAGIC => (
-            Verdict::Problem,
+            CheckResult::Problem,
             format!(
                 "{} is in memory: all of it is lost with the power; choose a disk",
                 data.display()
             ),
         ),
         _ if remote.contains(&kind) => (
-            Verdict::Problem,
+            CheckResult::Problem,
             format!(
                 "{} is on a network or FUSE filesystem; choose a local disk",
                 data.display()
             ),
         ),
-        free if free < FREE_BYTES_MIN => (Verdict::Notice, free_text),
-        _ => (Verdict::Good, free_text),
+        free if free < FREE_BYTES_MIN => (CheckResult::Notice, free_text),
+        _ => (CheckResult::Good, free_text),
     };
     found.note(verdict, "data", text);
 }
@@ -278,24 +286,24 @@ fn clock(found: &mut Examination) {
     };
     match state {
         libc::TIME_ERROR => found.note(
-            Verdict::Notice,
+            CheckResult::Notice,
             "clock",
             "not synchronized; files may get wrong times, nothing else depends on it (install chrony)",
         ),
         -1 => found.note(
-            Verdict::Notice,
+            CheckResult::Notice,
             "clock",
             std::io::Error::last_os_error().to_string(),
         ),
-        _ => found.note(Verdict::Good, "clock", "synchronized"),
+        _ => found.note(CheckResult::Good, "clock", "synchronized"),
     }
 }
 
 fn fuse(found: &mut Examination) {
     match OpenOptions::new().read(true).write(true).open("/dev/fuse") {
-        Ok(_) => found.note(Verdict::Good, "FUSE", "/dev/fuse can be used"),
+        Ok(_) => found.note(CheckResult::Good, "FUSE", "/dev/fuse can be used"),
         Err(error) => found.note(
-            Verdict::Notice,
+            CheckResult::Notice,
             "FUSE",
             format!("/dev/fuse: {error}; a mount needs it, a node does not (modprobe fuse)"),
         ),
@@ -324,7 +332,7 @@ mod tests {
         let problem = |subject: &str| {
             found
                 .iter()
-                .any(|finding| finding.verdict == Verdict::Problem && finding.subject == subject)
+                .any(|finding| finding.verdict == CheckResult::Problem && finding.subject == subject)
         };
         assert!(
             problem("gRPC") && problem("b.invalid:3030") && !problem("HTTP"),

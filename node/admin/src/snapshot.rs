@@ -15,7 +15,7 @@ use crate::{backup, local_time, progress};
 
 /// A snapshot, as in `GET /snapshots`.
 #[derive(Deserialize)]
-pub struct Snapshot {
+pub struct ListedSnapshot {
     pub name: String,
     pub time: String,
     kind: String,
@@ -32,7 +32,7 @@ struct Schedule {
 /// The answer of `GET /snapshots`.
 #[derive(Deserialize)]
 struct All {
-    snapshots: Vec<Snapshot>,
+    snapshots: Vec<ListedSnapshot>,
     schedule: Schedule,
 }
 
@@ -56,7 +56,7 @@ pub fn run(
                 if json {
                     made.to_string()
                 } else {
-                    Snapshot::deserialize(made)?.name
+                    ListedSnapshot::deserialize(made)?.name
                 }
             );
         }
@@ -64,13 +64,13 @@ pub fn run(
         SnapshotAction::List => {
             let all: All = node()?.get("/snapshots")?;
             say!("{:<19}  {:<14}  NAME", "MADE", "KIND");
-            for Snapshot { name, time, kind } in all.snapshots {
+            for ListedSnapshot { name, time, kind } in all.snapshots {
                 say!("{}  {kind:<14}  {name}", local_time::shown(&time));
             }
         }
         SnapshotAction::Show { name } if json => say!("{}", node()?.get::<Value>(&url_of(name))?),
         SnapshotAction::Show { name } => {
-            let Snapshot { name, time, kind } = node()?.get(&url_of(name))?;
+            let ListedSnapshot { name, time, kind } = node()?.get(&url_of(name))?;
             let stays = match kind.as_str() {
                 "manual" => "until it is deleted",
                 "automatic" => "as the schedule says, or until its space is needed",

@@ -39,7 +39,7 @@ struct Report {
 /// The part of `GET /status` that is shown.
 #[derive(Deserialize)]
 struct Own {
-    judgement: Option<Judgement>,
+    judgement: Option<ClusterHealth>,
     writable: bool,
     reason: Option<String>,
     cluster_space: Option<Space>,
@@ -54,7 +54,7 @@ struct Space {
 }
 
 #[derive(Deserialize, Serialize)]
-struct Judgement {
+struct ClusterHealth {
     state: State,
     sentence: String,
     reasons: Vec<String>,
@@ -70,9 +70,9 @@ enum State {
     Stopped,
 }
 
-impl Judgement {
+impl ClusterHealth {
     /// Stands in for that of a node whose program makes none. It promises nothing: such a node does not tell who stands aside.
-    fn of_older_node(own: &Own, members: &[Member], health: &Value, recovery: &Value) -> Judgement {
+    fn of_older_node(own: &Own, members: &[Member], health: &Value, recovery: &Value) -> ClusterHealth {
         let texts = |field| Vec::<String>::deserialize(&health[field]).unwrap_or_default();
         let (mut reasons, clocks) = (texts("problems"), texts("clock_problems"));
         reasons.retain(|problem| !clocks.contains(problem));
@@ -80,7 +80,7 @@ impl Judgement {
         let lost = recovery["lost_chunks"].as_u64().filter(|lost| *lost > 0);
         reasons.extend(lost.map(|lost| format!("{lost} chunks are on no node that answers")));
         let answering = members.iter().filter(|member| member.says.is_some()).count();
-        Judgement {
+        ClusterHealth {
             state: match (
                 own.writable,
                 answering == members.len().max(1) && reasons.is_empty(),
@@ -101,7 +101,7 @@ impl Judgement {
 
 /// What the nodes say at one moment.
 pub struct Status {
-    judgement: Judgement,
+    judgement: ClusterHealth,
     space: Option<Space>,
     snapshots: Value,
     nodes: Value,
@@ -133,7 +133,7 @@ impl Status {
             judgement: own
                 .judgement
                 .take()
-                .unwrap_or_else(|| Judgement::of_older_node(&own, &members, &health, &recovery)),
+                .unwrap_or_else(|| ClusterHealth::of_older_node(&own, &members, &health, &recovery)),
             space: own.cluster_space,
             snapshots: own.snapshots,
             nodes,
@@ -304,7 +304,7 @@ mod tests {
         ]);
         let members: Vec<Member> = Deserialize::deserialize(&nodes).unwrap();
         let own = Own::deserialize(json!({"writable": true})).unwrap();
-        let judgement = Judgement::of_older_node(&own, &members, &Value::Null, &Value::Null);
+        let judgement = ClusterHealth::of_older_node(&own, &members, &Value::Null, &Value::Null);
         assert!(matches!(judgement.state, State::Attention));
         let shown = Status {
             repair: Value::Null,

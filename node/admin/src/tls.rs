@@ -1,6 +1,6 @@
 //! An authority for one cluster, and the certificates that it signs.
 //!
-//! Roles are URIs in the certificates; nodes check them (`node/core/src/incoming.rs`).
+//! Roles are URIs in the certificates; nodes check them (`node/core/src/connection_info.rs`).
 
 use std::fs::OpenOptions;
 use std::io::Write as _;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::local_time::{parse, shown};
 use crate::node::{Node, Unanswered, encoded, is_refusal};
 use crate::output::{complain, confirm, printable, say};
-use crate::snapshot::Snapshot;
+use crate::snapshot::ListedSnapshot;
 use crate::status::size;
 
 #[derive(Deserialize)]
@@ -24,7 +24,7 @@ struct Past {
 
 #[derive(Deserialize)]
 struct Version {
-    snapshot: Snapshot,
+    snapshot: ListedSnapshot,
     entry: Entry,
     is_present: bool,
 }
@@ -53,11 +53,11 @@ fn entries(count: u64) -> String {
 #[derive(Deserialize)]
 struct Restored {
     path: String,
-    snapshot: Snapshot,
+    snapshot: ListedSnapshot,
     entries: u64,
     bytes: u64,
     removed: u64,
-    replaced_in: Option<Snapshot>,
+    replaced_in: Option<ListedSnapshot>,
     #[serde(default)]
     changes: Vec<Change>,
 }
@@ -274,7 +274,7 @@ pub fn restore(
             entries(done.removed)
         );
     }
-    if let Some(Snapshot { name, .. }) = done.replaced_in {
+    if let Some(ListedSnapshot { name, .. }) = done.replaced_in {
         say!("To undo this, restore it --at {name}");
     }
     Ok(())

@@ -13,11 +13,11 @@ use crate::output::say;
 use crate::progress;
 
 #[derive(Deserialize)]
-struct Verdict {
+struct VerifyResult {
     size: u64,
     state: State,
     verified_to: u64,
-    nodes: Vec<Copies>,
+    nodes: Vec<Replicas>,
 }
 
 /// The state of a file; the later one is worse.
@@ -31,7 +31,7 @@ enum State {
 }
 
 #[derive(Clone, Deserialize)]
-struct Copies {
+struct Replicas {
     slot: u16,
     healthy: u64,
     corrupt: u64,
@@ -43,7 +43,7 @@ struct Copies {
 /// Lets all nodes check their copies of the file `path`, and prints what they found.
 pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
     let (mut from, mut worst) = (0, State::Healthy);
-    let mut totals: Vec<Copies> = Vec::new();
+    let mut totals: Vec<Replicas> = Vec::new();
     let bar = progress::of_bytes(None);
     // A long file takes several requests.
     loop {
@@ -53,7 +53,7 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
         if json {
             say!("{answer}");
         }
-        let verdict: Verdict = serde_json::from_value(answer).context("the verdict")?;
+        let verdict: VerifyResult = serde_json::from_value(answer).context("the verdict")?;
         worst = worst.max(verdict.state);
         add(&mut totals, verdict.nodes);
         if verdict.verified_to >= verdict.size || verdict.verified_to <= from {
@@ -76,7 +76,7 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
     })
 }
 
-fn add(totals: &mut Vec<Copies>, nodes: Vec<Copies>) {
+fn add(totals: &mut Vec<Replicas>, nodes: Vec<Replicas>) {
     for found in nodes {
         let Some(total) = totals.iter_mut().find(|total| total.slot == found.slot) else {
             totals.push(found);
@@ -90,7 +90,7 @@ fn add(totals: &mut Vec<Copies>, nodes: Vec<Copies>) {
     }
 }
 
-fn line(copies: &Copies) -> String {
+fn line(copies: &Replicas) -> String {
     let counts = [
         (copies.healthy, "good"),
         (copies.corrupt, "damaged"),
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn what_several_requests_found_is_added_up() {
-        let found = |slot, healthy, missing| Copies {
+        let found = |slot, healthy, missing| Replicas {
             slot,
             healthy,
             corrupt: 0,

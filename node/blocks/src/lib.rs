@@ -36,7 +36,7 @@ use self::layout::{BLOCK_BYTES, Run, SUM_BYTES};
 pub use self::unchanged::UnchangedFile;
 
 /// Called with a description of the damage, once for each read that finds damage.
-pub type OnDamage = Arc<dyn Fn(&str) + Send + Sync>;
+pub type OnCorruption = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The first bytes of a plain redb file.
 const REDB_MAGIC: [u8; 9] = *b"redb\x1a\n\xa9\r\n";
@@ -102,7 +102,7 @@ pub struct BlockFile {
     header: Mutex<Header>,
     /// [`Header::number`], for readers that must not wait while `header` is locked for a sync.
     header_number: AtomicU32,
-    on_damage: OnDamage,
+    on_corruption: OnCorruption,
 }
 
 impl std::fmt::Debug for BlockFile {
@@ -149,33 +149,33 @@ impl Sum {
 
 impl BlockFile {
     /// Creates a database in an empty file.
-    pub fn create(file: File, on_damage: OnDamage) -> BlockFile {
-        BlockFile::with(file, Header::new(), on_damage)
+    pub fn create(file: File, on_corruption: OnCorruption) -> BlockFile {
+        BlockFile::with(file, Header::new(), on_corruption)
     }
 
-    fn with(file: File, header: Header, on_damage: OnDamage) -> BlockFile {
+    fn with(file: File, header: Header, on_corruption: OnCorruption) -> BlockFile {
         BlockFile {
             file,
             header_number: AtomicU32::new(header.number()),
             header: Mutex::new(header),
-            on_damage,
+            on_corruption,
         }
     }
 
-    /// Opens a file made by [`BlockFile::create`]. `on_damage` is called before a read returns the error that a block
+    /// Opens a file made by [`BlockFile::create`]. `on_corruption` is called before a read returns the error that a block
     /// is damaged.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidData`] if the file is damaged; `on_damage` is not called. [`ErrorKind::Unsupported`] if a
+    /// [`ErrorKind::InvalidData`] if the file is damaged; `on_corruption` is not called. [`ErrorKind::Unsupported`] if a
     /// newer program made the file.
-    pub fn open(file: File, on_damage: OnDamage) -> io::Result<BlockFile> {
-        BlockFile::open_with(file, on_damage, File::sync_data)
+    pub fn open(file: File, on_corruption: OnCorruption) -> io::Result<BlockFile> {
+        BlockFile::open_with(file, on_corruption, File::sync_data)
     }
 
     /// [`BlockFile::open`] with a parameter for the function that syncs the file.
     fn open_with(
         file: File,
-        on_damage: OnDamage,
+        on_corruption: OnCorruption,
         sync: impl FnOnce(&File) -> io::Result<()>,
     ) -> io::Result<BlockFile> {
         let bytes = file.metadata()?.len();
@@ -193,7 +193,7 @@ impl BlockFile {
                     Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {}
                     synced => synced?,
                 }
-                Ok(BlockFile::with(file, *header, on_damage))
+                Ok(BlockFile::with(file, *header, on_corruption))
             }
             Found::UnknownVersion(version) => Err(io::Error::new(
                 ErrorKind::Unsupported,
@@ -237,7 +237,7 @@ impl BlockFile {
         Ok(())
     }
 
-    /// Calls `on_damage` if the error says that the data on disk is not what was written or cannot be read, and returns
+    /// Calls `on_corruption` if the error says that the data on disk is not what was written or cannot be read, and returns
     /// the error.
     fn reported(&self, error: io::Error) -> io::Error {
         let error = match is_unreadable(&error) {
@@ -245,7 +245,7 @@ impl BlockFile {
             false => error,
         };
         if error.kind() == ErrorKind::InvalidData {
-            (self.on_damage)(&error.to_string());
+            (self.on_corruption)(&error.to_string());
         }
         error
     }

@@ -16,7 +16,7 @@ fn file(path: &Path) -> File {
     options.open(path).unwrap()
 }
 
-fn nobody() -> OnDamage {
+fn nobody() -> OnCorruption {
     Arc::new(|_| {})
 }
 
@@ -105,10 +105,10 @@ fn a_flipped_bit_is_found_or_changes_nothing() {
         flip(&damaged, bit);
         let reported = Arc::new(AtomicU64::new(0));
         let counter = reported.clone();
-        let on_damage: OnDamage = Arc::new(move |_| {
+        let on_corruption: OnCorruption = Arc::new(move |_| {
             counter.fetch_add(1, Ordering::Relaxed);
         });
-        let checked = BlockFile::open(file(&damaged), on_damage)
+        let checked = BlockFile::open(file(&damaged), on_corruption)
             .map_err(|error| redb::Error::Io(error).to_string())
             .and_then(|backend| database(backend).map_err(|error| error.to_string()))
             .and_then(|database| check(&database).map_err(|error| error.to_string()));
@@ -265,10 +265,10 @@ fn what_disks_and_filesystems_say_of_data_that_they_cannot_give_is_damage() {
         let folder = tempfile::tempdir().unwrap();
         let reported = Arc::new(AtomicU64::new(0));
         let hears = reported.clone();
-        let on_damage: OnDamage = Arc::new(move |_| {
+        let on_corruption: OnCorruption = Arc::new(move |_| {
             hears.fetch_add(1, Ordering::Relaxed);
         });
-        let blocks = BlockFile::create(file(&folder.path().join("blocks")), on_damage);
+        let blocks = BlockFile::create(file(&folder.path().join("blocks")), on_corruption);
         let error = blocks.reported(io::Error::from_raw_os_error(errno));
         assert_eq!(error.kind(), ErrorKind::InvalidData, "errno {errno}");
         assert_eq!(reported.load(Ordering::Relaxed), 1, "errno {errno}");

@@ -87,7 +87,7 @@ impl Barrier {
 }
 
 /// The role of this node at one moment of a round.
-struct Standing {
+struct RoundRole {
     state: ServerState,
     vote: Vote,
     /// If this node leads: an index that covers everything ever acknowledged.
@@ -99,7 +99,7 @@ struct Standing {
 }
 
 /// The answer of one voter.
-enum VoterAnswer {
+enum VoterReply {
     /// The voter has promised nothing to a newer leader.
     StillLeads,
     /// The voter has promised something to a newer leader.
@@ -112,7 +112,7 @@ struct Question {
     vote: Vote,
     /// The longest wait for one answer.
     timeout: Duration,
-    answers: mpsc::UnboundedSender<(VoterId, VoterAnswer)>,
+    answers: mpsc::UnboundedSender<(VoterId, VoterReply)>,
 }
 
 /// One task for each peer, which asks the newest question when it has finished the previous one.
@@ -137,7 +137,7 @@ impl Askers {
         vote: Vote,
         peers: BTreeMap<VoterId, Addresses>,
         timeout: Duration,
-    ) -> mpsc::UnboundedReceiver<(VoterId, VoterAnswer)> {
+    ) -> mpsc::UnboundedReceiver<(VoterId, VoterReply)> {
         self.tasks
             .retain(|peer, (address, _)| peers.get(peer) == Some(address));
         for (peer, addresses) in peers {
@@ -193,7 +193,7 @@ async fn answer_for(peer: VoterId, network: PeerNetwork, mut questions: watch::R
 }
 
 /// Asks once whether the leader of `vote` leads; returns `None` if there was no answer.
-async fn ask(network: &PeerNetwork, dialogue: &mut Option<Dialogue>, vote: Vote) -> Option<VoterAnswer> {
+async fn ask(network: &PeerNetwork, dialogue: &mut Option<Dialogue>, vote: Vote) -> Option<VoterReply> {
     let request = AppendEntriesRequest::<TypeConfig> {
         vote,
         prev_log_id: None,
@@ -203,9 +203,9 @@ async fn ask(network: &PeerNetwork, dialogue: &mut Option<Dialogue>, vote: Vote)
     match network.append_in(dialogue.take(), request).await? {
         (Ok(_), open) => {
             *dialogue = Some(open);
-            Some(VoterAnswer::StillLeads)
+            Some(VoterReply::StillLeads)
         }
-        (Err(StreamAppendError::HigherVote(_)), _) => Some(VoterAnswer::Superseded),
+        (Err(StreamAppendError::HigherVote(_)), _) => Some(VoterReply::Superseded),
         // openraft sees the cause in the answers to its own requests.
         (Err(StreamAppendError::Conflict(_)), _) => None,
     }
@@ -242,7 +242,7 @@ impl Consensus {
         let usual = Duration::from_millis(self.0.options.timings.election_ms_max);
         let timeout = askers.network.slow_links.timeout(usual);
         let deadline = Instant::now() + timeout;
-        let Standing {
+        let RoundRole {
             vote,
             committed,
             voter_sets,
@@ -258,8 +258,8 @@ impl Consensus {
             let mut said = askers.ask(vote, nodes, timeout).await;
             while !are_quorum(&confirmed) {
                 match tokio::time::timeout_at(deadline, said.recv()).await {
-                    Ok(Some((peer, VoterAnswer::StillLeads))) => confirmed.insert(peer),
-                    Ok(Some((_, VoterAnswer::Superseded))) => {
+                    Ok(Some((peer, VoterReply::StillLeads))) => confirmed.insert(peer),
+                    Ok(Some((_, VoterReply::Superseded))) => {
                         return Err(unavailable("another node stands for election or leads"));
                     }
                     Ok(None) | Err(_) => return Err(unavailable("no quorum of the voters answers")),
@@ -280,12 +280,12 @@ impl Consensus {
 
     /// Returns the role of this node once it leads and has committed an entry of its term. Before that it does not know
     /// what earlier leaders acknowledged.
-    async fn standing_as_leader(&self, deadline: Instant) -> Result<Standing, BarrierError> {
+    async fn standing_as_leader(&self, deadline: Instant) -> Result<RoundRole, BarrierError> {
         loop {
             let standing = self.0.raft.with_raft_state(|state| {
                 let committed = state.local_committed();
                 let membership = state.membership_state.effective().membership();
-                Standing {
+                RoundRole {
                     state: state.server_state,
                     vote: *state.vote_ref(),
                     committed: committed.map(|id| id.index),

@@ -19,7 +19,7 @@ use super::types::TypeConfig;
 
 /// A request without entries to a follower behind the cutoff waits this long for its answer. Heartbeats and read
 /// barriers wait no longer in any case; other requests would delay openraft's notice that the stream has ended.
-const QUESTION_PATIENCE: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The entry up to which followers must have the log. Clones share it.
 #[derive(Clone, Debug)]
@@ -113,7 +113,7 @@ impl Position {
             return std::future::pending().await;
         };
         if !self.has_entries.load(Ordering::Relaxed) {
-            let deadline = self.deadline.get_or_init(|| Instant::now() + QUESTION_PATIENCE);
+            let deadline = self.deadline.get_or_init(|| Instant::now() + QUERY_TIMEOUT);
             tokio::time::sleep_until(*deadline).await;
         }
         Overtaken {
@@ -189,6 +189,6 @@ mod tests {
         cutoff.raise(40);
         let began = tokio::time::Instant::now();
         assert_eq!(stream.overtaken().await, overtaken(10, 40, false));
-        assert!(began.elapsed() >= QUESTION_PATIENCE);
+        assert!(began.elapsed() >= QUERY_TIMEOUT);
     }
 }

@@ -16,7 +16,7 @@ pub enum ConsensusError {
     /// incarnation.
     #[error("the log and the metadata are gone")]
     AllLost,
-    /// The log cannot be opened. After [`WalError::DamagedBelowWatermark`] the node must take part under a new
+    /// The log cannot be opened. After [`WalError::CorruptBelowWatermark`] the node must take part under a new
     /// incarnation.
     #[error(transparent)]
     Log(#[from] WalError),
@@ -98,7 +98,7 @@ impl ConsensusError {
             | ConsensusError::Metadata(_) => true,
             ConsensusError::Log(error) => matches!(
                 error,
-                WalError::DamagedBelowWatermark { .. }
+                WalError::CorruptBelowWatermark { .. }
                     | WalError::Missing { .. }
                     | WalError::Inconsistent { .. }
             ),

@@ -28,19 +28,19 @@ impl FatalError {
     /// or an entry cannot be applied to it. The node can rebuild the state if other nodes have it.
     pub fn costs_state(&self) -> bool {
         let fault = self.source.downcast_ref::<StorageFault>();
-        fault.is_some_and(|fault| fault.is_damage() || matches!(fault, StorageFault::Inconsistent { .. }))
+        fault.is_some_and(|fault| fault.is_corruption() || matches!(fault, StorageFault::Inconsistent { .. }))
     }
 }
 
 /// A reason to stop after which the node only has to start again: nothing on its disk is in doubt.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct StartAnew(pub String);
+pub struct Rebuild(pub String);
 
 impl FatalError {
     /// Whether the node is intact and only has to start again.
     pub fn is_over_after_start(&self) -> bool {
-        self.source.is::<StartAnew>()
+        self.source.is::<Rebuild>()
     }
 }
 
@@ -76,11 +76,11 @@ impl FatalSignal {
     /// Raises the signal because entry `entry` cannot be applied.
     pub fn raise_at(&self, entry: u64, fault: StorageFault) -> FatalError {
         // Damage is local to this node. A contradiction may be an error of the program, which other nodes have too.
-        let is_damage = fault.is_damage();
+        let is_corruption = fault.is_corruption();
         self.raise_error(FatalError {
             doing: "apply a command",
             source: Arc::new(fault),
-            entry: (!is_damage).then_some(entry),
+            entry: (!is_corruption).then_some(entry),
         })
     }
 

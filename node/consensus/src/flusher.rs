@@ -12,7 +12,7 @@
 //! (`replication::recovery` asks them, since it would fetch it from there). The record is kept in memory. Before redb
 //! passes a recorded chunk, a mark file is written; a node that starts with the mark rebuilds the record from the log.
 //!
-//! The log itself may have to wait for space that only a purge behind a snapshot frees: see [`Flusher::wait_for_room`]
+//! The log itself may have to wait for space that only a purge behind a snapshot frees: see [`Flusher::wait_for_space`]
 //! and [`intake`](super::intake). In that state applied changes are flushed without delay.
 //!
 //! Installing a snapshot empties the record: recorded chunks that the snapshot refers to are stored before (see
@@ -281,7 +281,7 @@ impl Flusher {
             for (index, id) in &waiting {
                 match self.store_from_log(*index, *id)? {
                     Stored::Here | Stored::Gone => stored.push(*id),
-                    Stored::NoRoom => break,
+                    Stored::OutOfSpace => break,
                 }
             }
             if stored.is_empty() {
@@ -314,7 +314,7 @@ impl Flusher {
         };
         match self.content.append(&chunk) {
             Ok(()) => Ok(Stored::Here),
-            Err(ContentError::NoSpace) => Ok(Stored::NoRoom),
+            Err(ContentError::NoSpace) => Ok(Stored::OutOfSpace),
             Err(error) => Err(self.fatal.raise(DOING, error)),
         }
     }
@@ -341,7 +341,7 @@ impl Flusher {
         }
     }
 
-    /// Whether [`Flusher::wait_for_room`] would return at once.
+    /// Whether [`Flusher::wait_for_space`] would return at once.
     pub fn has_room(&self) -> bool {
         self.metadata.overlay_bytes() < self.overlay_bytes_max / 2 && !self.log.is_pressed()
     }
@@ -350,14 +350,14 @@ impl Flusher {
     /// entry `last` on disk: a change that is applied but not in the log could not be flushed, so nothing could be
     /// purged, and the log would wait for ever. Called by the thread that applies; if it must wait, other tasks continue,
     /// among them the one that writes the log.
-    pub fn wait_for_room(&self, last: u64) -> Result<(), FatalError> {
+    pub fn wait_for_space(&self, last: u64) -> Result<(), FatalError> {
         if self.has_room() && self.fatal.raised().is_none() {
             return Ok(());
         }
-        blocking(|| self.wait_until_there_is_room(last))
+        blocking(|| self.wait_until_there_is_space(last))
     }
 
-    fn wait_until_there_is_room(&self, last: u64) -> Result<(), FatalError> {
+    fn wait_until_there_is_space(&self, last: u64) -> Result<(), FatalError> {
         if self.log.is_pressed() {
             let flushed = self.log.wait_flushed(last);
             flushed.map_err(|error| self.fatal.raise("wait for the log", error))?;
@@ -404,7 +404,7 @@ enum Stored {
     /// The log no longer has it: a snapshot that is about to be installed has stored it.
     Gone,
     /// There is no space.
-    NoRoom,
+    OutOfSpace,
 }
 
 /// Finds the content in the log that redb has passed and the content store does not have. Blocking.

@@ -26,9 +26,9 @@ const FRESH_FOR: Duration = Duration::from_millis(600);
 /// The time after a late acknowledgement for which a link counts as slow.
 const SLOW_FOR: Duration = Duration::from_secs(10);
 
-type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Reply = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-fn unanswered() -> Answer {
+fn unanswered() -> Reply {
     Err(NetworkError::from_string("the heartbeat was not answered in time").into())
 }
 
@@ -95,8 +95,8 @@ impl Heartbeats {
         self,
         vote: Vote,
         patience: Duration,
-        exchange: impl Future<Output = Answer> + Send + 'static,
-    ) -> Answer {
+        exchange: impl Future<Output = Reply> + Send + 'static,
+    ) -> Reply {
         let (sender, mut answer) = oneshot::channel();
         let (link, slow_links) = (Arc::clone(&self.link), self.slow_links.clone());
         quorumfs_runtime::spawn(async move {

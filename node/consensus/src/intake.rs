@@ -5,9 +5,9 @@
 //!
 //! **While the log has no reserve** ([`LogStore::is_pressed`]) the node must stay able to take a snapshot, since the
 //! log can only be purged behind one, and openraft asks the thread that applies for it. That thread waits for the log
-//! ([`Flusher::wait_for_room`](super::flusher::Flusher::wait_for_room)), which may wait for the purge. So in this state
+//! ([`Flusher::wait_for_space`](super::flusher::Flusher::wait_for_space)), which may wait for the purge. So in this state
 //! one message with entries is taken at a time, after all entries before it are on disk, and the commit index in it is
-//! lowered to entries on disk ([`Stream::hold_back`]): nothing is applied that still waits for space. The next message,
+//! lowered to entries on disk ([`Stream::defer`]): nothing is applied that still waits for space. The next message,
 //! at the latest the next heartbeat, brings the rest. A message without entries is always taken: it asks who leads.
 //!
 //! A vote is written by the same log, and openraft does nothing else meanwhile, not even purge. So in this state a message with a new
@@ -28,7 +28,7 @@ use super::log::LogStore;
 use super::types::TypeConfig;
 
 /// Bounds the delay until space that other streams free is noticed.
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The bytes that all streams into one log have taken. Clones share it.
 #[derive(Clone)]
@@ -41,7 +41,7 @@ pub struct Intake {
 }
 
 /// The answering side of a stream. When it is dropped, its stream takes nothing more.
-pub struct Answers {
+pub struct Replies {
     /// For each message that was taken and not answered, its bytes of entries, oldest first.
     unanswered: Mutex<VecDeque<u64>>,
     taken_bytes: Arc<AtomicU64>,
@@ -52,7 +52,7 @@ pub struct Answers {
 #[derive(Clone)]
 pub struct Stream {
     intake: Intake,
-    answers: Weak<Answers>,
+    answers: Weak<Replies>,
 }
 
 impl Intake {
@@ -67,8 +67,8 @@ impl Intake {
     }
 
     /// Returns both sides of a new stream.
-    pub fn stream(&self) -> (Stream, Arc<Answers>) {
-        let answers = Arc::new(Answers {
+    pub fn stream(&self) -> (Stream, Arc<Replies>) {
+        let answers = Arc::new(Replies {
             unanswered: Mutex::default(),
             taken_bytes: self.taken_bytes.clone(),
             answered: Notify::new(),
@@ -89,12 +89,12 @@ impl Intake {
     /// Waits until a vote for a candidate can be saved at once.
     pub async fn admit_vote(&self) {
         while self.log.is_pressed() && self.waiting_bytes() > 0 && self.log.is_healthy() {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-impl Answers {
+impl Replies {
     /// Records that the oldest message has been answered: its entries are on disk (or refused).
     pub fn answered(&self) {
         let bytes = self.unanswered.lock().pop_front().unwrap_or(0);
@@ -103,7 +103,7 @@ impl Answers {
     }
 }
 
-impl Drop for Answers {
+impl Drop for Replies {
     fn drop(&mut self) {
         let bytes: u64 = self.unanswered.lock().drain(..).sum();
         self.taken_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -124,21 +124,21 @@ impl Stream {
             } else {
                 self.intake.waiting_bytes_max
             };
-            let is_room = self.intake.waiting_bytes() <= waiting_max;
+            let is_space = self.intake.waiting_bytes() <= waiting_max;
             let is_written = bytes > 0 || is_pressed && self.intake.log.is_new_vote(&request.vote);
             // A failed log reports its failure to the append.
-            if !is_written || is_room || !self.intake.log.is_healthy() {
+            if !is_written || is_space || !self.intake.log.is_healthy() {
                 answers.unanswered.lock().push_back(bytes);
                 self.intake.taken_bytes.fetch_add(bytes, Ordering::Relaxed);
                 return true;
             }
-            let _ = tokio::time::timeout(LOOK_INTERVAL, answers.answered.notified()).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, answers.answered.notified()).await;
         }
     }
 
     /// Lowers the commit index of an admitted `request`, if it would let entries be applied before they are on disk and
     /// that may take for ever.
-    pub fn hold_back(&self, request: &mut AppendEntriesRequest<TypeConfig>) {
+    pub fn defer(&self, request: &mut AppendEntriesRequest<TypeConfig>) {
         if !self.intake.log.is_pressed() {
             return;
         }

@@ -16,15 +16,14 @@
 //!
 //! This layer does not know files or names, of chunks only those inside commands, nor who proposes what and why.
 
-mod aside;
 mod barrier;
 mod blocking;
+mod cluster_state;
 mod commit_only;
 mod cutoff;
 mod elections;
 mod error;
 mod fatal;
-mod fit;
 mod flusher;
 mod heartbeats;
 mod intake;
@@ -42,12 +41,13 @@ mod revocable;
 mod runtime;
 mod service;
 mod snapshot;
-mod standing;
+mod startup_check;
 mod state_machine;
 mod status;
 mod succession;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod types;
 mod unstored;
 mod vote_request;
@@ -80,7 +80,7 @@ use self::intake::Intake;
 use self::log::LogStore;
 use self::meters::Meters;
 use self::network::NetworkFactory;
-use self::rescue::RoomRefusals;
+use self::rescue::SpaceRefusals;
 use self::snapshot::SnapshotTraffic;
 use self::state_machine::{Outlets, StateMachine};
 use self::succession::Succession;
@@ -90,7 +90,6 @@ use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, Storage
 use quorumfs_runtime::ToEnd;
 use quorumfs_transport::Transport;
 
-pub use self::aside::SteppedAside;
 pub use self::error::{BarrierError, ConsensusError, MembershipError, ProposeError};
 pub use self::fatal::FatalError;
 pub use self::log::LogStatus;
@@ -100,6 +99,7 @@ pub use self::position::voters_at;
 pub use self::recover::{Remains, require_known_log};
 pub use self::state_machine::AppliedEffects;
 pub use self::status::{ConsensusMemory, ConsensusStatus, Role};
+pub use self::transfer::SteppedDown;
 pub use self::voters::VoterSets;
 pub use self::wal::{WalError, WalOptions};
 
@@ -150,7 +150,7 @@ struct Inner {
     /// The state at the last entry that asked for a comparison, until it is taken.
     audited: Arc<Mutex<Option<View>>>,
     /// Locked while one snapshot is received; the times of refusals for lack of space.
-    receiving: tokio::sync::Mutex<RoomRefusals>,
+    receiving: tokio::sync::Mutex<SpaceRefusals>,
     options: ConsensusOptions,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -172,7 +172,7 @@ impl Consensus {
     ) -> Result<Consensus, ConsensusError> {
         let fatal = FatalSignal::default();
         let raised = fatal.clone();
-        metadata.on_damage(move |fault| drop(raised.raise("read the metadata", fault)));
+        metadata.on_corruption(move |fault| drop(raised.raise("read the metadata", fault)));
         let started = Consensus::start_with(options, metadata, content, transport, effects, fatal.clone());
         started.await.map_err(|error| match fatal.raised() {
             Some(raised) if raised.costs_state() => ConsensusError::Metadata(raised),
@@ -201,9 +201,9 @@ impl Consensus {
             return Err(ConsensusError::AllLost);
         }
         if let Some(known) = &options.log_only {
-            fit::stand_in(&metadata, &log, known)?;
+            startup_check::stand_in(&metadata, &log, known)?;
         }
-        fit::fit_log(&log, &metadata.durable_position()).await?;
+        startup_check::fit_log(&log, &metadata.durable_position()).await?;
         let age_max = Duration::from_millis(options.flush_age_ms);
         let flusher = {
             let (metadata, log, fatal) = (metadata.clone(), log.clone(), fatal.clone());
@@ -573,7 +573,7 @@ fn takes_space(command: &LogCommand) -> bool {
         | LogBody::Settle { .. }
         | LogBody::OpenSessionWithKey { .. }
         | LogBody::OpenContentSession { .. }
-        | LogBody::AnswerUnlinked { .. }
+        | LogBody::UnlinkedReplies { .. }
         | LogBody::Reclaim { .. }
         | LogBody::NoteSilences { .. }
         | LogBody::CountForQuotas { .. }

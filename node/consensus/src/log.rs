@@ -29,9 +29,9 @@ use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wal::counters::Counters;
 use super::wal::files::WalDirectory;
 use super::wal::frame::{self, Kind};
-use super::wal::memory::{Appended, EntryLocation, Held, LogMemory};
+use super::wal::memory::{Appended, EntryLocation, LogMemory, StoredEntry};
 use super::wal::writer::{Operation, Queued, Shared, WalWriter};
-use super::wal::{Place, WalError, WalOptions};
+use super::wal::{WalError, WalOptions, WriterContext};
 
 mod status;
 
@@ -123,13 +123,13 @@ impl Handle {
 }
 
 /// Starts the writer where `place` says, if that is possible.
-fn start(mut writer: WalWriter, place: Place, fatal: FatalSignal) -> io::Result<Running> {
+fn start(mut writer: WalWriter, place: WriterContext, fatal: FatalSignal) -> io::Result<Running> {
     async fn run(writer: WalWriter, fatal: FatalSignal) {
         if AssertUnwindSafe(writer.run()).catch_unwind().await.is_err() {
             fatal.raise("write the log", "the writer panicked");
         }
     }
-    if place == Place::Runtime
+    if place == WriterContext::Runtime
         && let Ok(runtime) = Runtime::try_current()
         && runtime.runtime_flavor() == RuntimeFlavor::MultiThread
         && runtime.block_on(writer.write_directly())
@@ -156,7 +156,7 @@ fn start(mut writer: WalWriter, place: Place, fatal: FatalSignal) -> io::Result<
 }
 
 impl LogStore {
-    /// Opens the log in `directory`, or creates it. Blocking; with [`Place::Runtime`] it must not be called by a task.
+    /// Opens the log in `directory`, or creates it. Blocking; with [`WriterContext::Runtime`] it must not be called by a task.
     ///
     /// # Errors
     /// [`WalError`].
@@ -371,7 +371,7 @@ impl LogStore {
 
     async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let found = self.0.shared.memory.lock().read(range, bytes_max);
-        if found.iter().all(|held| matches!(held, Held::InMemory(_))) {
+        if found.iter().all(|held| matches!(held, StoredEntry::InMemory(_))) {
             return found.iter().map(read_held).collect();
         }
         let read = quorumfs_runtime::blocking(move || found.iter().map(read_held).collect());
@@ -391,7 +391,7 @@ fn purged_error(wanted: u64, first: u64) -> io::Error {
 }
 
 /// Returns an entry, from its file if it is not in memory.
-pub fn read_held(held: &Held) -> io::Result<Entry> {
+pub fn read_held(held: &StoredEntry) -> io::Result<Entry> {
     let (
         file,
         EntryLocation {
@@ -400,8 +400,8 @@ pub fn read_held(held: &Held) -> io::Result<Entry> {
             bytes,
         },
     ) = match held {
-        Held::InMemory(entry) => return Ok(Entry::clone(entry)),
-        Held::OnDisk { file, place } => (file, *place),
+        StoredEntry::InMemory(entry) => return Ok(Entry::clone(entry)),
+        StoredEntry::OnDisk { file, place } => (file, *place),
     };
     let mut record = vec![0; bytes as usize];
     file.read_exact_at(&mut record, at)?;

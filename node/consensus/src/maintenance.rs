@@ -16,9 +16,9 @@ const PRESSED_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// full.
 const PURGE_PATIENCE: Duration = Duration::from_secs(1);
 /// Least time between two handovers of leadership: if all disks are slow, leadership would move in circles.
-const HAND_ON_INTERVAL: Duration = Duration::from_secs(30);
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 /// Below this many log files of free space, commands that take space are refused.
-const ROOM_FILES_MIN: u64 = 2;
+const SPACE_FILES_MIN: u64 = 2;
 
 /// The time of the last action.
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Consensus {
         loop {
             tick.tick().await;
             self.decide_whether_to_stand();
-            self.look_for_room().await;
+            self.look_for_space().await;
             // A node in trouble keeps its log unchanged, since it may have nothing else: see `StateMachine::held_up`.
             // Only the space on its disk bounds the log then.
             if self.trouble().is_some() {
@@ -61,12 +61,12 @@ impl Consensus {
             }
             self.bound_log(&mut asked).await;
             self.end_streams_that_hold_up(&mut asked);
-            self.hand_on_if_slow(&mut hand_on).await;
-            self.end_futile_hand_on();
+            self.transfer_if_slow(&mut hand_on).await;
+            self.end_futile_transfer();
         }
     }
 
-    async fn look_for_room(&self) {
+    async fn look_for_space(&self) {
         let status = self.0.log.status();
         if !status.reserve_held {
             // Not awaited: creating the reserve takes long on a slow disk, and a lack of space is noticed at once.
@@ -74,7 +74,7 @@ impl Consensus {
             drop(quorumfs_runtime::blocking(move || log.look_after_reserve()));
         }
         let directory = self.0.options.directory.clone();
-        let needed_bytes = ROOM_FILES_MIN * self.0.options.wal.file_bytes;
+        let needed_bytes = SPACE_FILES_MIN * self.0.options.wal.file_bytes;
         let free = quorumfs_runtime::blocking(move || {
             nix::sys::statvfs::statvfs(&directory).map(|v| v.blocks_available() * v.fragment_size())
         });
@@ -104,11 +104,11 @@ impl Consensus {
         let is_pressed = self.0.log.is_pressed();
         let grown = self.0.log.bytes_after(taken.map(|id| id.index));
         let is_large = grown > self.0.options.snapshot_log_bytes + self.0.options.wal.file_bytes;
-        let gives_room = is_pressed
+        let gives_space = is_pressed
             && self.purgeable_behind(self.0.metadata.durable_position().index, 0) > asked.purge_upto;
         let is_behind = taken.map_or(0, |id| id.index) < self.0.metadata.durable_position().index;
         if is_large && asked.snapshot.due(REQUEST_INTERVAL)
-            || gives_room && is_behind && asked.snapshot.due(PRESSED_REQUEST_INTERVAL)
+            || gives_space && is_behind && asked.snapshot.due(PRESSED_REQUEST_INTERVAL)
         {
             // An error means that openraft has stopped, which is reported elsewhere.
             let _ = raft.trigger().snapshot().await;
@@ -151,7 +151,7 @@ impl Consensus {
 
     /// Hands on leadership if this leader's disk is slow, since every call waits for it, and another voter has all
     /// entries.
-    async fn hand_on_if_slow(&self, hand_on: &mut Last) {
+    async fn transfer_if_slow(&self, hand_on: &mut Last) {
         let slowest_ms = self.0.log.take_slowest_flush_ms();
         if slowest_ms < self.0.options.slow_flush_ms {
             return;
@@ -161,7 +161,7 @@ impl Consensus {
             return;
         }
         let candidates = self.voters_up_to_date();
-        if candidates.is_empty() || !hand_on.due(HAND_ON_INTERVAL) {
+        if candidates.is_empty() || !hand_on.due(TRANSFER_INTERVAL) {
             return;
         }
         match self.hand_on(candidates).await {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorumfs_measure::{Distribution, Snapshot};
+use quorumfs_measure::{Distribution, HistogramSnapshot};
 
 use super::Consensus;
 
@@ -32,11 +32,11 @@ pub struct Meters {
 #[derive(Clone, Debug)]
 pub struct ConsensusMeasured {
     /// Durations of the log's flushes, in nanoseconds.
-    pub flush_times: Snapshot,
+    pub flush_times: HistogramSnapshot,
     /// Number of entries in each of these flushes.
-    pub flush_entries: Snapshot,
+    pub flush_entries: HistogramSnapshot,
     /// Time to apply each batch of entries, in nanoseconds.
-    pub applies: Snapshot,
+    pub applies: HistogramSnapshot,
     /// Number of entries in these batches.
     pub entries_applied: u64,
 }

@@ -219,14 +219,14 @@ impl PeerNetwork {
     }
 
     /// Sends one request and returns the answer, within `time_max`.
-    async fn ask<Answer, Call>(
+    async fn ask<Reply, Call>(
         &self,
         action: RPCTypes,
         time_max: Duration,
         call: impl FnOnce(Peer) -> Call,
-    ) -> RpcResult<Answer>
+    ) -> RpcResult<Reply>
     where
-        Answer: DeserializeOwned,
+        Reply: DeserializeOwned,
         Call: Future<Output = Result<tonic::Response<wire::RaftMessage>, tonic::Status>>,
     {
         let peer = self.peer(Purpose::Raft)?;
@@ -244,7 +244,7 @@ pub struct Dialogue {
     answers: tonic::Streaming<wire::RaftMessage>,
     /// `None` if the peer does not understand abbreviations.
     previous_request: Option<Previous>,
-    previous_answer: Previous,
+    previous_reply: Previous,
 }
 
 impl PeerNetwork {
@@ -277,13 +277,13 @@ impl PeerNetwork {
                         .metadata()
                         .contains_key(REPEATS_KEY)
                         .then(Previous::default),
-                    previous_answer: Previous::default(),
+                    previous_reply: Previous::default(),
                     answers: opened.into_inner(),
                 }
             }
         };
         let answer = dialogue.answers.message().await.ok()??;
-        let answer = dialogue.previous_answer.expand(answer);
+        let answer = dialogue.previous_reply.expand(answer);
         Some((from_wire(&answer).ok()?, dialogue))
     }
 }
@@ -341,7 +341,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             let (to, sent) = (self.target, in_flight.clone());
             let position = Arc::new(self.shared.cutoff.position());
             let sending = position.clone();
-            let slow_to_answer = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
+            let slow_to_reply = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let answers: BoxStream<'s, _> = Box::pin(async_stream::stream! {
                 let mut input = input.peekable();
                 // openraft holds back the first request to an unreachable peer. A stream opened before that request
@@ -359,15 +359,15 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                 });
                 let opened = tokio::time::timeout(APPEND_TIMEOUT, peer.append_entries(outgoing)).await;
                 let mut incoming = match opened {
-                    Err(_) => return yield Err(slow_to_answer.into()),
+                    Err(_) => return yield Err(slow_to_reply.into()),
                     Ok(Err(status)) => return yield Err(rpc_error(&status)),
                     Ok(Ok(response)) => response.into_inner(),
                 };
-                let mut silence = Silence::new(slow_to_answer);
+                let mut silence = Silence::new(slow_to_reply);
                 let (mut go_on, mut is_answered) = (true, false);
                 while go_on {
                     let answer = tokio::select! {
-                        answer = next_answer(&mut incoming, &in_flight, &mut silence) => answer,
+                        answer = next_reply(&mut incoming, &in_flight, &mut silence) => answer,
                         overtaken = position.overtaken() => Some(Err(too_far_behind(to, overtaken))),
                     };
                     // Requests without an answer have failed. openraft would take the end of the stream as a reason to
@@ -526,7 +526,7 @@ impl Silence {
 
 /// Returns the next answer of an append stream; `None` at its end. While requests are unanswered, an answer must come
 /// in time.
-async fn next_answer(
+async fn next_reply(
     incoming: &mut tonic::Streaming<wire::RaftMessage>,
     in_flight: &AtomicU64,
     silence: &mut Silence,

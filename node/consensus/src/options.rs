@@ -8,7 +8,7 @@ use openraft::{Config, SnapshotPolicy};
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{ClusterId, InodeNumber, NodeId, SessionId};
 
-use super::wal::{Place, WalOptions};
+use super::wal::{WalOptions, WriterContext};
 use quorumfs_metadata::Position;
 use quorumfs_runtime::Tasks;
 
@@ -104,7 +104,7 @@ impl ConsensusOptions {
     /// Returns the defaults, for a log in `directory`.
     pub fn new(id: NodeId, cluster: ClusterId, directory: PathBuf) -> ConsensusOptions {
         let wal = WalOptions {
-            place: Place::Runtime,
+            place: WriterContext::Runtime,
             ..WalOptions::default()
         };
         let file_bytes = wal.file_bytes;

@@ -10,10 +10,10 @@ use quorumfs_proto::{Member, NodeId};
 
 use super::error::ConsensusError;
 use super::fatal::FatalSignal;
-use super::fit::{fit_log, missed_cut};
 use super::log::{LogStore, read_held};
 use super::options::ConsensusOptions;
 use super::position::decode_position;
+use super::startup_check::{fit_log, missed_cut};
 use super::types::{Entry, LogId, TypeConfig, Vote, VoterId, member};
 use super::wal::WalError;
 use super::wal::files::WalDirectory;

@@ -53,7 +53,7 @@ pub fn rescue_content(
     state: &View,
     first: u64,
 ) -> Result<Rescued, RescueError> {
-    let mut without_room = 0;
+    let mut without_space = 0;
     let held = log.range();
     for index in first.max(held.start)..held.end {
         let entry = match log.read_entry(index) {
@@ -82,13 +82,13 @@ pub fn rescue_content(
                 .and_then(|chunk| content.append(&chunk))
             {
                 Ok(()) => {}
-                Err(ContentError::NoSpace) => without_room += 1,
+                Err(ContentError::NoSpace) => without_space += 1,
                 Err(error) => return Err(error.into()),
             }
         }
     }
     content.sync()?;
-    Ok(match without_room {
+    Ok(match without_space {
         0 => Rescued::All,
         some => Rescued::AllBut(some),
     })
@@ -106,11 +106,11 @@ fn chunks_of(entry: &Entry) -> &[NewChunk] {
 
 /// The times at which snapshots were refused for lack of space.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RoomRefusals {
+pub struct SpaceRefusals {
     first_and_last: Option<(Instant, Instant)>,
 }
 
-impl RoomRefusals {
+impl SpaceRefusals {
     /// Whether the last refusal was a moment ago.
     pub fn is_too_soon(&self) -> bool {
         self.first_and_last

@@ -52,7 +52,7 @@ impl Consensus {
     where
         S: Stream<Item = Result<wire::RaftMessage, Status>> + Send + 'static,
     {
-        let (mut previous_request, mut previous_answer) = (Previous::default(), Previous::default());
+        let (mut previous_request, mut previous_reply) = (Previous::default(), Previous::default());
         let client_abbreviates = Arc::new(AtomicBool::new(false));
         let may_abbreviate = Arc::clone(&client_abbreviates);
         let requests = incoming.map_ok(move |request| {
@@ -61,7 +61,7 @@ impl Consensus {
         });
         let answers = self.answer_appends(requests).map_ok(move |answer| {
             if may_abbreviate.load(Ordering::Relaxed) {
-                previous_answer.abbreviate(answer)
+                previous_reply.abbreviate(answer)
             } else {
                 answer
             }
@@ -90,7 +90,7 @@ impl Consensus {
                     if !stream.admit(&request, message.payload.len() as u64).await {
                         return Err(Status::cancelled("the receiver of the answers is gone"));
                     }
-                    stream.hold_back(&mut request);
+                    stream.defer(&mut request);
                     Ok(request)
                 }
             })
@@ -136,7 +136,7 @@ impl Consensus {
     }
 
     /// Handles `TransferLeader`. A node whose state is unreliable refuses: openraft would stand for election at once,
-    /// even if elections are disabled ([`Consensus::step_aside`]).
+    /// even if elections are disabled ([`Consensus::step_down`]).
     pub async fn transfer_leader(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
         let request: TransferLeaderRequest<TypeConfig> = body(self.0.id, &message)?;
         if *request.to_node_id() == self.0.id

@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::flusher::Flusher;
 use super::position::decode_position;
 use super::types::{SnapshotMeta, TypeConfig};
-use quorumfs_metadata::{MetadataStore, Received, Row, Snapshot, StorageFault};
+use quorumfs_metadata::{MetadataStore, RaftSnapshot, Received, Row, StorageFault};
 
 /// Bytes of rows in one part: large enough to make the cost of a message negligible, and small enough to arrive within
 /// [`PROGRESS_TIMEOUT`] over a link of 2 Mbit/s that a dozen other transfers share.
@@ -37,7 +37,7 @@ pub const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The data that openraft passes from the source of a snapshot to its destination.
 pub enum SnapshotData {
     /// This node's own snapshot, to be sent.
-    Held(Arc<Snapshot>),
+    Held(Arc<RaftSnapshot>),
     /// A snapshot of another node, complete, to be installed.
     Received(Box<Received>),
 }
@@ -158,7 +158,7 @@ pub struct Sending {
 /// Returns the parts of `snapshot`, after `header`.
 pub fn parts(
     header: wire::RaftMessage,
-    snapshot: Arc<Snapshot>,
+    snapshot: Arc<RaftSnapshot>,
 ) -> (Sending, impl Stream<Item = wire::SnapshotPart> + Send + 'static) {
     use wire::snapshot_part::Part;
     let (sender, receiver) = mpsc::channel(PIECES_AHEAD);

@@ -20,7 +20,7 @@ use quorumfs_proto::{Chunk, ChunkId, InodeNumber, SessionId, codec};
 use tokio::sync::mpsc;
 
 use super::blocking::blocking;
-use super::fatal::{FatalError, FatalSignal, StartAnew};
+use super::fatal::{FatalError, FatalSignal, Rebuild};
 use super::flusher::Flusher;
 use super::log::LogStore;
 use super::meters::Meters;
@@ -29,7 +29,7 @@ use super::position::decode_position;
 use super::rescue::{RescueError, Rescued, rescue_content};
 use super::snapshot::{Builder, SnapshotData, SnapshotTraffic, held_snapshot};
 use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, Position, Snapshot, View};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, Position, RaftSnapshot, View};
 
 /// Most entries published at once: the first of them waits for the last.
 const BATCH_ENTRIES_MAX: usize = 1024;
@@ -149,7 +149,7 @@ impl StateMachine {
         let began = Instant::now();
         let entries_count = entries.len() as u64;
         let last_index = entries.last().map_or(0, |(entry, _)| entry.log_id.index);
-        self.flusher.wait_for_room(last_index)?;
+        self.flusher.wait_for_space(last_index)?;
         let mut consequences = Consequences::default();
         let mut batch = self.metadata.begin();
         let mut last = None;
@@ -290,7 +290,7 @@ impl StateMachine {
             // If the snapshot's file is damaged, the state that it should replace is not.
             let rescued = rescued.map_err(|error| match error {
                 RescueError::State(failure) => {
-                    let damaged = StartAnew(failure.to_string());
+                    let damaged = Rebuild(failure.to_string());
                     self.fatal.raise("look up content in a snapshot", damaged)
                 }
                 error => self.fatal.raise("save the content of the log", error),
@@ -326,7 +326,7 @@ impl StateMachine {
 /// Copies a snapshot of this node as if it had been received.
 fn copy_of(
     metadata: &MetadataStore,
-    snapshot: &Snapshot,
+    snapshot: &RaftSnapshot,
 ) -> Result<quorumfs_metadata::Received, quorumfs_metadata::StorageFault> {
     let mut installation = metadata.begin_install()?;
     for row in snapshot.rows() {

@@ -88,7 +88,7 @@ impl Consensus {
     /// Returns this node's status.
     pub fn status(&self) -> ConsensusStatus {
         let metrics = self.metrics();
-        let reason = self.why_aside().or_else(|| self.why_no_room());
+        let reason = self.why_aside().or_else(|| self.why_no_space());
         ConsensusStatus {
             id: self.id(),
             role: match metrics.state {
@@ -161,7 +161,7 @@ impl Consensus {
     }
 
     /// Returns why the log of this node does not take every command, if it does not.
-    pub fn why_no_room(&self) -> Option<String> {
+    pub fn why_no_space(&self) -> Option<String> {
         if self.0.log.status().disk_full || self.0.flusher.disk_full() {
             return Some("the disk is full".to_string());
         }

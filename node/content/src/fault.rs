@@ -68,7 +68,7 @@ impl Fault {
     }
 
     /// Flushes a folder whose entries have changed.
-    pub fn flush_folder(&self, folder: &File, path: &Path) -> Result<(), Stopped> {
+    pub fn flush_directory(&self, folder: &File, path: &Path) -> Result<(), Stopped> {
         self.check()?;
         self.remember("flush folder", path, folder.sync_all())
     }

@@ -13,7 +13,6 @@
 //!
 //! This crate does not know metadata: its callers decide which chunks are needed and which are dead.
 
-mod aside;
 mod direct;
 mod error;
 mod fault;
@@ -21,6 +20,7 @@ mod index;
 mod io_thread;
 mod options;
 mod place;
+mod quarantine;
 mod reclaim;
 mod record;
 mod salvage;

@@ -16,7 +16,7 @@ pub struct ContentOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unlisted {
     /// Set it aside; its content is fetched from other nodes.
-    SetAside,
+    Quarantine,
     /// Leave it, and do not open the store: no other node has its content.
     Refuse,
 }

@@ -37,7 +37,7 @@ const ASIDE_BYTES_MAX: u64 = 256 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quarantined {
     /// The copy failed its check again. It is no longer held.
-    SetAside,
+    Quarantine,
     /// The copy is good: another one has been written meanwhile, or the disk returns the right bytes now.
     Healthy,
     /// This node has no copy.
@@ -114,7 +114,7 @@ impl ContentStore {
             // The space is freed with the segment.
             tracing::warn!(%error, chunk = %id, "cannot free the space of a bad copy; it is freed with its segment");
         }
-        Ok(Quarantined::SetAside)
+        Ok(Quarantined::Quarantine)
     }
 
     /// Frees the space of bad copies that were kept aside. Blocks.
@@ -310,7 +310,7 @@ impl ContentStore {
         if removal.segments > 0 {
             self.writer
                 .fault
-                .flush_folder(&self.writer.folder, &self.writer.directory)?;
+                .flush_directory(&self.writer.folder, &self.writer.directory)?;
         }
         Ok(removal)
     }

@@ -11,8 +11,8 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use super::aside::{SetAside, Unreadable, set_aside};
 use super::error::ContentError;
+use super::quarantine::{Quarantine, Unreadable, set_aside};
 use super::record::{Mark, RecordHeader};
 use super::scan::{Tolerance, readable_records};
 use super::segment::read_exact_at;
@@ -37,8 +37,8 @@ pub(super) struct Salvaged {
 
 impl ContentStore {
     /// Copies the readable records of each of `unreadable`, and sets the files aside. Blocks.
-    pub(super) fn salvage_all(&self, unreadable: Vec<Unreadable>) -> Result<SetAside, ContentError> {
-        let mut set_aside = SetAside::default();
+    pub(super) fn salvage_all(&self, unreadable: Vec<Unreadable>) -> Result<Quarantine, ContentError> {
+        let mut set_aside = Quarantine::default();
         for Unreadable { path, salt, error } in unreadable {
             match self.salvage(&path, salt) {
                 Ok((salvaged, aside)) => {
@@ -88,7 +88,7 @@ impl ContentStore {
         let aside = set_aside(path)?;
         self.writer
             .fault
-            .flush_folder(&self.writer.folder, &self.writer.directory)?;
+            .flush_directory(&self.writer.folder, &self.writer.directory)?;
         Ok((salvaged, aside))
     }
 

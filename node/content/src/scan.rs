@@ -48,7 +48,7 @@ pub struct Condition {
     /// The segment had no usable footer and was scanned.
     pub scanned: bool,
     /// The segment's header did not match its checksum.
-    pub header_damaged: bool,
+    pub header_corrupt: bool,
     /// Records that were not known to be on disk, matched their checksums, and were written again.
     pub rewritten_records: u64,
     /// Records that were not known to be on disk and did not match their checksums.
@@ -87,7 +87,7 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         .map_err(failed("open"))?;
     let file_bytes = file.metadata().map_err(failed("inspect"))?.len();
     let mut condition = Condition {
-        header_damaged: !has_whole_header(&file, &path)?,
+        header_corrupt: !has_whole_header(&file, &path)?,
         ..Condition::default()
     };
 

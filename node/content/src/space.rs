@@ -8,5 +8,5 @@ pub struct Space {
     /// Free space of the filesystem.
     pub available_bytes: u64,
     /// Space that the store would use for content: the free space less the reserve, plus unused preallocations.
-    pub room_bytes: u64,
+    pub space_bytes: u64,
 }

@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
-use quorumfs_measure::Snapshot;
+use quorumfs_measure::HistogramSnapshot;
 use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 
-use super::aside::{Unreadable, files_set_aside, set_folder_aside};
 use super::error::{ContentError, Stopped};
 use super::index::{Index, RecordLocation};
 use super::io_thread::IoThread;
 use super::options::{ContentOptions, Unlisted};
+use super::quarantine::{Unreadable, files_set_aside, quarantine_directory};
 use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
 use super::scan::{Condition, has_whole_header, open_segment};
 use super::segment::{Segment, drop_cached, parse_file_name};
@@ -31,7 +31,7 @@ use super::space::Space;
 use super::writer::{Appended, OpenSegment, SegmentWriter};
 
 /// Only the daemon's user may access the folder: it has the content of all files.
-const FOLDER_MODE: u32 = 0o700;
+const DIRECTORY_MODE: u32 = 0o700;
 /// Most files kept open for reading; others are opened when needed. Far below the usual limit of 1024 per process.
 const OPEN_FILES_MAX: usize = 256;
 /// Attempts to read a chunk. It can move once during a read (its segment was rewritten); more often is a fault.
@@ -50,7 +50,7 @@ pub struct OpenReport {
     /// Segments among them without a usable footer, which were scanned.
     pub scanned_segments: u64,
     /// Segments whose header does not match its checksum.
-    pub damaged_headers: u64,
+    pub corrupt_headers: u64,
     /// Segments that the disk could not read whole. They were set aside, and their readable chunks copied.
     pub unreadable_segments: u64,
     /// Segments among them with so many unreadable pages that the rest was not read.
@@ -72,7 +72,7 @@ pub struct OpenReport {
 impl OpenReport {
     fn count(&mut self, condition: &Condition) {
         self.scanned_segments += u64::from(condition.scanned);
-        self.damaged_headers += u64::from(condition.header_damaged);
+        self.corrupt_headers += u64::from(condition.header_corrupt);
         self.rewritten_records += condition.rewritten_records;
         self.torn_records += condition.torn_records;
     }
@@ -295,7 +295,7 @@ impl ContentStore {
     }
 
     /// Returns the durations of flushes, in nanoseconds.
-    pub fn flush_times(&self) -> Snapshot {
+    pub fn flush_times(&self) -> HistogramSnapshot {
         self.writer.flush_times()
     }
 
@@ -443,7 +443,7 @@ type Listed = (u32, u64, PathBuf);
 /// Opens and locks the folder, and lists its segments. A folder that cannot be listed is set aside if other nodes have
 /// its content, which is then fetched into an empty one.
 fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<Listed>), ContentError> {
-    let folder = open_folder(directory)?;
+    let folder = open_directory(directory)?;
     let mut attempt = 1;
     let error = loop {
         match list_segments(directory) {
@@ -459,19 +459,19 @@ fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<List
             error: Box::new(error),
         });
     }
-    let aside = set_folder_aside(directory)?;
+    let aside = quarantine_directory(directory)?;
     drop(folder);
     tracing::error!(%error, set_aside = %aside.display(), "the content folder cannot be listed: it was set aside, and all content is fetched from other nodes. Check the disk");
-    let folder = open_folder(directory)?;
+    let folder = open_directory(directory)?;
     Ok((folder, list_segments(directory)?))
 }
 
 /// Creates the folder if it does not exist, and locks it against other processes.
-fn open_folder(directory: &Path) -> Result<File, ContentError> {
+fn open_directory(directory: &Path) -> Result<File, ContentError> {
     if !directory.is_dir() {
         std::fs::DirBuilder::new()
             .recursive(true)
-            .mode(FOLDER_MODE)
+            .mode(DIRECTORY_MODE)
             .create(directory)
             .map_err(|source| ContentError::io("create", directory, source))?;
         if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
@@ -494,7 +494,7 @@ fn open_folder(directory: &Path) -> Result<File, ContentError> {
 fn list_segments(directory: &Path) -> Result<Vec<Listed>, ContentError> {
     let failed = |source| ContentError::io("list", directory, source);
     #[cfg(test)]
-    super::tests::bad_sectors::check_folder(directory).map_err(failed)?;
+    super::tests::bad_sectors::check_directory(directory).map_err(failed)?;
     let mut segments = Vec::new();
     for file in std::fs::read_dir(directory).map_err(failed)? {
         let file = file.map_err(failed)?;

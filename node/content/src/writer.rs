@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use quorumfs_measure::{Distribution, Snapshot};
+use quorumfs_measure::{Distribution, HistogramSnapshot};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
 use self::stream::Stream;
@@ -40,7 +40,7 @@ const FULL_SEGMENTS_MAX: usize = 4;
 const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
 
 /// A new segment takes at most this part of the free space, so that it does not fill a small disk at once.
-const SEGMENT_PART_OF_ROOM: u64 = 4;
+const SEGMENT_PART_OF_SPACE: u64 = 4;
 
 /// The reserve is at most this part of the disk, so that a small disk has space for content too.
 const RESERVE_PART_OF_CAPACITY: u64 = 16;
@@ -109,7 +109,7 @@ struct Tail {
     stream: Option<OpenSegment>,
     full: Vec<OpenSegment>,
     next_sequence: u32,
-    folder_changed: bool,
+    directory_changed: bool,
 }
 
 impl Tail {
@@ -231,14 +231,14 @@ impl SegmentWriter {
     }
 
     /// Returns the durations of flushes of open segments, in nanoseconds.
-    pub fn flush_times(&self) -> Snapshot {
+    pub fn flush_times(&self) -> HistogramSnapshot {
         self.flush_times.snapshot()
     }
 
     /// Flushes everything that was appended before the call, and seals full segments. Called by one thread.
     pub fn flush(&self) -> Result<(), Stopped> {
         self.fault.check()?;
-        let (changes, full, changed, folder_changed) = {
+        let (changes, full, changed, directory_changed) = {
             let mut tail = self.tail.lock();
             let take_changed =
                 |open: &mut OpenSegment| std::mem::take(&mut open.is_changed).then(|| open.clone());
@@ -246,11 +246,11 @@ impl SegmentWriter {
                 self.changes(),
                 std::mem::take(&mut tail.full),
                 Vec::from_iter(tail.open().filter_map(take_changed)),
-                std::mem::take(&mut tail.folder_changed),
+                std::mem::take(&mut tail.directory_changed),
             )
         };
-        if folder_changed {
-            self.fault.flush_folder(&self.folder, &self.directory)?;
+        if directory_changed {
+            self.fault.flush_directory(&self.folder, &self.directory)?;
         }
         let mut unsealed = Vec::new();
         for segment in full {
@@ -278,7 +278,7 @@ impl SegmentWriter {
         Ok(Space {
             capacity_bytes,
             available_bytes,
-            room_bytes: available_bytes.saturating_sub(reserve) + preallocated,
+            space_bytes: available_bytes.saturating_sub(reserve) + preallocated,
         })
     }
 
@@ -286,7 +286,7 @@ impl SegmentWriter {
     pub fn is_short_of_space(&self) -> Result<bool, ContentError> {
         let (capacity_bytes, available_bytes) = self.disk_space()?;
         let room = available_bytes.saturating_sub(self.reserve_bytes(capacity_bytes));
-        Ok(room / SEGMENT_PART_OF_ROOM < self.options.segment_bytes)
+        Ok(room / SEGMENT_PART_OF_SPACE < self.options.segment_bytes)
     }
 
     fn reserve_bytes(&self, capacity_bytes: u64) -> u64 {
@@ -355,7 +355,7 @@ impl SegmentWriter {
         if room < least {
             return Err(ContentError::NoSpace);
         }
-        let wanted = (room / SEGMENT_PART_OF_ROOM)
+        let wanted = (room / SEGMENT_PART_OF_SPACE)
             .max(u64::from(4 * CHUNK_BYTES_MAX).min(room))
             .min(self.options.segment_bytes)
             .max(least);
@@ -368,7 +368,7 @@ impl SegmentWriter {
             error => error,
         })?;
         tail.next_sequence += 1;
-        tail.folder_changed = true;
+        tail.directory_changed = true;
         let segment = Arc::new(segment);
         self.index.add_segment(Arc::clone(&segment));
         Ok(OpenSegment {
@@ -384,8 +384,8 @@ impl SegmentWriter {
     /// Seals full segments in the appending thread: only if appending is impossible otherwise.
     fn seal_full(&self, tail: &mut Tail) -> Result<(), Stopped> {
         // The names of the files must be on disk before their records count as flushed.
-        if std::mem::take(&mut tail.folder_changed) {
-            self.fault.flush_folder(&self.folder, &self.directory)?;
+        if std::mem::take(&mut tail.directory_changed) {
+            self.fault.flush_directory(&self.folder, &self.directory)?;
         }
         let mut unsealed = Vec::new();
         for segment in std::mem::take(&mut tail.full) {

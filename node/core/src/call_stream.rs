@@ -14,7 +14,7 @@ use quorumfs_wire as wire;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::mpsc;
 
-use crate::incoming::Connection;
+use crate::connection_info::Connection;
 use quorumfs_metadata::{Failure, MetadataStore, SessionKey};
 
 /// Sessions that one stream may claim: a client has one at a time, and the next when that is lost.
@@ -66,7 +66,7 @@ struct Claim {
 
 /// What is known of the session for which a call speaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum SessionAuth {
     /// The call speaks for it.
     Proven,
     /// It is not known.
@@ -135,26 +135,26 @@ impl CallStream {
     }
 
     /// Whether calls of this stream speak for `session`, as far as this node's state tells.
-    pub fn standing(&self, metadata: &MetadataStore, session: SessionId) -> Result<Standing, Failure> {
+    pub fn standing(&self, metadata: &MetadataStore, session: SessionId) -> Result<SessionAuth, Failure> {
         // A key never changes.
         if session.0 != 0 && self.proven.load(Ordering::Relaxed) == session.0 {
-            return Ok(Standing::Proven);
+            return Ok(SessionAuth::Proven);
         }
         let view = metadata.view()?;
         if view.session(session)?.is_none() {
-            return Ok(Standing::Unknown);
+            return Ok(SessionAuth::Unknown);
         }
         match view.session_key(session)? {
             Some(key) if self.shows(session, &key) => self.proven.store(session.0, Ordering::Relaxed),
             Some(_) => {
-                return Ok(Standing::Refused(Refusal::Invalid {
+                return Ok(SessionAuth::Refused(Refusal::Invalid {
                     reason: format!("session {session} is another client's"),
                 }));
             }
             // It may get a key.
             None => {}
         }
-        Ok(Standing::Proven)
+        Ok(SessionAuth::Proven)
     }
 
     /// How the session proves itself from now on, if it was opened on this stream.

@@ -10,7 +10,7 @@
 //! # Layers
 //!
 //! Modules import only downwards: [`node`], [`leader`], [`integrity`], [`membership`], [`observe`], [`replication`], [`config`],
-//! [`call_stream`], [`incoming`], [`logging`], [`private_files`], [`pace`],
+//! [`call_stream`], [`connection_info`], [`logging`], [`private_files`], [`rate`],
 //! [`disk_reads`], [`wall_clock`].
 //!
 //! # Names in the log
@@ -19,8 +19,8 @@
 
 pub mod call_stream;
 pub mod config;
+pub mod connection_info;
 pub mod disk_reads;
-pub mod incoming;
 pub mod integrity;
 pub mod leader;
 pub mod logging;
@@ -29,7 +29,7 @@ pub mod node;
 #[cfg(test)]
 mod numbered;
 pub mod observe;
-mod pace;
 pub mod private_files;
+mod rate;
 pub mod replication;
 pub mod wall_clock;

@@ -21,13 +21,13 @@ use crate::leader::snapshots::SnapshotKeeper;
 use crate::leader::write::WritePath;
 use crate::membership::bootstrap::{Invitation, WaitReason};
 use crate::membership::changes::MembershipChanges;
-use crate::membership::identity::{DataFolder, Membership};
+use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
+use crate::observe::cluster_health::{ClusterHealth, Facts, Obstacle, judge};
 use crate::observe::health::HealthMonitor;
 use crate::observe::history::History;
-use crate::observe::judgement::{Facts, Judgement, Obstacle, judge};
 use crate::observe::metrics::Metrics;
-use crate::observe::metrics::report::{MetricsReport, Sources, Standing};
+use crate::observe::metrics::report::{ClusterIndicators, MetricsReport, Sources};
 use crate::observe::survey::Survey;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
@@ -45,7 +45,7 @@ pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluste
 /// A node as its edges see it.
 pub struct Node {
     own: Member,
-    folder: DataFolder,
+    folder: DataDirectory,
     waiting_for: WaitReason,
     /// The problem with its state, while it waits to be rebuilt.
     trouble: Mutex<Option<String>>,
@@ -53,7 +53,7 @@ pub struct Node {
     metrics: Arc<Metrics>,
     history: History,
     tasks: Arc<Tasks>,
-    parts: OnceLock<Parts>,
+    parts: OnceLock<Components>,
     /// Set instead of the parts if the state is lost and the log is not: the node only votes.
     log_only: OnceLock<(ClusterId, Consensus)>,
 }
@@ -63,7 +63,7 @@ pub struct Node {
 pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
 
 /// The parts of a node that knows its cluster.
-pub struct Parts {
+pub struct Components {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The replicated log.
@@ -110,7 +110,7 @@ pub struct Parts {
     pub certificates: Option<Arc<Certificates>>,
 }
 
-impl Parts {
+impl Components {
     /// Returns the number of live sessions: mounts, and nodes that serve REST.
     pub fn living_sessions(&self) -> Result<usize, Failure> {
         let sessions = self.metadata.view()?.sessions()?;
@@ -136,7 +136,7 @@ impl Parts {
 
 impl Node {
     /// Makes a node that does not know its cluster yet.
-    pub fn new(own: Member, folder: DataFolder, tasks: Arc<Tasks>) -> Node {
+    pub fn new(own: Member, folder: DataDirectory, tasks: Arc<Tasks>) -> Node {
         Node {
             own,
             history: History::open(folder.path()),
@@ -152,7 +152,7 @@ impl Node {
     }
 
     /// Sets the parts once the node knows its cluster: from now on its edges serve. Only the first call has an effect.
-    pub fn begin(&self, parts: Parts) {
+    pub fn begin(&self, parts: Components) {
         let _ = self.parts.set(parts);
     }
 
@@ -169,7 +169,7 @@ impl Node {
     }
 
     /// Returns how the cluster is, from what this node knows now. Asks nobody.
-    pub fn judgement(&self) -> Judgement {
+    pub fn judgement(&self) -> ClusterHealth {
         let obstacle = self.obstacle();
         let Some(parts) = self.parts() else {
             return judge(Facts {
@@ -205,14 +205,14 @@ impl Node {
         if let Some(reason) = parts.survey.why_undecided() {
             return Some(Obstacle::Undecided(reason));
         }
-        if !parts.space.quorum_has_room() {
+        if !parts.space.quorum_has_space() {
             let reason = "the disks of too many nodes are full: no quorum has free space";
             return Some(Obstacle::Full(reason.to_string()));
         }
         // The cluster does without a follower whose disk is full.
         parts
             .consensus
-            .why_no_room()
+            .why_no_space()
             .filter(|_| parts.consensus.is_leader())
             .map(Obstacle::Full)
     }
@@ -255,7 +255,7 @@ impl Node {
     }
 
     /// Returns its data folder.
-    pub fn folder(&self) -> &DataFolder {
+    pub fn folder(&self) -> &DataDirectory {
         &self.folder
     }
 
@@ -285,14 +285,14 @@ impl Node {
     }
 
     /// Reads all its counters, for who has its `parts` already.
-    pub fn reading_of(&self, parts: &Parts) -> MetricsReport {
+    pub fn reading_of(&self, parts: &Components) -> MetricsReport {
         let recovery = parts.recovery.status();
         let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
         let offset_us = parts.health.clock().report().offset_us;
         let locked_files = parts.metadata.view().ok().map(|view| view.locked_files());
         let (leases, recalls) = parts.leases.counts();
-        let Judgement { state, may_fail, .. } = self.judgement();
-        let standing = Standing {
+        let ClusterHealth { state, may_fail, .. } = self.judgement();
+        let standing = ClusterIndicators {
             state,
             may_fail,
             peers_away: parts
@@ -341,7 +341,7 @@ impl Node {
     }
 
     /// Returns the parts, once the node knows its cluster and has opened its state.
-    pub fn parts(&self) -> Option<&Parts> {
+    pub fn parts(&self) -> Option<&Components> {
         self.parts.get()
     }
 

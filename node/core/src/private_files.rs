@@ -15,7 +15,7 @@ use nix::unistd::{Uid, setgid, setuid};
 use tracing::warn;
 
 /// Mode of a folder.
-pub const FOLDER_MODE: u32 = 0o700;
+pub const DIRECTORY_MODE: u32 = 0o700;
 /// Mode of a file.
 pub const FILE_MODE: u32 = 0o600;
 
@@ -46,7 +46,7 @@ pub fn become_owner_of(file: &Path) -> io::Result<()> {
 /// is logged and left unchanged: a node must start on a damaged disk too.
 pub fn make_private(folder: &Path) {
     let mut failures = Failures::default();
-    failures.note(folder, restrict(folder, FOLDER_MODE));
+    failures.note(folder, restrict(folder, DIRECTORY_MODE));
     failures.walk(folder, DEPTH_MAX);
     if let Some((path, error)) = failures.first {
         warn!(
@@ -92,7 +92,7 @@ impl Failures {
                 }
             };
             if kind.is_dir() {
-                self.note(&path, restrict(&path, FOLDER_MODE));
+                self.note(&path, restrict(&path, DIRECTORY_MODE));
                 if depth > 1 {
                     self.walk(&path, depth - 1);
                 }
@@ -139,7 +139,7 @@ mod tests {
         fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
         make_private(&folder);
         for path in ["", "wal", "damaged-1", "damaged-1/wal", "content"] {
-            assert_eq!(mode(&folder.join(path)), FOLDER_MODE, "{path}");
+            assert_eq!(mode(&folder.join(path)), DIRECTORY_MODE, "{path}");
         }
         for path in ["wal/file", "damaged-1/wal/file", "content/file"] {
             assert_eq!(mode(&folder.join(path)), FILE_MODE, "{path}");

@@ -123,9 +123,9 @@ pub enum LogBody {
         key: SessionKey,
     },
     /// Records which unlinked inodes sessions hold.
-    AnswerUnlinked {
+    UnlinkedReplies {
         /// The answers of the sessions; outdated ones are ignored.
-        answers: Vec<UnlinkedAnswer>,
+        answers: Vec<UnlinkedReply>,
     },
     /// One step of freeing unreachable data of many inodes. The leader repeats it while
     /// [`super::View::has_reclaimable`] returns true.
@@ -185,7 +185,7 @@ pub enum LeaseRecordChange {
 
 /// A session's answer about inodes that lost their last name in a range of the log: those it holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnlinkedAnswer {
+pub struct UnlinkedReply {
     /// The session that answers.
     pub session: SessionId,
     /// The log index up to which it had answered before; otherwise the answer is ignored.
@@ -209,7 +209,7 @@ pub enum ApplyResult {
     Done,
     /// The mutation would replace more extents than one command may. Nothing was done and no result is stored. The
     /// leader makes space there and proposes the mutation again.
-    Crowded(Crowded),
+    TooFragmented(TooFragmented),
     /// The session was opened with another key. Nothing was done.
     WrongKey,
     /// The session has ended, and its lanes show that it did not decide this mutation. Nothing was done, and the
@@ -219,7 +219,7 @@ pub enum ApplyResult {
 
 /// Where a mutation would replace more extents than one command may.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Crowded {
+pub struct TooFragmented {
     /// Inode number of the file.
     pub inode: InodeNumber,
     /// Start of the range in the file.
@@ -289,7 +289,7 @@ impl fmt::Display for LogCommand {
             LogBody::Audit => f.write_str("compare the state"),
             LogBody::Rewrite { inode, .. } => write!(f, "rewrite extents of inode {inode}"),
             LogBody::Settle { inode, .. } => write!(f, "inode {inode} is not fragmented"),
-            LogBody::AnswerUnlinked { answers } => {
+            LogBody::UnlinkedReplies { answers } => {
                 write!(f, "{} answers about unlinked inodes", answers.len())
             }
             LogBody::Reclaim { work_max } => write!(f, "reclaim {work_max} rows"),
@@ -312,7 +312,7 @@ impl fmt::Display for ApplyResult {
             ApplyResult::UnknownSession => write!(f, "unknown session"),
             ApplyResult::StaleSequence => write!(f, "stale sequence"),
             ApplyResult::Done => write!(f, "done"),
-            ApplyResult::Crowded(place) => write!(f, "too many extents in inode {}", place.inode),
+            ApplyResult::TooFragmented(place) => write!(f, "too many extents in inode {}", place.inode),
             ApplyResult::WrongKey => write!(f, "wrong key"),
             ApplyResult::NeverDecided => write!(f, "never decided"),
         }

@@ -2,7 +2,7 @@
 //!
 //! The database is stored in blocks with checksums ([`quorumfs_blocks`]), so damage is an error of the read that meets
 //! it, before a wrong row can result. Every reader can meet it: an apply, a query, the scrub, an audit, a snapshot that
-//! is being sent. They need not report it: every fault that is damage raises the [`DamageSignal`] where it arises. A
+//! is being sent. They need not report it: every fault that is damage raises the [`CorruptionSignal`] where it arises. A
 //! panic inside redb is such a fault too ([`Database::guarded`]).
 
 use std::any::Any;
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorumfs_blocks::{BlockFile, Kind, OnDamage, UnchangedFile, convert, is_medium_error, kind_of};
+use quorumfs_blocks::{BlockFile, Kind, OnCorruption, UnchangedFile, convert, is_medium_error, kind_of};
 use redb::ReadableDatabase as _;
 
 use super::fault::StorageFault;
@@ -26,16 +26,16 @@ type Hook = Box<dyn Fn(StorageFault) + Send + Sync>;
 
 /// Raised by every reader that meets damage; calls one hook.
 #[derive(Clone, Default)]
-pub(super) struct DamageSignal(Arc<Mutex<Damage>>);
+pub(super) struct CorruptionSignal(Arc<Mutex<Corruption>>);
 
 #[derive(Default)]
-struct Damage {
+struct Corruption {
     /// The first damage found.
     found: Option<String>,
     hook: Option<Arc<Hook>>,
 }
 
-impl DamageSignal {
+impl CorruptionSignal {
     /// Reports `what`, unless damage was reported before: later damage may be a consequence of the first.
     pub(super) fn raise(&self, what: &str) {
         let hook = {
@@ -65,7 +65,7 @@ impl DamageSignal {
     }
 
     /// Forwards reports of this signal to `other`, including an earlier one.
-    pub(super) fn joins(&self, other: &DamageSignal) {
+    pub(super) fn joins(&self, other: &CorruptionSignal) {
         let other = other.clone();
         self.listen(move |fault| match fault {
             StorageFault::Damaged { what } => other.raise(&what),
@@ -75,13 +75,13 @@ impl DamageSignal {
 
     /// Returns `fault`, and raises the signal if it is damage.
     pub(super) fn noted(&self, fault: StorageFault) -> StorageFault {
-        if fault.is_damage() {
+        if fault.is_corruption() {
             self.raise(&fault.to_string());
         }
         fault
     }
 
-    fn for_blocks(&self) -> OnDamage {
+    fn for_blocks(&self) -> OnCorruption {
         let signal = self.clone();
         Arc::new(move |what| signal.raise(what))
     }
@@ -90,7 +90,7 @@ impl DamageSignal {
 /// An open database.
 pub(super) struct Database {
     redb: redb::Database,
-    damage: DamageSignal,
+    damage: CorruptionSignal,
 }
 
 impl Database {
@@ -98,7 +98,7 @@ impl Database {
     pub(super) fn open(
         path: &Path,
         cache_bytes: usize,
-        damage: DamageSignal,
+        damage: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let file = open_file(OpenOptions::new().read(true).write(true), path);
         let file = file.map_err(cannot_open("open the metadata database"))?;
@@ -125,7 +125,7 @@ impl Database {
     pub(super) fn look_at(
         path: &Path,
         cache_bytes: usize,
-        damage: DamageSignal,
+        damage: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let file = File::open(path).map_err(cannot_open("open the metadata database"))?;
         let redb = guarded(&damage, || {
@@ -143,7 +143,7 @@ impl Database {
     pub(super) fn create(
         path: &Path,
         cache_bytes: usize,
-        damage: DamageSignal,
+        damage: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let mut options = OpenOptions::new();
         let file = open_file(options.read(true).write(true).create_new(true), path)
@@ -161,7 +161,7 @@ impl Database {
     }
 
     /// Returns the signal on which damage is reported.
-    pub(super) fn damage(&self) -> &DamageSignal {
+    pub(super) fn damage(&self) -> &CorruptionSignal {
         &self.damage
     }
 
@@ -212,7 +212,7 @@ impl Database {
 }
 
 fn guarded<T>(
-    damage: &DamageSignal,
+    damage: &CorruptionSignal,
     work: impl FnOnce() -> Result<T, StorageFault>,
 ) -> Result<T, StorageFault> {
     let result = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
@@ -256,7 +256,7 @@ fn take_over(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, Stor
         return Ok(false);
     }
     // Reads the whole file: damaged rows must not get valid checksums.
-    let is_sound = guarded(&DamageSignal::default(), || {
+    let is_sound = guarded(&CorruptionSignal::default(), || {
         let mut builder = redb::Builder::new();
         let mut database = builder.set_cache_size(cache_bytes).open(path)?;
         Ok(database.check_integrity()?)

@@ -70,7 +70,7 @@ impl StorageFault {
     /// Whether the bytes on this node's disk are not those that were written: reading again does not help, and the
     /// other nodes have the right data. Contradictions between rows that match their checksums do not count: they are
     /// errors of the program and the same on all nodes, and then no node may discard its state.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         use std::io::ErrorKind;
         match self {
             StorageFault::Decode(DecodeError::Checksum { .. }) | StorageFault::Damaged { .. } => true,
@@ -149,7 +149,7 @@ from_redb!(
 pub enum Failure {
     /// The filesystem's refusal, the same on every node.
     #[error(transparent)]
-    Verdict(#[from] FsError),
+    Rejected(#[from] FsError),
     /// A fault: this node cannot answer.
     #[error(transparent)]
     Fault(#[from] StorageFault),
@@ -160,7 +160,7 @@ impl Failure {
     pub fn split<T>(result: Result<T, Failure>) -> Result<Result<T, FsError>, StorageFault> {
         match result {
             Ok(value) => Ok(Ok(value)),
-            Err(Failure::Verdict(verdict)) => Ok(Err(verdict)),
+            Err(Failure::Rejected(verdict)) => Ok(Err(verdict)),
             Err(Failure::Fault(fault)) => Err(fault),
         }
     }

@@ -22,7 +22,7 @@
 //!   removed and the chunk is dead for ever.
 //! - The work of one command is bounded by its own contents and [`COMMAND_FREED_EXTENTS_MAX`]: an unlink leaves an
 //!   orphan and a long truncation a cut, both freed in steps. A write over more extents than that is answered with
-//!   [`ApplyResult::Crowded`] and proposed again when the leader has combined the extents.
+//!   [`ApplyResult::TooFragmented`] and proposed again when the leader has combined the extents.
 //!
 //! This crate does not know consensus, content (it refers to chunks, it never has their bytes), the network or async.
 
@@ -63,8 +63,8 @@ mod tests;
 
 pub use check::{CheckCursor, Checked};
 pub use command::{
-    Applied, ApplyResult, Crowded, Effects, InlineChunk, LeaseRecordChange, LogBody, LogCommand, SessionKey,
-    UnlinkedAnswer,
+    Applied, ApplyResult, Effects, InlineChunk, LeaseRecordChange, LogBody, LogCommand, SessionKey,
+    TooFragmented, UnlinkedReply,
 };
 pub use fault::{Failure, StorageFault};
 pub use fragments::{Run, RunTerms, Runs};
@@ -72,7 +72,7 @@ pub use limits::{COMMAND_FREED_EXTENTS_MAX, level};
 pub use names::{ChunkFiles, NamedFile};
 pub use options::MetadataOptions;
 pub use pruning::Garbage;
-pub use snapshot::{Installation, Received, Row, Snapshot};
+pub use snapshot::{Installation, RaftSnapshot, Received, Row};
 pub use store::{Batch, MetadataStore};
 pub use summary::{NamedChange, Position};
 pub use tables::{ChunkRecord, Replicas, SessionRecord};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorumfs_proto::codec::DecodeError;
 
-use super::database::{DamageSignal, Database};
+use super::database::{CorruptionSignal, Database};
 use super::fault::StorageFault;
 use super::files::{TemporaryFile, available_bytes, sync_file};
 use super::options::{FLUSH_MARGIN_BYTES, MetadataOptions};
@@ -32,14 +32,14 @@ pub struct Row {
 }
 
 /// One durable moment of the database, stable as long as this lives.
-pub struct Snapshot {
+pub struct RaftSnapshot {
     base: Arc<Base>,
     position: Position,
 }
 
-impl Snapshot {
-    pub(super) fn new(base: Arc<Base>, position: Position) -> Snapshot {
-        Snapshot { base, position }
+impl RaftSnapshot {
+    pub(super) fn new(base: Arc<Base>, position: Position) -> RaftSnapshot {
+        RaftSnapshot { base, position }
     }
 
     /// Returns the log position of the snapshot.
@@ -110,7 +110,7 @@ impl Installation {
     pub(super) fn begin(
         path: PathBuf,
         options: MetadataOptions,
-        damage: DamageSignal,
+        damage: CorruptionSignal,
     ) -> Result<Installation, StorageFault> {
         let database = Database::create(&path, options.cache_bytes, damage)?;
         let transaction = database.begin_durable()?;
@@ -131,7 +131,7 @@ impl Installation {
             .iter()
             .map(|row| (row.key.len() + row.value.len()) as u64)
             .sum::<u64>();
-        self.check_room()?;
+        self.check_space()?;
         let (database, transaction) = (&self.database, &self.transaction);
         database.guarded(|| add_rows(transaction, rows))
     }
@@ -139,7 +139,7 @@ impl Installation {
     /// Makes the file durable and checks that it has a state. A failure here, even for lack of space, costs only this
     /// snapshot.
     pub fn finish(self) -> Result<Received, StorageFault> {
-        self.check_room()?;
+        self.check_space()?;
         let (database, transaction) = (self.database, self.transaction);
         database.guarded(|| Ok(transaction.commit()?))?;
         sync_file(self.file.path())?;
@@ -150,7 +150,7 @@ impl Installation {
     }
 
     /// Gives up a snapshot before it takes the last space of the disk from the log and from flushes.
-    pub(super) fn check_room(&self) -> Result<(), StorageFault> {
+    pub(super) fn check_space(&self) -> Result<(), StorageFault> {
         let written_bytes = std::fs::metadata(self.file.path())
             .map_err(StorageFault::io("get the size of a snapshot's file"))?
             .len();

@@ -18,7 +18,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, SessionId, Timestamp};
 
 use super::apply::RowWriter;
 use super::command::{Applied, LogCommand};
-use super::database::{DamageSignal, Database};
+use super::database::{CorruptionSignal, Database};
 use super::fault::StorageFault;
 use super::files::{
     INSTALLATION, available_bytes, path_beside, remove_leftover, remove_unfinished_installations,
@@ -27,7 +27,7 @@ use super::files::{
 use super::limits::level;
 use super::options::{FLUSH_MARGIN_BYTES, MetadataOptions};
 use super::overlay::{Base, Overlay};
-use super::snapshot::{Installation, Received, Snapshot};
+use super::snapshot::{Installation, RaftSnapshot, Received};
 use super::state::StoreState;
 use super::summary::Position;
 use super::tables::{FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Replicas, Rows, Table, encode};
@@ -46,7 +46,7 @@ pub struct MetadataStore {
     flushing: Mutex<()>,
     /// Number for the next file name of an installation.
     installations: AtomicU64,
-    damage: DamageSignal,
+    damage: CorruptionSignal,
 }
 
 impl MetadataStore {
@@ -62,7 +62,7 @@ impl MetadataStore {
         {
             create_empty(path, options)?;
         }
-        let database = Database::open(path, options.cache_bytes, DamageSignal::default())?;
+        let database = Database::open(path, options.cache_bytes, CorruptionSignal::default())?;
         MetadataStore::with(database, path, options)
     }
 
@@ -72,7 +72,7 @@ impl MetadataStore {
     /// As [`MetadataStore::open`].
     pub fn look_at(path: &Path) -> Result<MetadataStore, StorageFault> {
         let options = MetadataOptions::default();
-        let database = Database::look_at(path, options.cache_bytes, DamageSignal::default())?;
+        let database = Database::look_at(path, options.cache_bytes, CorruptionSignal::default())?;
         MetadataStore::with(database, path, options)
     }
 
@@ -106,7 +106,7 @@ impl MetadataStore {
 
     /// Sets a hook that is called once, when a reader finds damage on the disk. From then on the state cannot be relied
     /// on. The reader gets an error as well.
-    pub fn on_damage(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
+    pub fn on_corruption(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
         self.damage.listen(hook);
     }
 
@@ -201,7 +201,7 @@ impl MetadataStore {
                 state.layers.base.database().clone(),
             )
         };
-        self.check_room(&frozen)?;
+        self.check_space(&frozen)?;
         write_rows(&database, &frozen)?;
         let base = Arc::new(Base::open(database)?);
         let replaced = {
@@ -222,7 +222,7 @@ impl MetadataStore {
     pub(super) fn commit_nothing(&self) -> Result<(), StorageFault> {
         let _one_at_a_time = self.flushing.lock();
         let database = self.state.lock().layers.base.database().clone();
-        match self.check_room(&Overlay::new()) {
+        match self.check_space(&Overlay::new()) {
             Err(StorageFault::NoSpace { .. }) => return Ok(()),
             room => room?,
         }
@@ -230,9 +230,9 @@ impl MetadataStore {
     }
 
     /// Begins a stable read of the durable state; applies and flushes continue meanwhile.
-    pub fn snapshot(&self) -> Result<Snapshot, StorageFault> {
+    pub fn snapshot(&self) -> Result<RaftSnapshot, StorageFault> {
         let state = self.state.lock();
-        Ok(Snapshot::new(
+        Ok(RaftSnapshot::new(
             state.layers.base.clone(),
             state.durable_position.clone(),
         ))
@@ -251,9 +251,9 @@ impl MetadataStore {
         let installation = Installation::begin(
             path_beside(&self.path, &purpose),
             self.options,
-            DamageSignal::default(),
+            CorruptionSignal::default(),
         )?;
-        installation.check_room()?;
+        installation.check_space()?;
         Ok(installation)
     }
 
@@ -287,7 +287,7 @@ impl MetadataStore {
             // The rows that existed when the batch began are in the frozen overlay (or the database) by now: only the
             // rows that the batch wrote belong into the new active overlay.
             let mut active = Overlay::clone(&state.layers.active);
-            for change in &writer.journal {
+            for change in &writer.queue {
                 if let Some(cell) = writer.layers.active.get(change.table, &change.key) {
                     active.set(change.table, change.key.clone(), cell.clone());
                 }
@@ -300,7 +300,7 @@ impl MetadataStore {
     }
 
     /// Checks the free space: redb does not survive a full disk in the middle of a commit.
-    fn check_room(&self, frozen: &Overlay) -> Result<(), StorageFault> {
+    fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
         let file_bytes = std::fs::metadata(&self.path)
             .map_err(StorageFault::io("get the size of the metadata database"))?
             .len();
@@ -374,7 +374,7 @@ fn write_rows(database: &Database, overlay: &Overlay) -> Result<(), StorageFault
 fn create_empty(path: &Path, options: MetadataOptions) -> Result<(), StorageFault> {
     let beside = path_beside(path, "new");
     remove_leftover(&beside)?;
-    let database = Database::create(&beside, options.cache_bytes, DamageSignal::default())?;
+    let database = Database::create(&beside, options.cache_bytes, CorruptionSignal::default())?;
     write_rows(&database, &first_rows())?;
     drop(database);
     sync_file(&beside)?;

@@ -10,7 +10,7 @@ use super::limits::check_feature_level;
 use super::marks::MarkTable;
 use super::overlay::{Direction, KeyRange, Layers};
 use super::tables::{
-    FORMAT, Format, Marks, Meta, MetaRecord, QuotaCount, QuotaRecord, Quotas, Replicas, Sessions, SetAside,
+    FORMAT, Format, Marks, Meta, MetaRecord, Quarantine, QuotaCount, QuotaRecord, Quotas, Replicas, Sessions,
     Silences, SnapshotCounter, SnapshotState, Snapshots,
 };
 
@@ -98,7 +98,7 @@ impl Summary {
             marks,
             silences,
             named_change: NamedChange::default(),
-            set_aside_bytes: layers.get::<SetAside>(&())?.unwrap_or(0),
+            set_aside_bytes: layers.get::<Quarantine>(&())?.unwrap_or(0),
             quotas,
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,
             snapshots: snapshots.collect::<Result<OrdMap<_, _>, _>>()?,

@@ -301,7 +301,7 @@ row_of_meta!(
 );
 row_of_meta!(
     /// Bytes set aside in all files: extents without content. Absent if there never were any.
-    SetAside,
+    Quarantine,
     b"set_aside",
     u64
 );

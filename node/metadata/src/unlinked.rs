@@ -39,7 +39,7 @@ impl Summary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freeing {
     /// Sessions are asked whether they have them open, or nobody has.
-    UnderWay,
+    InFlight,
     /// Sessions have some open.
     WhenClosed,
     /// There are none.
@@ -158,7 +158,7 @@ impl View {
             .transpose()?
             .is_some_and(|((since, _), ())| since <= through);
         if is_asked || self.has_reclaimable()? {
-            return Ok(Freeing::UnderWay);
+            return Ok(Freeing::InFlight);
         }
         let held = self
             .layers

@@ -7,7 +7,7 @@ use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::{
     DeletedEntries, DeletedEntry, Schedule, Snapshot, SnapshotId, SnapshotList, Version,
 };
-use quorumfs_proto::{Answer, FileKind, InodeNumber, Name};
+use quorumfs_proto::{FileKind, InodeNumber, Name, Reply};
 
 use super::fault::Failure;
 use super::overlay::{KeyRange, parse_key};
@@ -21,16 +21,16 @@ const DELETED_MAX: usize = 1000;
 const NEAREST_MAX: usize = 8;
 
 impl View {
-    pub(super) fn answer_past(&self, query: &PastQuery) -> Result<Answer, Failure> {
+    pub(super) fn answer_past(&self, query: &PastQuery) -> Result<Reply, Failure> {
         Ok(match query {
-            PastQuery::List => Answer::Snapshots(SnapshotList {
+            PastQuery::List => Reply::Snapshots(SnapshotList {
                 snapshots: self.snapshots().cloned().collect(),
                 schedule: self.schedule()?.unwrap_or_default(),
             }),
             PastQuery::Versions { path, depth_min } => {
-                Answer::Versions(self.versions(path, usize::from(*depth_min))?)
+                Reply::Versions(self.versions(path, usize::from(*depth_min))?)
             }
-            PastQuery::Deleted(directory) => Answer::Deleted(self.deleted(*directory)?),
+            PastQuery::Deleted(directory) => Reply::Deleted(self.deleted(*directory)?),
         })
     }
 

@@ -1,16 +1,16 @@
 //! Reading: one moment of the state, and its answers to queries.
 //!
-//! A view never changes and never waits. Its verdicts ([`Failure::Verdict`]) are those of every node at this index;
+//! A view never changes and never waits. Its verdicts ([`Failure::Rejected`]) are those of every node at this index;
 //! faults of this node are distinguished from them. The number of an inode says whether it is read in the present or in a
 //! snapshot.
 
 use bytes::Bytes;
-use quorumfs_proto::limits::{DIRECTORY_ANSWER_BYTES_MAX, EXTENTS_ANSWER_MAX};
+use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::{LockedPath, PathLock};
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage};
 use quorumfs_proto::{
-    Answer, Attributes, ChunkId, Durability, FileKind, FsError, InodeNumber, Name, Query, SessionId,
+    Attributes, ChunkId, Durability, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId,
     SymlinkTarget, Timestamp, XattrName,
 };
 
@@ -48,11 +48,11 @@ impl View {
 
     /// Answers any query except [`Query::Space`], which depends on the disks: only [`View::inode_count`] is known here,
     /// so the verdict is [`FsError::NotSupported`].
-    pub fn answer(&self, query: &Query) -> Result<Answer, Failure> {
+    pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
         match query {
-            Query::Lookup { parent, name } => self.lookup(*parent, name).map(Answer::Attributes),
-            Query::Attributes { inode } => self.attributes(*inode).map(Answer::Attributes),
-            Query::Resolve { from, path } => self.resolve(*from, path).map(Answer::Attributes),
+            Query::Lookup { parent, name } => self.lookup(*parent, name).map(Reply::Attributes),
+            Query::Attributes { inode } => self.attributes(*inode).map(Reply::Attributes),
+            Query::Resolve { from, path } => self.resolve(*from, path).map(Reply::Attributes),
             Query::ReadDirectory {
                 inode,
                 after,
@@ -60,26 +60,24 @@ impl View {
                 detail,
             } => self
                 .read_directory(*inode, *after, *bytes_max, *detail)
-                .map(Answer::Entries),
-            Query::ReadLink { inode } => self.read_link(*inode).map(Answer::Target),
-            Query::GetXattr { inode, name } => self.xattr(*inode, name).map(Answer::XattrValue),
-            Query::ListXattrs { inode } => self.xattr_names(*inode).map(Answer::XattrNames),
+                .map(Reply::Entries),
+            Query::ReadLink { inode } => self.read_link(*inode).map(Reply::Target),
+            Query::GetXattr { inode, name } => self.xattr(*inode, name).map(Reply::XattrValue),
+            Query::ListXattrs { inode } => self.xattr_names(*inode).map(Reply::XattrNames),
             Query::Extents {
                 inode,
                 from,
                 to,
                 extents_max,
-            } => self
-                .extents(*inode, *from, *to, *extents_max)
-                .map(Answer::Extents),
+            } => self.extents(*inode, *from, *to, *extents_max).map(Reply::Extents),
             Query::Space => Err(FsError::NotSupported.into()),
-            Query::Locks { inode } => Ok(Answer::Locks(self.locks(*inode)?)),
-            Query::Quotas { inode } if inode.is_past() => Ok(Answer::Quotas(Vec::new())),
-            Query::Quotas { inode } => Ok(Answer::Quotas(self.quotas(*inode)?)),
-            Query::PathLocks { path } => Ok(Answer::PathLocks(self.path_locks(path)?)),
+            Query::Locks { inode } => Ok(Reply::Locks(self.locks(*inode)?)),
+            Query::Quotas { inode } if inode.is_past() => Ok(Reply::Quotas(Vec::new())),
+            Query::Quotas { inode } => Ok(Reply::Quotas(self.quotas(*inode)?)),
+            Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.answer_past(query),
-            Query::Durability => Ok(Answer::Durability(self.durability()?)),
-            Query::WriteBack => Ok(Answer::WriteBack(self.write_back()?)),
+            Query::Durability => Ok(Reply::Durability(self.durability()?)),
+            Query::WriteBack => Ok(Reply::WriteBack(self.write_back()?)),
         }
     }
 
@@ -144,7 +142,7 @@ impl View {
         detail: EntryDetail,
     ) -> Result<DirectoryPage, Failure> {
         self.directory(directory)?;
-        let bytes_max = bytes_max.min(DIRECTORY_ANSWER_BYTES_MAX) as usize;
+        let bytes_max = bytes_max.min(DIRECTORY_REPLY_BYTES_MAX) as usize;
         let mut page = DirectoryPage {
             entries: Vec::new(),
             end: true,
@@ -252,7 +250,7 @@ impl View {
             FileKind::Directory => return Err(FsError::IsDirectory.into()),
             _ => return Err(FsError::InvalidArgument.into()),
         }
-        let extents_max = extents_max.clamp(1, EXTENTS_ANSWER_MAX) as usize;
+        let extents_max = extents_max.clamp(1, EXTENTS_REPLY_MAX) as usize;
         let (extents, known_to) =
             self.layers
                 .content_within(self.summary.moment_of(inode)?, &record, from..to, extents_max)?;

@@ -15,7 +15,7 @@ use super::StartAgain;
 use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{MetadataOptions, MetadataStore, Position};
-use quorumfs_node_core::membership::renounce::Renounced;
+use quorumfs_node_core::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
 use quorumfs_transport::Transport;
 
@@ -34,11 +34,11 @@ pub struct LogOnly<'a> {
 impl LogOnly<'_> {
     /// Begins to vote, if the log allows it. The state, lost for the reason `why`, ended at `known` as far as is known.
     /// Returns how the node starts again once it may.
-    pub async fn begin(self, why: Renounced, known: Position) -> StartAgain {
+    pub async fn begin(self, why: StateDiscarded, known: Position) -> StartAgain {
         match self.start(known).await {
             Ok(()) => info!("this node votes with its log, without its metadata"),
             Err(Failed::Start(error)) if error.costs_incarnation() => {
-                return StartAgain::AsNew(Renounced::Log(error));
+                return StartAgain::AsNew(StateDiscarded::Log(error));
             }
             Err(failed) => warn!(%failed, "this node cannot vote without its metadata"),
         }

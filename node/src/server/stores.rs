@@ -11,8 +11,8 @@ use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
 use quorumfs_node_core::config::Config;
-use quorumfs_node_core::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
-use quorumfs_node_core::membership::renounce::Renounced;
+use quorumfs_node_core::membership::formats::{CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE};
+use quorumfs_node_core::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
 
 /// The metadata, or why they cannot be opened, and the content.
@@ -23,14 +23,14 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     let data = config.data.clone();
     let content_options = ContentOptions {
         unlisted: match has_others(config) {
-            true => Unlisted::SetAside,
+            true => Unlisted::Quarantine,
             false => Unlisted::Refuse,
         },
         ..ContentOptions::default()
     };
     let opened = quorumfs_runtime::blocking(move || {
         log_only::tidy(&data)?;
-        let (content, report) = ContentStore::open(&data.join(CONTENT_FOLDER), content_options)
+        let (content, report) = ContentStore::open(&data.join(CONTENT_DIRECTORY), content_options)
             .context("cannot open the content store")?;
         info!(
             segments = report.segments,
@@ -57,7 +57,7 @@ pub fn consensus_options(
     cluster: ClusterId,
     content: &ContentStore,
 ) -> anyhow::Result<ConsensusOptions> {
-    let mut options = ConsensusOptions::new(node.own().id, cluster, config.data.join(LOG_FOLDER));
+    let mut options = ConsensusOptions::new(node.own().id, cluster, config.data.join(LOG_DIRECTORY));
     let capacity_bytes = content
         .space()
         .context("cannot get the size of the disk")?
@@ -77,9 +77,9 @@ pub fn has_others(config: &Config) -> bool {
 }
 
 /// Whether metadata that cannot be opened must be rebuilt.
-pub fn is_damaged_metadata(error: &anyhow::Error) -> bool {
+pub fn is_corrupt_metadata(error: &anyhow::Error) -> bool {
     let fault = error.downcast_ref::<StorageFault>();
-    fault.is_some_and(StorageFault::is_damage)
+    fault.is_some_and(StorageFault::is_corruption)
 }
 
 /// Returns the size of a log file on a disk of `capacity_bytes`: the log and its reserve take several files, and a
@@ -90,8 +90,8 @@ fn log_file_bytes(capacity_bytes: u64) -> u64 {
 }
 
 /// Returns why a node whose state is lost starts again as a new one.
-pub fn lost_state(fatal: &FatalError) -> Renounced {
-    Renounced::Metadata {
+pub fn lost_state(fatal: &FatalError) -> StateDiscarded {
+    StateDiscarded::Metadata {
         reason: fatal.to_string(),
         entry: fatal.entry,
     }

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
-use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::history::{SAMPLE_INTERVAL_S, Sample, Situation};
 use quorumfs_node_core::observe::survey::{NodeSummary, NodeView};
 use quorumfs_node_core::wall_clock::unix_ms;
 
 /// Interval at which this node's parts are looked at, in seconds.
-const LOOK_INTERVAL_S: u64 = 2;
+const POLL_INTERVAL_S: u64 = 2;
 /// Interval at which the history is saved if nothing happens, in seconds.
 const SAVE_INTERVAL_S: u64 = 60;
 
 /// Records the history of `node` as long as it exists.
 pub(super) async fn keep_history(node: Weak<Node>) {
-    let mut looks = tokio::time::interval(Duration::from_secs(LOOK_INTERVAL_S));
+    let mut looks = tokio::time::interval(Duration::from_secs(POLL_INTERVAL_S));
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for count in 1_u64.. {
         looks.tick().await;
@@ -28,7 +28,7 @@ pub(super) async fn keep_history(node: Weak<Node>) {
         let Some(parts) = node.parts() else {
             continue;
         };
-        let is_due = |interval_s| (count * LOOK_INTERVAL_S).is_multiple_of(interval_s);
+        let is_due = |interval_s| (count * POLL_INTERVAL_S).is_multiple_of(interval_s);
         let members = parts.survey.members();
         if is_due(SAMPLE_INTERVAL_S) {
             node.history().add_sample(sample(&members));
@@ -55,7 +55,7 @@ fn sample(views: &[NodeView]) -> Sample {
     }
 }
 
-fn situation(node: &Node, parts: &Parts, members: &[NodeView]) -> Situation {
+fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation {
     let mut voters: BTreeMap<u16, bool> = BTreeMap::new();
     // While a new incarnation takes the place of an earlier one, a slot has two.
     for member in members {

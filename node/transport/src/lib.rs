@@ -79,7 +79,7 @@ impl Interceptor for AddressHeaders {
 
 /// The gRPC address that was recorded for a member at the last look, and the one at which it was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct MemberAddress {
     /// The recorded address.
     pub recorded: String,
     /// The present address.
@@ -91,7 +91,7 @@ pub struct Place {
 pub struct Transport {
     tls: Option<Arc<Certificates>>,
     cluster: Mutex<Option<ClusterId>>,
-    places: Mutex<HashMap<NodeId, Place>>,
+    places: Mutex<HashMap<NodeId, MemberAddress>>,
     channels: Mutex<HashMap<(String, Purpose), (Channel, Activity)>>,
 }
 
@@ -117,7 +117,7 @@ impl Transport {
     }
 
     /// From now on requests to members go to where they were found.
-    pub fn set_places(&self, places: HashMap<NodeId, Place>) {
+    pub fn set_places(&self, places: HashMap<NodeId, MemberAddress>) {
         *self.places.lock() = places;
     }
 

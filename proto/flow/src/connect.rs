@@ -74,10 +74,10 @@ mod tests {
         let listener = socket.listen(0).unwrap();
         let port = listener.local_addr().unwrap().port();
         let _waiting = connect("127.0.0.1", port).await.unwrap();
-        let make_room = async {
+        let make_space = async {
             sleep(TIMEOUT / 10).await;
             listener.accept().await.unwrap()
         };
-        tokio::join!(connect("127.0.0.1", port), make_room).0.unwrap();
+        tokio::join!(connect("127.0.0.1", port), make_space).0.unwrap();
     }
 }

@@ -62,7 +62,7 @@ impl Pacing {
     }
 
     /// Returns how many of `wanted` bytes may be written, as soon as that is all of them or a whole segment.
-    fn poll_room(&mut self, wanted: usize, context: &mut Context<'_>) -> Poll<usize> {
+    fn poll_space(&mut self, wanted: usize, context: &mut Context<'_>) -> Poll<usize> {
         loop {
             let now = Instant::now();
             if wanted <= self.room() && now - self.sampled_at < SAMPLE_INTERVAL {
@@ -122,7 +122,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Paced<S> {
             return Pin::new(stream).poll_write_vectored(context, slices);
         };
         let wanted = slices.iter().map(|slice| slice.len()).sum();
-        let allowed = ready!(pacing.poll_room(wanted, context));
+        let allowed = ready!(pacing.poll_space(wanted, context));
         let written = ready!(if allowed == wanted {
             Pin::new(stream).poll_write_vectored(context, slices)
         } else {

@@ -76,12 +76,12 @@ impl SessionLease {
     }
 
     /// Returns the time until everything has lapsed that was granted to this client.
-    pub fn lapses_in(&self, now: Time) -> Duration {
+    pub fn expires_in(&self, now: Time) -> Duration {
         self.until.max(self.earlier_until).saturating_sub(now)
     }
 
     /// Returns the time until everything has lapsed that was granted to this client before the present lease.
-    pub fn earlier_lapses_in(&self, now: Time) -> Duration {
+    pub fn earlier_expires_in(&self, now: Time) -> Duration {
         self.earlier_until.saturating_sub(now)
     }
 }
@@ -295,21 +295,21 @@ mod tests {
     fn another_leader_grants_another_lease_and_the_earlier_one_is_remembered() {
         let mut lease = SessionLease::default();
         lease.granted(at(0), at(20), 1, at(1));
-        assert_eq!((lease.term(at(1)), lease.lapses_in(at(1))), (1, at(18)));
+        assert_eq!((lease.term(at(1)), lease.expires_in(at(1))), (1, at(18)));
         lease.granted(at(2), at(10), 2, at(3));
         assert_eq!(lease.held(at(3)).unwrap().1, 2);
         assert_eq!(
-            lease.lapses_in(at(3)),
+            lease.expires_in(at(3)),
             at(16),
             "the first leader's lease lasts longer"
         );
         lease.granted(at(4), at(60), 1, at(5));
         assert_eq!(lease.term(at(5)), 2, "a deposed leader grants nothing");
         lease.begin(at(6));
-        assert_eq!((lease.term(at(6)), lease.lapses_in(at(6))), (0, at(13)));
+        assert_eq!((lease.term(at(6)), lease.expires_in(at(6))), (0, at(13)));
         lease.forgotten(at(5));
-        assert_eq!(lease.lapses_in(at(6)), at(13), "that was given up earlier");
+        assert_eq!(lease.expires_in(at(6)), at(13), "that was given up earlier");
         lease.forgotten(at(6));
-        assert_eq!(lease.lapses_in(at(6)), at(0));
+        assert_eq!(lease.expires_in(at(6)), at(0));
     }
 }

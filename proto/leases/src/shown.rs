@@ -1,7 +1,7 @@
 //! Which inodes an answer shows.
 
 use quorumfs_proto::command::{Signature, Target};
-use quorumfs_proto::{Answer, Command, InodeNumber, Outcome, Query};
+use quorumfs_proto::{Command, InodeNumber, Outcome, Query, Reply};
 
 /// The inodes whose state an answer shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,11 +15,8 @@ pub enum ShownInodes {
 impl ShownInodes {
     /// Returns what `answer` to `query` shows; the look-up of a path has `passed` these directories. The absence of a name is
     /// shown, too.
-    pub fn by_query(query: &Query, answer: Option<&Answer>, passed: Vec<InodeNumber>) -> ShownInodes {
-        let found = answer
-            .into_iter()
-            .flat_map(Answer::found)
-            .map(|found| found.inode);
+    pub fn by_query(query: &Query, answer: Option<&Reply>, passed: Vec<InodeNumber>) -> ShownInodes {
+        let found = answer.into_iter().flat_map(Reply::found).map(|found| found.inode);
         let shown = passed.into_iter().chain(query.subject()).chain(found);
         let mut inodes = Vec::from_iter(shown.map(InodeNumber::leased_as));
         inodes.dedup();
@@ -70,7 +67,7 @@ mod tests {
             bytes_max: 1,
             detail: EntryDetail::Name,
         };
-        let empty = Answer::Entries(DirectoryPage::default());
+        let empty = Reply::Entries(DirectoryPage::default());
         assert_eq!(ShownInodes::by_query(&list, Some(&empty), Vec::new()), shown);
     }
 
@@ -92,7 +89,7 @@ mod tests {
     #[test]
     fn a_write_to_a_known_file_is_shown_beside_a_name_that_was_held_back() {
         let new = InodeNumber(4);
-        let held_back = Operation::HeldBack {
+        let deferred = Operation::Deferred {
             at: Timestamp::default(),
             inode: new,
             other: None,
@@ -105,12 +102,12 @@ mod tests {
         };
         let held = |operations| {
             let chunks = Vec::new();
-            Command { chunks, operations }.held_back_inodes()
+            Command { chunks, operations }.deferred_inodes()
         };
         let own = ShownInodes::These(vec![DIRECTORY, new]);
         assert!(!own.are_among(&held(vec![link.clone()])));
-        let held_back = held(vec![held_back, link]);
-        assert!(own.are_among(&held_back));
-        assert!(!ShownInodes::These(vec![DIRECTORY, new, OTHER]).are_among(&held_back));
+        let deferred = held(vec![deferred, link]);
+        assert!(own.are_among(&deferred));
+        assert!(!ShownInodes::These(vec![DIRECTORY, new, OTHER]).are_among(&deferred));
     }
 }

@@ -190,12 +190,12 @@ impl LeaseTable {
 
     /// Notes when everything has lapsed that earlier leaders granted to `session`, as the session says. Returns whether
     /// that is earlier than it was known.
-    pub fn report(&mut self, session: SessionId, lapses_in: Duration, now: Time) -> bool {
+    pub fn report(&mut self, session: SessionId, expires_in: Duration, now: Time) -> bool {
         let Some(until) = self.inherited.get_mut(&session) else {
             return false;
         };
-        let is_earlier = now + lapses_in < *until;
-        *until = (*until).min(now + lapses_in);
+        let is_earlier = now + expires_in < *until;
+        *until = (*until).min(now + expires_in);
         is_earlier
     }
 
@@ -216,7 +216,7 @@ impl LeaseTable {
         if self.term == 0 || until <= now {
             return false;
         }
-        if self.end_if_lapsed(session, now) {
+        if self.end_if_expired(session, now) {
             self.next_epoch += 1;
         }
         let epoch = self.next_epoch;
@@ -240,7 +240,7 @@ impl LeaseTable {
     ///
     /// If no quorum has confirmed the leader for the call, `unconfirmed_for` is what the session had left of its lease when it sent
     /// the call. The lease is not extended then.
-    pub fn lease_with_answer(
+    pub fn lease_with_reply(
         &mut self,
         session: SessionId,
         arrived: Time,
@@ -258,7 +258,7 @@ impl LeaseTable {
     /// Grants `session` leases on `inodes`, of which it gets the state at the index `as_of`. Returns true if all were
     /// granted.
     pub fn grant(&mut self, session: SessionId, inodes: &[InodeNumber], as_of: u64, now: Time) -> bool {
-        self.end_if_lapsed(session, now);
+        self.end_if_expired(session, now);
         if !self.has_room(session, inodes.len()) {
             if now < self.swept_at + self.options.length {
                 return false;
@@ -478,7 +478,7 @@ impl LeaseTable {
         };
         let mut wait = None;
         for other in sessions {
-            if !self.end_if_lapsed(other, now) {
+            if !self.end_if_expired(other, now) {
                 wait = wait.max(self.sessions.get(&other).map(|holder| holder.until));
             }
         }
@@ -500,7 +500,7 @@ impl LeaseTable {
     }
 
     /// Ends the leases and recalls of `session` if its deadline has passed. Returns true if it has none (any more).
-    fn end_if_lapsed(&mut self, session: SessionId, now: Time) -> bool {
+    fn end_if_expired(&mut self, session: SessionId, now: Time) -> bool {
         match self.sessions.get(&session) {
             Some(holder) if holder.until > now => return false,
             Some(_) => {}
@@ -532,7 +532,7 @@ impl LeaseTable {
         self.swept_at = now;
         let lapsed: Vec<SessionId> = self.sessions.keys().copied().collect();
         for session in lapsed {
-            self.end_if_lapsed(session, now);
+            self.end_if_expired(session, now);
         }
         let sessions = &self.sessions;
         let mut left = 0;
@@ -571,7 +571,7 @@ mod reserves;
 mod sharing;
 mod writes;
 
-pub use reserves::QuotaRoom;
+pub use reserves::QuotaSpace;
 pub use writes::ANY_DIRECTORY;
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ impl WantedWrites {
     /// Returns what `command` changes.
     pub fn by(command: &Command, holding: Holding) -> WantedWrites {
         let mut wanted = WantedWrites::default();
-        for (held, operation) in command.with_held_back().filter(|_| holding > Holding::Nothing) {
+        for (held, operation) in command.with_deferred().filter(|_| holding > Holding::Nothing) {
             let created = match operation {
                 Operation::Create { inode, .. } => Some(&inode.kind),
                 _ => None,

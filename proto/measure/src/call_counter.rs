@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::distribution::{Distribution, Snapshot};
+use crate::distribution::{Distribution, HistogramSnapshot};
 
 /// How a call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub struct CallCounterSnapshot {
     /// Bytes moved by the calls that did not fail.
     pub bytes: u64,
     /// Durations of all calls, in nanoseconds.
-    pub durations: Snapshot,
+    pub durations: HistogramSnapshot,
 }
 
 #[cfg(test)]

@@ -69,9 +69,9 @@ impl Distribution {
     }
 
     /// Returns the whole distribution at this moment.
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> HistogramSnapshot {
         let buckets = self.buckets.load();
-        Snapshot {
+        HistogramSnapshot {
             count: buckets.as_slice().iter().sum(),
             sum: self.sum(),
             max: self.max.load(Ordering::Relaxed),
@@ -82,7 +82,7 @@ impl Distribution {
 
 /// A distribution at one moment.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
+pub struct HistogramSnapshot {
     count: u64,
     sum: u64,
     max: u64,
@@ -90,16 +90,16 @@ pub struct Snapshot {
 }
 
 /// In a report, durations are shown by their [`Latency`].
-impl Serialize for Snapshot {
+impl Serialize for HistogramSnapshot {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.latency().serialize(serializer)
     }
 }
 
-impl Snapshot {
+impl HistogramSnapshot {
     /// Returns the values of both snapshots together.
-    pub fn merged(&self, other: &Snapshot) -> Snapshot {
-        Snapshot {
+    pub fn merged(&self, other: &HistogramSnapshot) -> HistogramSnapshot {
+        HistogramSnapshot {
             count: self.count + other.count,
             sum: self.sum.wrapping_add(other.sum),
             max: self.max.max(other.max),
@@ -113,13 +113,13 @@ impl Snapshot {
 
     /// Returns the values recorded after `earlier`, an older snapshot of the same distribution. Its largest value is
     /// known to 1/32.
-    pub fn since(&self, earlier: &Snapshot) -> Snapshot {
+    pub fn since(&self, earlier: &HistogramSnapshot) -> HistogramSnapshot {
         let buckets = self
             .buckets
             .checked_sub(&earlier.buckets)
             .unwrap_or_else(|_| self.buckets.clone());
         let largest = buckets.iter().filter(|bucket| bucket.count() > 0).last();
-        Snapshot {
+        HistogramSnapshot {
             count: buckets.as_slice().iter().sum(),
             sum: self.sum.wrapping_sub(earlier.sum),
             max: largest.map_or(0, |bucket| bucket.end().min(self.max)),
@@ -151,7 +151,7 @@ impl Snapshot {
     }
 
     /// Returns a value that the fraction `quantile` (0 to 1) of the values does not exceed, at most 1/32 too large; 0
-    /// if there are no values. Never above [`Snapshot::max`].
+    /// if there are no values. Never above [`HistogramSnapshot::max`].
     pub fn quantile(&self, quantile: f64) -> u64 {
         // Only a quantile out of bounds is refused, and this one is not.
         let bucket = self.buckets.quantile_bucket(quantile.clamp(0.0, 1.0));

@@ -4,7 +4,7 @@
 //! - [`CallCounter`]: calls of one kind, with their failures, bytes and durations.
 //!
 //! Recording takes a handful of relaxed atomic additions: no lock, no allocation, from any thread. Reading takes a
-//! [`Snapshot`], which may miss a value that is being recorded at that moment. Counters are never reset, so any number
+//! [`HistogramSnapshot`], which may miss a value that is being recorded at that moment. Counters are never reset, so any number
 //! of readers can compute their own differences.
 //!
 //! The buckets are those of the crate `histogram`: HdrHistogram's layout over atomic counters. The crate `hdrhistogram`
@@ -17,4 +17,4 @@ mod call_counter;
 mod distribution;
 
 pub use call_counter::{CallCounter, CallCounterSnapshot, Ending};
-pub use distribution::{Distribution, Latency, Snapshot};
+pub use distribution::{Distribution, HistogramSnapshot, Latency};

@@ -4,7 +4,7 @@ use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, OperationResult, Timestamp};
 
 use crate::names::found;
-use crate::{Books, Rows};
+use crate::{Accounting, Rows};
 
 const SET_USER_ID: u16 = 0o4000;
 const SET_GROUP_ID: u16 = 0o2000;
@@ -21,7 +21,7 @@ pub(crate) fn set<R: Rows>(
     let now = rows.now();
     rows.attributes(inode)?;
     if let Some(size) = changes.size {
-        rows.keep_books(Books::Resized(inode, size))?;
+        rows.account(Accounting::Resized(inode, size))?;
         rows.change(inode)?.mtime = now;
     }
     let chown = changes.uid.is_some() || changes.gid.is_some();
@@ -40,7 +40,7 @@ pub(crate) fn set<R: Rows>(
         let attributes = rows.change(inode)?;
         attributes.mode = mode;
         if attributes.xattr_count > 0 {
-            rows.keep_books(Books::NewMode(inode))?;
+            rows.account(Accounting::NewMode(inode))?;
         }
     }
     let time = |set: SetTime| match set {
@@ -68,7 +68,7 @@ pub fn drop_privileges<R: Rows>(rows: &mut R, inode: InodeNumber) -> Result<(), 
         return Ok(());
     }
     if has_capability {
-        rows.keep_books(Books::LosesCapability(inode))?;
+        rows.account(Accounting::LosesCapability(inode))?;
     }
     if mode != without_privileges(mode) {
         rows.change(inode)?.mode = without_privileges(mode);

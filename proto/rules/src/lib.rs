@@ -47,12 +47,12 @@ pub trait Rows {
     fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Self::Error>;
 
     /// Does what is the cluster's business alone. A mount refuses all that could change the verdict or the attributes.
-    fn keep_books(&mut self, books: Books<'_>) -> Result<(), Self::Error>;
+    fn account(&mut self, accounting: Accounting<'_>) -> Result<(), Self::Error>;
 }
 
 /// What an operation needs beyond attributes and entries.
 #[derive(Clone, Copy, Debug)]
-pub enum Books<'a> {
+pub enum Accounting<'a> {
     /// This name is new: it must not be reserved.
     NewName(&'a Name),
     /// This directory is linked: its sender must have made it apart.

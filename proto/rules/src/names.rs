@@ -7,7 +7,7 @@ use quorumfs_proto::command::{Held, IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::LINKS_MAX;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, OperationResult};
 
-use crate::{Books, Entry, Rows};
+use crate::{Accounting, Entry, Rows};
 
 pub(crate) fn create<R: Rows>(
     rows: &mut R,
@@ -31,7 +31,7 @@ pub(crate) fn create<R: Rows>(
             }
         };
     }
-    rows.keep_books(Books::NewName(name))?;
+    rows.account(Accounting::NewName(name))?;
     let inode = add_named(rows, (parent, name), new)?;
     Ok(OperationResult::Entry { inode, created: true })
 }
@@ -58,7 +58,7 @@ pub(crate) fn link<R: Rows>(
     let inode = rows.number(target)?;
     let Attributes { kind, mut links, .. } = *rows.attributes(inode)?;
     if kind == FileKind::Directory {
-        rows.keep_books(Books::LinkedDirectory(inode))?;
+        rows.account(Accounting::LinkedDirectory(inode))?;
         // A directory that was made apart has links of its own.
         links = 0;
     }
@@ -70,15 +70,15 @@ pub(crate) fn link<R: Rows>(
             return Err(FsError::IsDirectory.into());
         }
         (Some(_), IfExists::Open) => {}
-        (None, _) => rows.keep_books(Books::NewName(name))?,
+        (None, _) => rows.account(Accounting::NewName(name))?,
     }
     if links >= LINKS_MAX {
         return Err(FsError::TooManyLinks.into());
     }
     if links == 0 {
-        rows.keep_books(Books::FirstName(inode))?;
+        rows.account(Accounting::FirstName(inode))?;
     }
-    rows.keep_books(Books::CountsIn {
+    rows.account(Accounting::CountsIn {
         inode,
         directory: parent,
         names_left: links,
@@ -192,7 +192,7 @@ pub fn drop_link<R: Rows>(rows: &mut R, entry: Entry, held: Held) -> Result<bool
     };
     let last = attributes.links == 0;
     if last {
-        rows.keep_books(Books::LastName(entry.inode, held))?;
+        rows.account(Accounting::LastName(entry.inode, held))?;
     }
     Ok(last)
 }

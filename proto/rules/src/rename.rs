@@ -4,7 +4,7 @@ use quorumfs_proto::command::{Held, NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult};
 
 use crate::names::{add_entry, add_named, directory, drop_link, remove_entry, require_empty};
-use crate::{Books, Entry, Rows};
+use crate::{Accounting, Entry, Rows};
 
 /// What RENAME_WHITEOUT leaves under the old name.
 const WHITEOUT: NewInode = NewInode {
@@ -28,7 +28,7 @@ pub(crate) fn rename<R: Rows>(
     match (mode, other) {
         (RenameMode::NoReplace, Some(_)) => return Err(FsError::Exists.into()),
         (RenameMode::Exchange, None) => return Err(FsError::NotFound.into()),
-        (_, None) => rows.keep_books(Books::NewName(to_name))?,
+        (_, None) => rows.account(Accounting::NewName(to_name))?,
         _ => {}
     }
     require_no_cycle(rows, moved, from.0, to.0)?;
@@ -87,7 +87,7 @@ fn move_entry<R: Rows>(
 fn settle<R: Rows>(rows: &mut R, entry: Entry, directory: InodeNumber) -> Result<(), R::Error> {
     let inode = entry.inode;
     let names_left = rows.attributes(inode)?.links.saturating_sub(1);
-    rows.keep_books(Books::CountsIn {
+    rows.account(Accounting::CountsIn {
         inode,
         directory,
         names_left,
@@ -109,5 +109,5 @@ fn require_no_cycle<R: Rows>(
         return Ok(());
     }
     let directory = moved.inode;
-    rows.keep_books(Books::Moves { directory, into })
+    rows.account(Accounting::Moves { directory, into })
 }

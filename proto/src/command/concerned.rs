@@ -20,7 +20,7 @@ impl Operation {
 impl Command {
     /// Whether the command works on inodes that it finds by name. A deferred operation states these inodes instead.
     pub fn finds_by_name(&self) -> bool {
-        self.with_held_back()
+        self.with_deferred()
             .any(|(held, operation)| held.is_none() && operation.finds_by_name())
     }
 
@@ -30,10 +30,10 @@ impl Command {
         &self,
         mut lookup: impl FnMut(InodeNumber, &Name) -> Option<InodeNumber>,
     ) -> Vec<InodeNumber> {
-        let mut inodes = self.held_back_inodes();
+        let mut inodes = self.deferred_inodes();
         // For each operation, the inode that a later `Target::Created` means, if it exists already.
         let mut results: Vec<Option<InodeNumber>> = Vec::with_capacity(self.operations.len());
-        for (held, operation) in self.with_held_back() {
+        for (held, operation) in self.with_deferred() {
             let mut result = held;
             if held.is_none() {
                 let resolve = |target: Target| match target {

@@ -54,15 +54,15 @@ impl Operation {
                 let it = it.on(from).content(to, Content::Reshaped);
                 it.grows().since(level::RANGES)
             }
-            Operation::CreateApart { parent, .. } => it.on(parent).grows().since(level::CONDITIONS),
+            Operation::CreateDetached { parent, .. } => it.on(parent).grows().since(level::CONDITIONS),
             // The content that was seen must be the one with what its writer holds back.
             Operation::Require(Condition::Entry { parent, seen, .. }) => {
                 let it = it.on(parent).since(level::CONDITIONS);
                 seen.map_or(it, |seen| it.on(&Target::Inode(seen.inode)))
             }
-            Operation::HeldBack { inode, .. } => it.shown(inode).since(level::LOCKS),
-            Operation::HeldBackWrite { inode, .. } => it.shown(inode).since(level::JOURNALS),
-            Operation::HeldBackPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),
+            Operation::Deferred { inode, .. } => it.shown(inode).since(level::LOCKS),
+            Operation::DeferredWriteV1 { inode, .. } => it.shown(inode).since(level::WRITE_BACK),
+            Operation::DeferredPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),
             Operation::DeferredRemoval { inode, .. } | Operation::DeferredWrite { inode, .. } => {
                 it.shown(inode).since(level::WRITE_LEASES)
             }
@@ -74,7 +74,7 @@ impl Operation {
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
             Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),
             Operation::Snapshot(_) => it.since(level::SNAPSHOTS),
-            Operation::ReserveInodes { .. } => it.since(level::JOURNALS),
+            Operation::ReserveInodes { .. } => it.since(level::WRITE_BACK),
             Operation::SetDurability(_) => it.since(level::DURABILITY),
             Operation::RecordWriteLeases { .. } | Operation::SetWriteBack { .. } => {
                 it.since(level::WRITE_LEASES)
@@ -95,7 +95,7 @@ pub struct Signature<'a> {
     /// Whether it uses more than next to no space, so that full disks refuse it.
     pub needs_space: bool,
     /// If it states that the next operation was held back: the inode of that.
-    pub held_back: Option<InodeNumber>,
+    pub deferred: Option<InodeNumber>,
     /// The feature [`level`] that brought it; 0 if it is as old as the first.
     pub level: u32,
 }
@@ -169,7 +169,7 @@ impl<'a> Signature<'a> {
     }
 
     fn shown(mut self, inode: &InodeNumber) -> Self {
-        self.held_back = Some(*inode);
+        self.deferred = Some(*inode);
         self
     }
 
@@ -185,21 +185,21 @@ impl Command {
     }
 
     /// Returns the operations, each with the inode that was stated before it if it was held back.
-    pub fn with_held_back(&self) -> impl Iterator<Item = (Option<InodeNumber>, &Operation)> {
-        let stated = self.signatures().map(|before| before.held_back);
+    pub fn with_deferred(&self) -> impl Iterator<Item = (Option<InodeNumber>, &Operation)> {
+        let stated = self.signatures().map(|before| before.deferred);
         std::iter::once(None).chain(stated).zip(&self.operations)
     }
 
     /// Whether programs of the sender have seen a change before the command.
-    pub fn is_held_back(&self) -> bool {
-        self.with_held_back().any(|(held, _)| held.is_some())
+    pub fn is_deferred(&self) -> bool {
+        self.with_deferred().any(|(held, _)| held.is_some())
     }
 
     /// Returns the inodes of these changes.
-    pub fn held_back_inodes(&self) -> Vec<InodeNumber> {
+    pub fn deferred_inodes(&self) -> Vec<InodeNumber> {
         let mut inodes = Vec::new();
-        for (held, operation) in self.with_held_back() {
-            if let Operation::HeldBack { other, .. } | Operation::DeferredRemoval { other, .. } = operation {
+        for (held, operation) in self.with_deferred() {
+            if let Operation::Deferred { other, .. } | Operation::DeferredRemoval { other, .. } = operation {
                 inodes.extend(other);
             } else if let Some(held) = held {
                 inodes.push(held);
@@ -211,8 +211,8 @@ impl Command {
 
     /// Whether all that needs space in the command was deferred, and so admitted against the allowance of the sender's write leases.
     pub fn is_within_allowance(&self) -> bool {
-        let mut operations = self.with_held_back();
-        self.is_held_back()
+        let mut operations = self.with_deferred();
+        self.is_deferred()
             && operations.all(|(held, operation)| held.is_some() || !operation.signature().needs_space)
     }
 }

@@ -6,7 +6,7 @@ use super::{Command, Operation, Target};
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_told = |operation: &&Operation| operation.signature().held_back.is_none();
+        let is_told = |operation: &&Operation| operation.signature().deferred.is_none();
         for (at, operation) in self.operations.iter().filter(is_told).enumerate() {
             let all = format!("{operation:?}");
             let verb = all.split(|letter: char| !letter.is_alphabetic()).next();

@@ -37,7 +37,7 @@ pub fn check(input: &[u8]) {
     file[at] ^= flip;
     let corrupt = scan(&file, SEQUENCE);
     assert!(corrupt.end <= at && intact.records.starts_with(&corrupt.records));
-    assert!(at >= intact.last_batch || corrupt.damaged_below_watermark.is_some());
+    assert!(at >= intact.last_batch || corrupt.corrupt_below_watermark.is_some());
 }
 
 /// Returns a log file; semicolons in `payloads` separate its batches, and commas their records.

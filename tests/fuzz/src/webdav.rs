@@ -3,7 +3,7 @@
 use quorumfs_node_gateway::webdav::bodies::{self, WantedProperties};
 use quorumfs_node_gateway::webdav::conditions::IfHeader;
 use quorumfs_node_gateway::webdav::xml::{XmlName, push_element, stored_element};
-use quorumfs_node_gateway::webdav::{answers, headers};
+use quorumfs_node_gateway::webdav::{headers, responses};
 
 /// Checks one input.
 pub fn check(input: &[u8]) {
@@ -48,7 +48,7 @@ pub fn check(input: &[u8]) {
 
 /// Asserts that a client finds exactly the property `name` in a response with `element`, and returns its text.
 fn text_in_response(name: &XmlName, element: &str) -> String {
-    let response = [answers::BEGIN, element, answers::END].concat();
+    let response = [responses::BEGIN, element, responses::END].concat();
     let document =
         roxmltree::Document::parse(&response).unwrap_or_else(|error| panic!("{error}: {element:?}"));
     let found = Vec::from_iter(

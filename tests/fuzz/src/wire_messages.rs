@@ -29,7 +29,7 @@ pub fn check(input: &[u8]) {
         let _ = (
             command.frees_space(),
             command.growth_max(),
-            command.held_back_inodes(),
+            command.deferred_inodes(),
             command.is_within_allowance(),
         );
         if command

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_client::{JournalHolder, LeaseHolder};
+use quorumfs_client::{LeaseHolder, WriteBackHolder};
 use quorumfs_leases::Time;
 use quorumfs_leases::holder::WriteLeases;
 use quorumfs_leases::shown::ShownInodes;
@@ -41,7 +41,7 @@ pub(crate) struct OpenRecall {
 pub(crate) struct Leases {
     table: Mutex<LeaseTable>,
     holders: Mutex<BTreeMap<SessionId, Box<dyn LeaseHolder>>>,
-    journals: Mutex<BTreeMap<SessionId, Box<dyn JournalHolder>>>,
+    journals: Mutex<BTreeMap<SessionId, Box<dyn WriteBackHolder>>>,
     writes: Mutex<BTreeMap<SessionId, WriteLeases>>,
     began: Instant,
 }
@@ -93,7 +93,7 @@ impl Leases {
         self.holders.lock()[&session].forget_all()
     }
 
-    pub(crate) fn take_writes(&self, session: SessionId, holder: Box<dyn JournalHolder>) {
+    pub(crate) fn take_writes(&self, session: SessionId, holder: Box<dyn WriteBackHolder>) {
         self.journals.lock().insert(session, holder);
         self.writes.lock().insert(session, WriteLeases::default());
     }

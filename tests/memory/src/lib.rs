@@ -13,18 +13,18 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_client::{
-    Cluster, Covered, FreshContent, JournalHolder, LeaseHolder, LockHandler, UnlinkedHandler,
+    Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
 };
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{
     Applied, ApplyResult, Effects, Failure, LeaseRecordChange, LogBody, LogCommand, MetadataOptions,
-    MetadataStore, Position, SessionKey, UnlinkedAnswer, View, level,
+    MetadataStore, Position, SessionKey, UnlinkedReply, View, level,
 };
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
-use quorumfs_proto::query::{Answer, Space};
+use quorumfs_proto::query::{Reply, Space};
 use quorumfs_proto::{
     ChunkBody, ChunkId, Command, FsError, InodeNumber, Lane, NewChunk, Operation, Outcome, Query, RequestId,
     SessionId, Sha256, Timestamp,
@@ -226,13 +226,13 @@ impl MemoryCluster {
             let released = self.not_open(session, &page.inodes);
             let mut held = page.inodes;
             held.retain(|inode| !released.contains(inode));
-            let answers = vec![UnlinkedAnswer {
+            let answers = vec![UnlinkedReply {
                 session,
                 from: page.from,
                 through: page.through,
                 held,
             }];
-            self.state.lock().apply(LogBody::AnswerUnlinked { answers });
+            self.state.lock().apply(LogBody::UnlinkedReplies { answers });
         }
         let held = view
             .unlinked_held_by(session, InodeNumber(0), usize::MAX)
@@ -267,7 +267,7 @@ impl MemoryCluster {
             extents_max: u32::MAX,
         };
         match self.answer(&query).0 {
-            Ok(Answer::Extents(page)) => page.extents,
+            Ok(Reply::Extents(page)) => page.extents,
             other => panic!("no extents: {other:?}"),
         }
     }
@@ -378,7 +378,7 @@ impl MemoryCluster {
     }
 
     /// Returns the answer and the index of the state that it shows.
-    fn answer(&self, query: &Query) -> (Result<Answer, FsError>, u64) {
+    fn answer(&self, query: &Query) -> (Result<Reply, FsError>, u64) {
         let view = self.state.lock().view();
         if let Query::Space = query {
             let space = Space {
@@ -386,11 +386,11 @@ impl MemoryCluster {
                 available_bytes: 1 << 39,
                 inodes: view.inode_count(),
             };
-            return (Ok(Answer::Space(space)), view.index());
+            return (Ok(Reply::Space(space)), view.index());
         }
         let answer = match view.answer(query) {
             Ok(answer) => Ok(answer),
-            Err(Failure::Verdict(verdict)) => Err(verdict),
+            Err(Failure::Rejected(verdict)) => Err(verdict),
             Err(Failure::Fault(fault)) => panic!("the database is not in order: {fault}"),
         };
         (answer, view.index())
@@ -461,7 +461,7 @@ impl Cluster for Connection {
         }
     }
 
-    async fn query_covered(&self, query: Query) -> Covered<Result<Answer, FsError>> {
+    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         self.cluster.queries.fetch_add(1, Ordering::Relaxed);
         self.pause().await;
         let (value, as_of, shown) = loop {
@@ -501,7 +501,7 @@ impl Cluster for Connection {
         self.cluster.leases.take(self.session(), holder);
     }
 
-    fn take_writes(&self, holder: Box<dyn JournalHolder>) {
+    fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
         self.cluster.leases.take_writes(self.session(), holder);
     }
 

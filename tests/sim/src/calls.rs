@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorumfs_machines::{Machine, elapsed};
 
-use crate::story::{tell, tell_fault};
+use crate::trace::{tell, tell_fault};
 
 /// From when on no call may wait longer than how long.
 static LIMIT: Mutex<Option<(Duration, Duration)>> = Mutex::new(None);

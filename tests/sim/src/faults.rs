@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use quorumfs_machines::{Link, Machine};
-use quorumfs_node_core::membership::formats::{CONTENT_FOLDER, LOG_FOLDER, METADATA_FILE};
+use quorumfs_node_core::membership::formats::{CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE};
 use rand::seq::SliceRandom as _;
 use rand::{random_bool, random_range};
 use serde_json::json;
@@ -13,10 +13,10 @@ use serde_json::json;
 use crate::bursts;
 use crate::calls::cut_power_at_next_commit;
 use crate::mounts::Mounts;
-use crate::nodes::{DATA_FOLDER, Node, Nodes};
+use crate::nodes::{DATA_DIRECTORY, Node, Nodes};
 use crate::plan::{Fault, Plan, one_of};
-use crate::story::tell_fault;
 use crate::time::{sleep_ms, sleep_up_to, some_time, wait_until};
+use crate::trace::tell_fault;
 
 /// Longer than leases and elections take.
 const LASTS_MS_MAX: u64 = 6_000;
@@ -70,7 +70,7 @@ async fn paused(machine: Machine, meanwhile: impl Future<Output = ()>) {
 }
 
 fn flip_bits(machine: Machine, part: &str, count: usize) {
-    for (file, offset) in (0..count).filter_map(|_| machine.flip_bit(&Path::new(DATA_FOLDER).join(part))) {
+    for (file, offset) in (0..count).filter_map(|_| machine.flip_bit(&Path::new(DATA_DIRECTORY).join(part))) {
         tell_fault(format_args!(
             "{}: a bit flips at {offset} of {}",
             machine.name(),
@@ -147,7 +147,8 @@ impl Faults<'_> {
                 match random_bool(0.5) {
                     true => members.into_iter().for_each(Machine::cut_power),
                     false => {
-                        let part = Path::new(DATA_FOLDER).join(one_of(&[LOG_FOLDER, CONTENT_FOLDER]));
+                        let part =
+                            Path::new(DATA_DIRECTORY).join(one_of(&[LOG_DIRECTORY, CONTENT_DIRECTORY]));
                         members
                             .iter()
                             .for_each(|machine| machine.set_stalling(Some(&part)));
@@ -262,7 +263,7 @@ impl Faults<'_> {
             Fault::FlippedBits => {
                 flip_bits(
                     victim,
-                    one_of(&[LOG_FOLDER, METADATA_FILE, CONTENT_FOLDER]),
+                    one_of(&[LOG_DIRECTORY, METADATA_FILE, CONTENT_DIRECTORY]),
                     random_range(1..10),
                 );
                 if random_bool(0.5) {

@@ -1,26 +1,26 @@
 //! Runs whole clusters on simulated machines, through storms that a seed decides and repeats; `README.md` says how to use it.
 //!
-//! One [`storm`]: the seed gives a [`plan`]; [`nodes`] and [`mounts`] start; [`programs`] work while [`faults`] strike; then the programs and
-//! the [`judges`] look at what is left. A finding is a panic. Each storm has a process of its own ([`seeds`]), whose output is its [`story`].
+//! One [`random_run`]: the seed gives a [`plan`]; [`nodes`] and [`mounts`] start; [`programs`] work while [`faults`] strike; then the programs and
+//! the [`checkers`] look at what is left. A finding is a panic. Each storm has a process of its own ([`seeds`]), whose output is its [`trace`].
 
 mod bursts;
 mod calls;
+mod checkers;
 mod content;
 mod faults;
 mod files;
-mod judges;
 mod linearizable;
 mod mounts;
 mod nodes;
 mod plan;
 mod programs;
+mod random_run;
 mod risk;
 #[cfg(test)]
-mod scenes;
+mod scenarios;
 mod seeds;
-mod storm;
-mod story;
 mod time;
+mod trace;
 
 use std::num::NonZero;
 use std::process::ExitCode;
@@ -67,9 +67,9 @@ fn main() -> ExitCode {
     if !arguments.here {
         return seeds::run(&arguments);
     }
-    story::begin(arguments.log);
+    trace::begin(arguments.log);
     quorumfs_machines::simulate(arguments.seed, move || {
-        time::block_on(storm::run(arguments.with, arguments.no_deferring))
+        time::block_on(random_run::run(arguments.with, arguments.no_deferring))
     });
     ExitCode::SUCCESS
 }

@@ -16,13 +16,13 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
 use crate::plan::{Fault, Plan};
-use crate::story::tell;
 use crate::time::sleep_ms;
+use crate::trace::tell;
 
-pub const DATA_FOLDER: &str = "/data";
+pub const DATA_DIRECTORY: &str = "/data";
 const SLOTS: usize = 5;
 /// A node that has not answered a question by then is taken to be away.
-const ANSWER_TIME: Duration = Duration::from_millis(200);
+const REPLY_TIME: Duration = Duration::from_millis(200);
 const ORDER_TIME: Duration = Duration::from_secs(15);
 
 pub struct Node {
@@ -97,7 +97,7 @@ impl Nodes {
                 false => format!("--join {founders} --grpc {}", grpc_address(&machine)),
             };
             let flags = format!(
-                "quorumfs-node --slot {slot} {others} --data {DATA_FOLDER} --http {}:8000 --open --insecure-plaintext --ntp none \
+                "quorumfs-node --slot {slot} {others} --data {DATA_DIRECTORY} --http {}:8000 --open --insecure-plaintext --ntp none \
                  --usual-schedule false --sweep-interval-s 2 --scrub-interval-s 10",
                 machine.address()
             );
@@ -157,11 +157,11 @@ impl Nodes {
                     continue;
                 };
                 let told = format!("node-{} has ended: {failure:#}", node.slot);
-                let is_damaged = plan.has(Fault::FlippedBits) || plan.has(Fault::RottenMajority);
+                let is_corrupt = plan.has(Fault::FlippedBits) || plan.has(Fault::RottenMajority);
                 let is_excused = match failure.downcast_ref() {
                     Some(StartAgain::AsItWas(_)) => true,
-                    Some(_) => is_damaged,
-                    None => is_damaged || plan.has(Fault::FullDisks),
+                    Some(_) => is_corrupt,
+                    None => is_corrupt || plan.has(Fault::FullDisks),
                 };
                 assert!(is_excused, "{told}");
                 tell(told);
@@ -171,7 +171,7 @@ impl Nodes {
     }
 
     pub async fn get(&self, node: &Node, path: &str) -> anyhow::Result<Value> {
-        answer_to(self.http.get(node.url(path)).timeout(ANSWER_TIME)).await
+        answer_to(self.http.get(node.url(path)).timeout(REPLY_TIME)).await
     }
 
     pub async fn post(&self, node: &Node, path: &str, body: &Value) -> anyhow::Result<Value> {

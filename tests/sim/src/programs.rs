@@ -14,7 +14,7 @@ mod survivors;
 use futures::future::LocalBoxFuture;
 use rand::seq::SliceRandom as _;
 
-use self::register::{Held, Register};
+use self::register::{Register, Storage};
 use crate::files::{Mount, Outcome};
 use crate::plan::{Fault, Plan};
 
@@ -49,9 +49,9 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
     };
     let has_large_files = !plan.has_slow_uplink();
     let mut all: Vec<Box<dyn Program>> = vec![
-        Box::new(Register::new(Held::AsOwner, has_large_files)),
-        Box::new(Register::new(Held::InPlace, has_large_files)),
-        Box::new(Register::new(Held::ByName, has_large_files)),
+        Box::new(Register::new(Storage::AsOwner, has_large_files)),
+        Box::new(Register::new(Storage::InPlace, has_large_files)),
+        Box::new(Register::new(Storage::ByName, has_large_files)),
         Box::new(appends::Appends::default()),
         Box::new(races::Races::default()),
         Box::new(counter::Counter::default()),

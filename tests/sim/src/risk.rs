@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::story::tell_fault;
+use crate::trace::tell_fault;
 
 /// The cluster evicts a mount that makes no progress for this long.
 pub const EVICTION_TIME: Duration = Duration::from_secs(15);

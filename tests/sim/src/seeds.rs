@@ -10,10 +10,10 @@ use std::time::Instant;
 use nix::sys::resource::{Resource, setrlimit};
 
 use crate::Arguments;
-use crate::story::{FAULT, FINDING};
+use crate::trace::{FAULT, FINDING};
 
 /// A storm that computes for so long is in a loop. Not time on a clock, which a busy machine could pass.
-const PROCESSOR_S_MAX: u64 = 600;
+const CPU_S_MAX: u64 = 600;
 /// One thread runs at a time, memory that is given back to the kernel is wanted again at once, and huge pages spare page faults.
 const ALLOCATOR: &str = "glibc.malloc.arena_max=1:glibc.malloc.top_pad=67108864:glibc.malloc.mmap_threshold=33554432:\
     glibc.malloc.hugetlb=1:glibc.malloc.tcache_count=1000:glibc.malloc.mxfast=0";
@@ -113,15 +113,7 @@ fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), Strin
         .env("GLIBC_TUNABLES", ALLOCATOR)
         .stderr(Stdio::inherit());
     // SAFETY: it makes one system call and touches no memory.
-    unsafe {
-        command.pre_exec(|| {
-            Ok(setrlimit(
-                Resource::RLIMIT_CPU,
-                PROCESSOR_S_MAX,
-                PROCESSOR_S_MAX + 1,
-            )?)
-        })
-    };
+    unsafe { command.pre_exec(|| Ok(setrlimit(Resource::RLIMIT_CPU, CPU_S_MAX, CPU_S_MAX + 1)?)) };
     let output = command
         .output()
         .map_err(|error| format!("cannot start its process: {error}"))?;

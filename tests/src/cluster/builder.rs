@@ -19,7 +19,7 @@ pub struct ClusterBuilder<'a> {
     nodes: usize,
     founders: Option<usize>,
     leadership: Leadership,
-    data_folders: Vec<(usize, PathBuf)>,
+    data_directories: Vec<(usize, PathBuf)>,
     arguments: Vec<String>,
     environment: Vec<(usize, String, String)>,
     guard: Option<Guard>,
@@ -46,7 +46,7 @@ impl<'a> ClusterBuilder<'a> {
                 Some(_) => Leadership::MayFail,
                 None => Leadership::Steady,
             },
-            data_folders: Vec::new(),
+            data_directories: Vec::new(),
             arguments: Vec::new(),
             environment: Vec::new(),
             guard: None,
@@ -78,8 +78,8 @@ impl<'a> ClusterBuilder<'a> {
     }
 
     /// Where the node of this slot keeps its data.
-    pub fn data_folder(mut self, slot: usize, folder: PathBuf) -> Self {
-        self.data_folders.push((slot, folder));
+    pub fn data_directory(mut self, slot: usize, folder: PathBuf) -> Self {
+        self.data_directories.push((slot, folder));
         self
     }
 
@@ -122,7 +122,7 @@ impl<'a> ClusterBuilder<'a> {
             let slot = index + 1;
             let name = format!("{}node-{slot}", self.name);
             let given = self
-                .data_folders
+                .data_directories
                 .iter()
                 .find(|(s, _)| *s == slot)
                 .map(|(_, folder)| folder.clone());
@@ -179,7 +179,7 @@ impl<'a> ClusterBuilder<'a> {
     /// The cluster, running and ready.
     pub fn start(self) -> Cluster<'a> {
         let cluster = self.build();
-        let is_new = !cluster.data_folder(1).join("wal").exists();
+        let is_new = !cluster.data_directory(1).join("wal").exists();
         (1..=cluster.founders).for_each(|slot| cluster.start_node(slot));
         cluster.wait_ready();
         if is_new {

@@ -29,7 +29,7 @@ const CRATES: &[&str] = &[
 ];
 
 /// The top of the source tree.
-fn workspace_folder() -> PathBuf {
+fn workspace_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
@@ -37,7 +37,7 @@ fn workspace_folder() -> PathBuf {
 type ModulePath = Vec<String>;
 
 /// The files of one crate, by their modules.
-fn modules_of(crate_folder: &Path) -> BTreeMap<ModulePath, PathBuf> {
+fn modules_of(crate_directory: &Path) -> BTreeMap<ModulePath, PathBuf> {
     fn collect(folder: &Path, module: &ModulePath, found: &mut BTreeMap<ModulePath, PathBuf>) {
         for entry in fs::read_dir(folder).expect("list the sources").flatten() {
             let path = entry.path();
@@ -64,7 +64,7 @@ fn modules_of(crate_folder: &Path) -> BTreeMap<ModulePath, PathBuf> {
         }
     }
     let mut found = BTreeMap::new();
-    collect(&crate_folder.join("src"), &ModulePath::new(), &mut found);
+    collect(&crate_directory.join("src"), &ModulePath::new(), &mut found);
     found
 }
 
@@ -163,7 +163,7 @@ impl<'ast> Visit<'ast> for Arrows<'_> {
 
 #[test]
 fn no_import_runs_in_a_circle() {
-    let root = workspace_folder();
+    let root = workspace_directory();
     let mut graph: DiGraphMap<&str, ()> = DiGraphMap::new();
     let crates: Vec<_> = CRATES
         .iter()

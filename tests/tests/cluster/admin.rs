@@ -88,7 +88,7 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
     let settings = format!(
         "http = '{}'\ndata = '{}'\n",
         cluster.http(1).address(),
-        cluster.data_folder(1).display()
+        cluster.data_directory(1).display()
     );
     let as_notepad_saves: Vec<u8> = settings.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(sandbox.path("node.toml"), as_notepad_saves).expect("write");

@@ -60,7 +60,7 @@ struct Token {
 #[test]
 fn each_token_and_certificate_permits_what_it_should() {
     let sandbox = Sandbox::light("authorization");
-    let papers = sandbox.make_folder("papers");
+    let papers = sandbox.make_directory("papers");
     let tls = |arguments: &[&str]| quorumfs(&papers, None, &[&["tls", "--dir", "."], arguments].concat());
     tls(&["init"]);
     tls(&["node", "127.0.0.1", "localhost"]);
@@ -77,7 +77,7 @@ fn each_token_and_certificate_permits_what_it_should() {
 
     let administrator = |slot: usize, arguments: &[&str]| {
         let common = ["--node", cluster.http(slot).address(), "--tls-ca", "ca.pem"];
-        let token = cluster.data_folder(slot).join("admin-token");
+        let token = cluster.data_directory(slot).join("admin-token");
         quorumfs(&papers, Some(&token), &[&common, arguments].concat())
     };
     let mut wrong = Vec::new();
@@ -133,7 +133,7 @@ fn each_token_and_certificate_permits_what_it_should() {
     };
     assert_eq!(show(3, papers.join("token read")), 401);
     assert_eq!(show(3, papers.join("token write")), 200);
-    assert_eq!(show(3, cluster.data_folder(1).join("admin-token")), 401);
+    assert_eq!(show(3, cluster.data_directory(1).join("admin-token")), 401);
     assert!(administrator(2, &["token", "list"]).contains("token write shared"));
 
     // A browser keeps a token in a cookie that scripts cannot read.

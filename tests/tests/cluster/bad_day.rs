@@ -80,7 +80,7 @@ fn recover_writes_nothing_without_consent_and_keeps_the_owner() {
     cluster.http(1).post("/upload/letter", "Dear all").expect(&[201]);
     cluster.wait_at_rest();
     cluster.kill_all();
-    let data = cluster.data_folder(1);
+    let data = cluster.data_directory(1);
     shell(&format!(
         "chown -R {SERVICE_USER}:{SERVICE_USER} '{}'",
         data.display()
@@ -117,7 +117,7 @@ fn recover_writes_nothing_without_consent_and_keeps_the_owner() {
 #[test]
 fn each_node_tells_the_free_space_of_the_smallest() {
     let sandbox = Sandbox::light("one-small-disk");
-    let builder = Cluster::builder(&sandbox).data_folder(3, sandbox.small_disk("disk", 400));
+    let builder = Cluster::builder(&sandbox).data_directory(3, sandbox.small_disk("disk", 400));
     let cluster = builder.start();
     let free_bytes = |slot, of: &str| number(&ask(&cluster, slot, "/status")[of], "available_bytes");
     for slot in cluster.slots() {

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use quorumfs_tests::damage::{bad_sectors_library, files_below};
 use quorumfs_tests::environment::{HANG, wait_for, wait_until};
-use quorumfs_tests::healing::{SeededFile, ask, assert_same_metadata, assert_served, content_folder, upload};
+use quorumfs_tests::healing::{
+    SeededFile, ask, assert_same_metadata, assert_served, content_directory, upload,
+};
 use quorumfs_tests::random::Content;
 use quorumfs_tests::{Cluster, Random, Sandbox, posix, shell};
 
@@ -25,7 +27,7 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
     let builder = Cluster::builder(&sandbox);
     let cluster = (1..=3)
         .fold(builder, |builder, slot| {
-            builder.data_folder(slot, sandbox.small_disk(&format!("disk-{slot}"), 1024))
+            builder.data_directory(slot, sandbox.small_disk(&format!("disk-{slot}"), 1024))
         })
         .start();
     let ids: Vec<i32> = cluster.slots().map(|slot| cluster.process_id(slot)).collect();
@@ -105,7 +107,7 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
 fn one_full_disk_stops_nobody_and_is_made_whole_when_it_has_room() {
     let sandbox = Sandbox::heavy("bad-one-full-disk");
     let cluster = Cluster::builder(&sandbox)
-        .data_folder(3, sandbox.small_disk("disk", 512))
+        .data_directory(3, sandbox.small_disk("disk", 512))
         .start();
     let mount = cluster.mount();
     // More than it has room for.
@@ -140,7 +142,7 @@ fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() 
     let sandbox = Sandbox::heavy("bad-small-follower");
     let cluster = Cluster::builder(&sandbox)
         .for_faults()
-        .data_folder(3, sandbox.small_disk("disk", 512))
+        .data_directory(3, sandbox.small_disk("disk", 512))
         .start();
     let mount = cluster.mount();
     let large = |number: u64| mount.path(format!("large-{number}"));
@@ -207,7 +209,7 @@ fn with_one_node_dead_and_another_full_writes_are_enospc() {
     let sandbox = Sandbox::heavy("bad-dead-and-full");
     let cluster = Cluster::builder(&sandbox)
         .for_faults()
-        .data_folder(2, sandbox.small_disk("disk", 512))
+        .data_directory(2, sandbox.small_disk("disk", 512))
         .start();
     let mount = cluster.mount();
     let at = |number: u64| mount.path(format!("file-{number}"));
@@ -269,7 +271,7 @@ fn a_node_starts_with_unreadable_sectors_and_fetches_what_they_held() {
     let healthy = time_to_start(&cluster, SLOT);
     cluster.wait_at_rest();
     cluster.kill(SLOT);
-    let mut segments = files_below(&content_folder(&cluster, SLOT));
+    let mut segments = files_below(&content_directory(&cluster, SLOT));
     segments.sort_by_key(|path| path.metadata().expect("stat").len());
     let segment = segments.pop().expect("a segment");
     let end = segment.metadata().expect("stat").len();
@@ -314,15 +316,15 @@ fn what_a_node_keeps_is_for_its_user_alone() {
     let sandbox = Sandbox::light("bad-permissions");
     let mut random = Random::announced();
     let builder = Cluster::builder(&sandbox).for_faults();
-    let folder = sandbox.make_folder("readable");
+    let folder = sandbox.make_directory("readable");
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).expect("chmod");
-    let cluster = builder.data_folder(1, folder).start();
+    let cluster = builder.data_directory(1, folder).start();
     upload(&cluster, 1, "private", [100, 3 << 20].into_iter(), &mut random);
     cluster.wait_at_rest();
     let open_to_others = |slot: usize| {
         let found = shell(&format!(
             "find '{}' -perm /077 -printf '%m %p\n'",
-            cluster.data_folder(slot).display()
+            cluster.data_directory(slot).display()
         ));
         found.lines().map(str::to_string).collect::<Vec<_>>()
     };
@@ -331,7 +333,10 @@ fn what_a_node_keeps_is_for_its_user_alone() {
     }
     // As an earlier version left it.
     cluster.kill(1);
-    shell(&format!("chmod -R go+rX '{}'", cluster.data_folder(1).display()));
+    shell(&format!(
+        "chmod -R go+rX '{}'",
+        cluster.data_directory(1).display()
+    ));
     assert!(open_to_others(1).len() > 3, "{:?}", open_to_others(1));
     cluster.start_node(1);
     cluster.wait_ready();
@@ -349,13 +354,13 @@ fn a_node_whose_disk_is_frozen_is_alive_and_continues_after_the_thaw() {
         }
     }
     let sandbox = Sandbox::light("frozen-disk");
-    let disk = sandbox.make_folder("disk").display().to_string();
+    let disk = sandbox.make_directory("disk").display().to_string();
     shell(&format!(
         "truncate -s 1G '{disk}.img'; mkfs.ext4 -q '{disk}.img'; mount -o loop '{disk}.img' '{disk}'"
     ));
     let cluster = Cluster::builder(&sandbox)
         .nodes(1)
-        .data_folder(1, sandbox.path("disk/data"))
+        .data_directory(1, sandbox.path("disk/data"))
         .variable(1, "TOKIO_WORKER_THREADS", "1")
         .start();
     let http = cluster.http(1);

@@ -111,12 +111,12 @@ fn a_data_folder_is_used_by_its_own_slot_and_by_one_process_only() {
         cluster.http(3).address(),
         "--data",
     ];
-    command.args(arguments).arg(cluster.data_folder(2));
+    command.args(arguments).arg(cluster.data_directory(2));
     let said = fails(&sandbox, "folder in use", command);
     assert_says(&said, &["is in use by another process"]);
     cluster.kill(2);
     let mut command = Command::new(binary("quorumfs-node"));
-    command.args(arguments).arg(cluster.data_folder(2));
+    command.args(arguments).arg(cluster.data_directory(2));
     let said = fails(&sandbox, "folder of another slot", command);
     assert_says(&said, &["belongs to slot 2"]);
     cluster.start_node(2);
@@ -165,12 +165,12 @@ fn mount_points_that_cannot_be_are_named() {
         let said = fails(
             &sandbox,
             what,
-            with(mount(&sandbox.make_folder("mnt")), arguments),
+            with(mount(&sandbox.make_directory("mnt")), arguments),
         );
         assert_says(&said, &[says]);
     }
     // The other ways to get the nodes wrong are tested in `mount/src/options/spec.rs`.
-    let without_port = mount_of("127.0.0.1", &sandbox.make_folder("mnt"));
+    let without_port = mount_of("127.0.0.1", &sandbox.make_directory("mnt"));
     let said = fails(&sandbox, "node without port", without_port);
     assert_says(&said, &["`127.0.0.1` is not HOST:PORT"]);
     busy.unmount();

@@ -24,7 +24,7 @@ fn chrony(sandbox: &Sandbox, port: u16) -> ManagedProcess {
     if Command::new("chronyd").arg("--version").output().is_err() {
         shell("apt-get update -qq && apt-get install -y -qq chrony >/dev/null 2>&1");
     }
-    let folder = sandbox.make_folder("chrony");
+    let folder = sandbox.make_directory("chrony");
     let config = folder.join("chrony.conf");
     let lines = format!(
         "port {port}\nbindaddress 127.0.0.1\nallow 127.0.0.1\nlocal stratum 8\ncmdport 0\n\
@@ -54,7 +54,7 @@ impl WrongServer {
                 let Ok((48, from)) = socket.recv_from(&mut question) else {
                     continue;
                 };
-                let _ = socket.send_to(&wrong_answer(&question, ahead), from);
+                let _ = socket.send_to(&wrong_reply(&question, ahead), from);
             }
         });
         WrongServer(over)
@@ -68,7 +68,7 @@ impl Drop for WrongServer {
 }
 
 /// Stratum 1, no leap, version 4: all is well, but for the time.
-fn wrong_answer(question: &[u8; 48], ahead: Duration) -> [u8; 48] {
+fn wrong_reply(question: &[u8; 48], ahead: Duration) -> [u8; 48] {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970") + ahead;
     let fraction = (u64::from(now.subsec_nanos()) << 32) / 1_000_000_000;
     let stamp = (((now.as_secs() + 2_208_988_800) << 32) | fraction).to_be_bytes();

@@ -64,7 +64,7 @@ fn pjdfstest(label: &str, options: Option<&str>) {
         .arg("-p")
         .arg(&place)
         .arg("-s")
-        .arg(sandbox.make_folder("secondary"));
+        .arg(sandbox.make_directory("secondary"));
     let output = command.output().expect("run pjdfstest");
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     let summary = said.lines().find(|line| line.starts_with("Summary"));
@@ -112,7 +112,7 @@ fn fsx_finds_nothing() {
         }
         command
             .arg("-P")
-            .arg(sandbox.make_folder("fsx"))
+            .arg(sandbox.make_directory("fsx"))
             .arg(mount.path(&name));
         let output = std::thread::scope(|scope| {
             let running = scope.spawn(|| command.output().expect("run fsx"));

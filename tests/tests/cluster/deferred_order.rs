@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use quorumfs_tests::concurrent::meanwhile;
 use quorumfs_tests::environment::{Finally, HANG, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::posix::{self, sync_directory, write_closed, write_synced};
 use quorumfs_tests::slow_link::SlowLink;
-use quorumfs_tests::together::meanwhile;
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, Stopwatch};
 
 /// Closes files on a mount behind a slow uplink; another mount must then find them all.

@@ -14,7 +14,7 @@ const FILES: usize = 300;
 fn start_on_small_disks(sandbox: &Sandbox) -> Cluster<'_> {
     let mut builder = Cluster::builder(sandbox).for_faults();
     for slot in 1..=3 {
-        builder = builder.data_folder(
+        builder = builder.data_directory(
             slot,
             sandbox.small_disk(&format!("disk-{slot}"), 400).join("data"),
         );
@@ -100,7 +100,7 @@ fn nothing_is_deferred_without_room_for_the_queues() {
     let disk = sandbox.small_disk("disk", 600);
     let cluster = Cluster::builder(&sandbox)
         .nodes(1)
-        .data_folder(1, disk.join("data"))
+        .data_directory(1, disk.join("data"))
         .start();
     let mount = cluster.mount_by_default();
     posix::fill_disk(&disk.join("foreign"), LEFT_BYTES);
@@ -121,7 +121,10 @@ fn a_program_that_only_writes_gets_enospc_from_write() {
     const DISK_MEBIBYTES: u64 = 300;
     let sandbox = Sandbox::heavy("deferred-space-write");
     let disk = sandbox.small_disk("disk", DISK_MEBIBYTES);
-    let cluster = Cluster::builder(&sandbox).nodes(1).data_folder(1, disk).start();
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .data_directory(1, disk)
+        .start();
     let mount = cluster.mount_by_default();
     let mut file = File::create(mount.path("recording")).expect("create");
     let mebibyte = Random::announced().bytes(1 << 20);

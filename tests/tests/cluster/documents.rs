@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorumfs_tests::environment::{binary, wait_for, workspace_folder};
+use quorumfs_tests::environment::{binary, wait_for, workspace_directory};
 use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::process::read_log;
 use quorumfs_tests::{Cluster, Sandbox, shell};
@@ -32,7 +32,7 @@ const NOT_RUN: [(&str, &str); 5] = [
 
 /// Returns the commands that a document prints, a block each.
 fn blocks(document: &str) -> Vec<String> {
-    let text = fs::read_to_string(workspace_folder().join(document)).expect("read a document");
+    let text = fs::read_to_string(workspace_directory().join(document)).expect("read a document");
     let mut blocks = Vec::new();
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
@@ -107,7 +107,10 @@ fn the_first_session_goes_as_the_readme_says() {
     let programs = programs();
     let [machine] = machines(&sandbox, &programs, ["sample"]);
     // Where the README says /tmp/quorumfs there may be somebody's own sample; and /usr/share/doc may be large.
-    let (state, documents) = (sandbox.make_folder("state"), sandbox.make_folder("share/doc"));
+    let (state, documents) = (
+        sandbox.make_directory("state"),
+        sandbox.make_directory("share/doc"),
+    );
     shell(&format!("cp -a /usr/share/doc/[a-c]* '{}'", documents.display()));
     let printed = block(README, "cd /tmp/quorumfs/mnt");
     let printed = printed
@@ -118,7 +121,7 @@ fn the_first_session_goes_as_the_readme_says() {
         "export QUORUMFS_STATE='{}' QUORUMFS_BIN_DIR='{}'\ncd '{}'\n{printed}",
         state.display(),
         programs.display(),
-        workspace_folder().display()
+        workspace_directory().display()
     ));
     for expected in [
         "hello\nhello\nand back",

@@ -31,7 +31,7 @@ find . -not -type l | sort | xargs getfacl --numeric --skip-base
 #[test]
 fn the_files_of_earlier_versions_are_there() {
     let sandbox = Sandbox::light("formats");
-    let expected = sandbox.make_folder("expected");
+    let expected = sandbox.make_directory("expected");
     let describe = |folder: &std::path::Path| shell(&format!("cd '{}'\n{DESCRIBE}", folder.display()));
     shell(&format!("cd '{}'\n{MADE_BY}", expected.display()));
     let archives = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/formats");
@@ -42,7 +42,7 @@ fn the_files_of_earlier_versions_are_there() {
             .expect("a name")
             .to_string_lossy()
             .into_owned();
-        let folder = sandbox.make_folder(&version);
+        let folder = sandbox.make_directory(&version);
         shell(&format!(
             "tar xJf '{}' -C '{}'",
             archive.display(),
@@ -52,7 +52,7 @@ fn the_files_of_earlier_versions_are_there() {
         let cluster = Cluster::builder(&sandbox)
             .nodes(1)
             .name(&version)
-            .data_folder(1, folder.join("data"))
+            .data_directory(1, folder.join("data"))
             .start();
         let mount = cluster.mount();
         assert_eq!(describe(mount.directory()), describe(&expected), "{version}");

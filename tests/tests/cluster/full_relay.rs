@@ -5,7 +5,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use quorumfs_tests::healing::{ask, content_folder, disk_bytes};
+use quorumfs_tests::healing::{ask, content_directory, disk_bytes};
 use quorumfs_tests::posix::{fill_disk, write_synced};
 use quorumfs_tests::{Cluster, Random, Sandbox};
 
@@ -20,7 +20,7 @@ fn p6_writes_outlast_a_relay_whose_disk_fills_up() {
     let sandbox = Sandbox::heavy("full-relay");
     let mut builder = Cluster::builder(&sandbox).for_faults();
     for slot in 1..=3 {
-        builder = builder.data_folder(slot, sandbox.small_disk(&format!("disk-{slot}"), 700));
+        builder = builder.data_directory(slot, sandbox.small_disk(&format!("disk-{slot}"), 700));
     }
     let cluster = builder.start();
     let (mount, other) = (cluster.mount(), cluster.mount());
@@ -48,7 +48,7 @@ fn p6_writes_outlast_a_relay_whose_disk_fills_up() {
             began.elapsed()
         );
     }
-    let stored_bytes = disk_bytes(&content_folder(&cluster, relay));
+    let stored_bytes = disk_bytes(&content_directory(&cluster, relay));
     assert!(
         stored_bytes < FILES * FILE_BYTES as u64,
         "the relay's disk has not filled up"

@@ -125,7 +125,7 @@ fn a_folder_from_the_future_is_refused_and_unchanged() {
     // Killed, so that each store has something to tidy. The others live, so that it could be rebuilt from them.
     let incarnation = cluster.status(3).expect("status").node.incarnation;
     cluster.kill(3);
-    let (data, kept) = (cluster.data_folder(3), sandbox.path("kept"));
+    let (data, kept) = (cluster.data_directory(3), sandbox.path("kept"));
     let copy = |from: &Path, to: &Path| {
         shell(&format!(
             "rm -rf '{1}'; cp -a '{0}' '{1}'",

@@ -35,7 +35,7 @@ fn a_sub_directory_can_be_mounted() {
     );
     part.unmount();
     let mount = binary("quorumfs-mount");
-    let place = sandbox.make_folder("nothing");
+    let place = sandbox.make_directory("nothing");
     let error = shell_fails(&format!(
         "'{}' '{}:/one/none' '{}'",
         mount.display(),
@@ -50,7 +50,7 @@ fn a_sub_directory_can_be_mounted() {
 fn the_mount_program_returns_when_the_mount_is_ready_and_ends_with_umount() {
     let sandbox = Sandbox::light("mount-background");
     let cluster = Cluster::start(&sandbox);
-    let place = sandbox.make_folder("mnt");
+    let place = sandbox.make_directory("mnt");
     let program = binary("quorumfs-mount");
     // Output to pipes: a daemon that kept them open would hang here, as it would hang `$(…)`.
     shell(&format!(
@@ -116,7 +116,7 @@ fn umount_ends_the_process(place: &Path) {
 fn a_dead_mount_can_be_mounted_again() {
     let sandbox = Sandbox::light("mount-dead");
     let cluster = Cluster::start(&sandbox);
-    let place = sandbox.make_folder("mnt");
+    let place = sandbox.make_directory("mnt");
     let mut mount = cluster.mount_with(MountOptions::at(&place));
     fs::write(mount.path("file"), "kept").expect("write");
     mount.kill();
@@ -155,7 +155,7 @@ fn a_mount_that_reaches_no_cluster_says_what_it_waits_for_and_ends() {
     let sandbox = Sandbox::light("mount-waits");
     let cluster = Cluster::start(&sandbox);
     let mount = binary("quorumfs-mount");
-    let place = sandbox.make_folder("nothing");
+    let place = sandbox.make_directory("nothing");
     // The port of REST, as somebody may mean it, and one where nobody listens.
     let (rest, nobody) = (cluster.http(1).address(), sandbox.address());
     let error = shell_fails(&format!(

@@ -34,7 +34,7 @@ fn made_up_requests_are_answered_as_the_document_says() {
         .arguments(&["--secret-file", secret])
         .guarded()
         .start();
-    let token = fs::read_to_string(cluster.data_folder(2).join("admin-token")).expect("read the token");
+    let token = fs::read_to_string(cluster.data_directory(2).join("admin-token")).expect("read the token");
     let cookie = format!("Cookie: quorumfs_token={}", token.trim());
     let configuration = sandbox.path("schemathesis.toml");
     fs::write(&configuration, CONFIGURATION).expect("write the configuration");

@@ -92,7 +92,7 @@ fn p1_kill_of_every_process_at_once_loses_nothing_acknowledged() {
     let sandbox = Sandbox::heavy("p1-kill-everything");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);
-    let place = sandbox.make_folder("mnt");
+    let place = sandbox.make_directory("mnt");
     let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
     for round in 0..3 {
         let mut mount = cluster.mount_with(MountOptions::at(&place));
@@ -154,7 +154,7 @@ fn p1_with_durability_fsync_a_crash_leaves_a_prefix_and_all_that_was_synced() {
     let sandbox = Sandbox::light("p1-prefix");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);
-    let place = sandbox.make_folder("mnt");
+    let place = sandbox.make_directory("mnt");
     for round in 0..3 {
         let mut options = MountOptions::at(&place);
         options.options = Some("durability=fsync".into());

@@ -49,7 +49,7 @@ fn p2_every_node_holds_every_named_chunk_and_any_two_serve_everything() {
     for lost in cluster.slots() {
         // Its folder is put aside, as good as deleted; and put back for the next turn.
         cluster.kill(lost);
-        let (folder, aside) = (cluster.data_folder(lost), sandbox.path("aside"));
+        let (folder, aside) = (cluster.data_directory(lost), sandbox.path("aside"));
         fs::rename(folder, &aside).expect("put the data folder aside");
         let mount = cluster.mount();
         tree::assert_equal(&original, &mount.path("copy"));
@@ -77,7 +77,7 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
     for (slot, offsets) in bad.iter().zip(&offsets) {
         for offset in offsets {
             let block = offset / 4096 * 4096;
-            let places = find_bytes(cluster.data_folder(*slot), &content[block..block + 4096]);
+            let places = find_bytes(cluster.data_directory(*slot), &content[block..block + 4096]);
             assert!(
                 !places.is_empty(),
                 "the content lies on node {slot} as it was written"
@@ -130,7 +130,7 @@ fn p3_when_every_copy_is_corrupt_reading_fails_and_says_so() {
     // All at once: what is damaged while another copy is good is repaired.
     let mut places = Vec::new();
     for slot in cluster.slots() {
-        let copies = find_bytes(cluster.data_folder(slot), &content[8192..12288]);
+        let copies = find_bytes(cluster.data_directory(slot), &content[8192..12288]);
         assert!(!copies.is_empty(), "node {slot} holds no copy");
         places.extend(copies);
     }

@@ -4,7 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
-use quorumfs_tests::together::{change_and_look, meanwhile};
+use quorumfs_tests::concurrent::{change_and_look, meanwhile};
 use quorumfs_tests::{Cluster, Sandbox};
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use quorumfs_tests::environment::{HANG, wait_for, workspace_folder};
+use quorumfs_tests::environment::{HANG, wait_for, workspace_directory};
 use quorumfs_tests::healing::{damage, upload};
 use quorumfs_tests::mount::is_mounted;
 use quorumfs_tests::process::spawn;
@@ -307,7 +307,7 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
 /// Lets a user go into `mount`. Returns what makes the user run `scripts/cluster.sh status` and `down` there, for a cluster of one
 /// dead node and this mount.
 fn cluster_script(sandbox: &Sandbox, mount: &Path) -> impl FnOnce() + use<> {
-    let state = sandbox.make_folder("script");
+    let state = sandbox.make_directory("script");
     let settings = format!(
         "declare -g data='{0}'\ndeclare -g mount='{1}'\ndeclare -ga made=()\ndeclare -g nodes='1'\n\
          declare -g grpc_port='1'\ndeclare -g http_port='1'\n",
@@ -319,7 +319,7 @@ fn cluster_script(sandbox: &Sandbox, mount: &Path) -> impl FnOnce() + use<> {
         r#"export OLDPWD="$PWD" QUORUMFS_STATE='{0}'; exec >'{0}/said' 2>&1; until [ -e '{0}/go' ]; do sleep 0.05; done
            '{1}' status && '{1}' down --keep"#,
         state.display(),
-        workspace_folder().join("scripts/cluster.sh").display()
+        workspace_directory().join("scripts/cluster.sh").display()
     );
     let user = Program::start("cluster.sh", mount, &commands);
     wait_for("the user is there", HANG, || state.join("said").exists());

@@ -59,7 +59,7 @@ fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
     let before: Vec<_> = cluster.slots().map(incarnation).collect();
     cluster.kill_all();
     for slot in [1, 3] {
-        let places = find_bytes(&cluster.data_folder(slot).join("wal"), b"file-17");
+        let places = find_bytes(&cluster.data_directory(slot).join("wal"), b"file-17");
         assert!(!places.is_empty(), "the log holds what was logged");
         places.iter().for_each(|(file, at)| flip(file, *at));
     }
@@ -79,7 +79,7 @@ fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
     for slot in [1, 3] {
         assert!(waits(slot));
         assert_eq!(incarnation(slot), before[slot - 1]);
-        assert!(cluster.data_folder(slot).join("wal").exists());
+        assert!(cluster.data_directory(slot).join("wal").exists());
         let said = cluster
             .log(slot)
             .matches("until a majority is intact without it")
@@ -146,7 +146,7 @@ fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_ar
     assert!(!lost.is_empty() && kept.iter().any(|(path, ..)| !holders(path).contains(&4)));
     cluster.kill_all();
     for slot in 1..=3 {
-        std::fs::remove_dir_all(cluster.data_folder(slot)).expect("wipe");
+        std::fs::remove_dir_all(cluster.data_directory(slot)).expect("wipe");
     }
 
     let (done, said) = recover(&cluster, 5, &["--rejoin"]);
@@ -190,7 +190,7 @@ fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_con
     );
     cluster.wait_at_rest();
     cluster.kill_all();
-    std::fs::remove_dir_all(cluster.data_folder(1).join("content")).expect("lose the content");
+    std::fs::remove_dir_all(cluster.data_directory(1).join("content")).expect("lose the content");
     assert!(recover(&cluster, 1, &["--accept-loss"]).0);
     cluster.start_node(1);
     wait_for("the lone survivor reports the loss", LIMIT, || {

@@ -39,7 +39,7 @@ fn p7_a_wiped_node_comes_back_by_itself_and_is_whole_again() {
     for wiped in [cluster.followers()[0], cluster.leader()] {
         let before = cluster.incarnation(wiped);
         cluster.kill(wiped);
-        fs::remove_dir_all(cluster.data_folder(wiped)).expect("wipe the data folder");
+        fs::remove_dir_all(cluster.data_directory(wiped)).expect("wipe the data folder");
         fs::write(mount.path(format!("while-{wiped}-was-away")), "written").expect("the others go on");
         let start = Instant::now();
         cluster.start_node(wiped);
@@ -93,16 +93,16 @@ fn p7_nodes_with_new_addresses_find_each_other() {
     let sandbox = Sandbox::light("p7-addresses");
     let before = Cluster::start_for_faults(&sandbox);
     before.http(1).post("/upload/letter", "Dear all").expect(&[201]);
-    let folder = |slot| before.data_folder(slot).to_path_buf();
+    let folder = |slot| before.data_directory(slot).to_path_buf();
 
     // All at once.
     before.kill_all();
     let moved = Cluster::builder(&sandbox)
         .for_faults()
         .name("moved")
-        .data_folder(1, folder(1))
-        .data_folder(2, folder(2))
-        .data_folder(3, folder(3))
+        .data_directory(1, folder(1))
+        .data_directory(2, folder(2))
+        .data_directory(3, folder(3))
         .start();
     assert_eq!(
         moved.http(2).get("/download/letter").expect(&[200]).text(),
@@ -117,7 +117,7 @@ fn p7_nodes_with_new_addresses_find_each_other() {
     let alone = Cluster::builder(&sandbox)
         .for_faults()
         .name("alone")
-        .data_folder(2, folder(2))
+        .data_directory(2, folder(2))
         .build();
     let members = [
         moved.grpc_address(1),

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Privileges, Target};
-use quorumfs_proto::limits::{COMMAND_EXTENTS_MAX, EXTENTS_ANSWER_MAX};
+use quorumfs_proto::limits::{COMMAND_EXTENTS_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::{
-    Answer, Attributes, ClientResponse, Command, Extent, InodeNumber, Name, Operation, OperationResult,
-    Outcome, Query,
+    Attributes, ClientResponse, Command, Extent, InodeNumber, Name, Operation, OperationResult, Outcome,
+    Query, Reply,
 };
 use quorumfs_tests::environment::{Finally, HANG, wait_for};
 use quorumfs_tests::process::resident_peak_bytes;
@@ -188,10 +188,10 @@ fn extents(client: &WireClient, inode: InodeNumber) -> (Attributes, usize) {
         inode,
         from: 0,
         to: u64::MAX,
-        extents_max: EXTENTS_ANSWER_MAX,
+        extents_max: EXTENTS_REPLY_MAX,
     };
     match client.query(query) {
-        Answer::Extents(page) => (page.attributes, page.extents.len()),
+        Reply::Extents(page) => (page.attributes, page.extents.len()),
         other => panic!("not extents: {other:?}"),
     }
 }
@@ -363,7 +363,7 @@ fn p8_nodes_that_wait_for_each_other_do_not_quote_each_other_for_ever() {
     let cluster = Cluster::start_for_faults(&sandbox);
     cluster.kill_all();
     for slot in [1, 2] {
-        std::fs::remove_dir_all(cluster.data_folder(slot)).expect("wipe");
+        std::fs::remove_dir_all(cluster.data_directory(slot)).expect("wipe");
     }
     cluster.start_all();
     cluster.wait_log(1, "not serving yet", HANG);

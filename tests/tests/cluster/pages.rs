@@ -25,7 +25,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.fill("token", "qfs_0_wrong");
     browser.click("Log in");
     browser.wait_text("This is not a token");
-    let token = fs::read_to_string(cluster.data_folder(2).join("admin-token")).expect("read the token");
+    let token = fs::read_to_string(cluster.data_directory(2).join("admin-token")).expect("read the token");
     browser.fill("token", token.trim());
     browser.click("Log in");
     browser.wait_text("3 of 3 nodes answer; one more may fail.");
@@ -51,7 +51,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_item(&format!(" Node {victim} does not answer"));
     browser.picture("node-down");
     // Its disk was replaced.
-    fs::remove_dir_all(cluster.data_folder(victim)).expect("remove the data folder");
+    fs::remove_dir_all(cluster.data_directory(victim)).expect("remove the data folder");
     cluster.start_node(victim);
     browser.wait_text("to go");
     browser.picture("healing");
@@ -115,7 +115,7 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.click("Cancel");
 
     // Several at once, into the folder that is open; the page goes on meanwhile.
-    let upload = sandbox.make_folder("upload");
+    let upload = sandbox.make_directory("upload");
     for name in ["note.txt", "one.bin", "two.bin"] {
         fs::write(upload.join(name), vec![b'x'; 2 << 20]).expect("write");
     }
@@ -193,7 +193,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     }
     get("/archive/home/anna%20b?only=..%2F..").expect(&[400]);
 
-    let local = sandbox.make_folder("trip");
+    let local = sandbox.make_directory("trip");
     shell(&format!(
         "cd '{}'; mkdir day; echo 1 >a.txt; echo 2 >'b+c.txt'
         python3 -c \"import wave; w = wave.open('day/Song.WAV', 'w'); w.setparams((1, 1, 8000, 0, 'NONE', '')); w.writeframes(bytes(1 << 20))\"",

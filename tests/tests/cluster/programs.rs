@@ -49,7 +49,7 @@ fn postgresql_does_not_notice_that_the_leader_dies() {
     let sandbox = Sandbox::heavy("pg");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount_by_default();
-    let (data, socket) = (mount.path("data"), sandbox.make_folder("s"));
+    let (data, socket) = (mount.path("data"), sandbox.make_directory("s"));
     shell(&format!(
         "mkdir '{0}'; chown postgres '{0}' '{1}'; chmod 700 '{0}'",
         data.display(),

@@ -154,7 +154,7 @@ fn what_fallocate_has_set_aside_can_be_written_on_full_disks() {
     let cluster = (1..=3)
         .fold(builder, |builder, slot| {
             let disk = sandbox.small_disk(&format!("disk-{slot}"), 768);
-            builder.data_folder(slot, disk)
+            builder.data_directory(slot, disk)
         })
         .start();
     let (mount, other) = (cluster.mount(), cluster.mount());
@@ -192,7 +192,7 @@ fn what_a_file_had_set_aside_is_free_when_its_removal_returns() {
     let cluster = (1..=3)
         .fold(builder, |builder, slot| {
             let disk = sandbox.small_disk(&format!("disk-{slot}"), 512);
-            builder.data_folder(slot, disk)
+            builder.data_directory(slot, disk)
         })
         .start();
     let mount = cluster.mount();

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_tests::healing::{ask, assert_served, content_folder, disk_bytes, number, upload};
+use quorumfs_tests::healing::{ask, assert_served, content_directory, disk_bytes, number, upload};
 use quorumfs_tests::{Cluster, Random, Sandbox, scaled};
 
 #[test]
@@ -17,7 +17,7 @@ fn p7_content_deleted_under_a_running_node_comes_back_and_the_node_stays_who_it_
     cluster.wait_at_rest();
     let hurt = cluster.followers()[0];
     let before = cluster.incarnation(hurt);
-    fs::remove_dir_all(content_folder(&cluster, hurt)).expect("delete the content");
+    fs::remove_dir_all(content_directory(&cluster, hurt)).expect("delete the content");
     // What comes now goes to a file that has no name any more: it does not count as held there.
     let other = cluster.leader();
     files.extend(upload(
@@ -73,7 +73,7 @@ fn p7_deleting_files_gives_room_back() {
     cluster.wait_at_rest();
     let before: Vec<u64> = cluster
         .slots()
-        .map(|slot| disk_bytes(&content_folder(&cluster, slot)))
+        .map(|slot| disk_bytes(&content_directory(&cluster, slot)))
         .collect();
     let mount = cluster.mount();
     let folder = mount.path("small");
@@ -85,9 +85,9 @@ fn p7_deleting_files_gives_room_back() {
         let was = before[slot - 1];
         // Holes alone give two thirds back: every page with a living record stays.
         wait_for("the room comes back", Duration::from_secs(150), || {
-            disk_bytes(&content_folder(&cluster, slot)) + count * 1500 * 85 / 100 <= was
+            disk_bytes(&content_directory(&cluster, slot)) + count * 1500 * 85 / 100 <= was
         });
-        let now = disk_bytes(&content_folder(&cluster, slot));
+        let now = disk_bytes(&content_directory(&cluster, slot));
         eprintln!(
             "node {slot}: {was} bytes on disk, {now} after {:?}",
             began.elapsed()

@@ -71,7 +71,7 @@ fn is_mount_option(sandbox: &Sandbox, option: &str) -> bool {
     if !helper.exists() {
         symlink(binary("quorumfs-mount"), &helper).expect("make a link");
     }
-    let directory = sandbox.make_folder("mount-point");
+    let directory = sandbox.make_directory("mount-point");
     let output = Command::new(&helper)
         .arg("127.0.0.1:1")
         .arg(directory)

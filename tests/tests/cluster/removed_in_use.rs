@@ -81,7 +81,7 @@ fn p5_what_the_kernel_uses_survives_its_removal_elsewhere_and_cached_names_keep_
     ));
     // Dropping the name of the removed directory must not detach what is mounted on the new one.
     let recreated = here.path("recreated");
-    let local = sandbox.make_folder("local");
+    let local = sandbox.make_directory("local");
     fs::write(local.join("marker"), "").expect("write");
     bind(&local, &recreated);
     let unbind_recreated = Finally(|| {

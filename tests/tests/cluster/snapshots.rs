@@ -88,7 +88,7 @@ fn each_snapshot_equals_the_copy_of_its_moment_while_leaders_are_killed() {
     let cluster = Cluster::start_for_faults(&sandbox);
     let mounts = [cluster.mount(), cluster.mount()];
     fs::write(sandbox.path("random"), random.bytes(2 << 20)).expect("write");
-    let model = sandbox.make_folder("model");
+    let model = sandbox.make_directory("model");
     let on = |mount: u64, script: &str| shell(&cluster.script_in(mounts[mount as usize].directory(), script));
     let compare = |mount, name: u64| on(mount, &format!("diff -r ../copy-{name} .snapshots/{name}"));
     let mut living = Vec::new();
@@ -168,7 +168,7 @@ fn p7_what_only_a_snapshot_has_is_repaired_and_comes_to_a_wiped_node() {
         ask(&cluster, 2, "/repair/status")["repaired"] == 1
     });
     cluster.kill(3);
-    fs::remove_dir_all(cluster.data_folder(3)).expect("wipe the data folder");
+    fs::remove_dir_all(cluster.data_directory(3)).expect("wipe the data folder");
     cluster.start_node(3);
     wait_for("it has the content again", PATIENCE, || {
         cluster
@@ -188,7 +188,7 @@ fn snapshots_come_by_themselves_and_a_full_disk_leaves_the_way_back() {
     let sandbox = Sandbox::light("snapshots-schedule");
     let builder = Cluster::builder(&sandbox)
         .nodes(1)
-        .data_folder(1, sandbox.small_disk("disk", 700));
+        .data_directory(1, sandbox.small_disk("disk", 700));
     let cluster = builder.arguments(&["--usual-schedule", "true"]).start();
     let mount = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));

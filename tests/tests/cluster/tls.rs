@@ -96,9 +96,9 @@ impl Papers {
 fn everything_works_over_tls_and_strangers_get_nowhere() {
     let sandbox = Sandbox::light("tls");
     let authority = Authority::new();
-    let papers = authority.papers(&sandbox.make_folder("papers"), Some("quorumfs:node"));
-    let of_mount = authority.papers(&sandbox.make_folder("mount-papers"), Some("quorumfs:mount"));
-    let without_role = authority.papers(&sandbox.make_folder("old-papers"), None);
+    let papers = authority.papers(&sandbox.make_directory("papers"), Some("quorumfs:node"));
+    let of_mount = authority.papers(&sandbox.make_directory("mount-papers"), Some("quorumfs:mount"));
+    let without_role = authority.papers(&sandbox.make_directory("old-papers"), None);
     let cluster = Cluster::builder(&sandbox)
         .for_faults()
         .tls(&papers.authority, &papers.certificate, &papers.key)
@@ -132,12 +132,12 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
 
     // One without papers, one with another authority's, one that does not trust ours.
     let mount_uri = Some("quorumfs:mount");
-    let strangers = Authority::new().papers(&sandbox.make_folder("strangers"), mount_uri);
+    let strangers = Authority::new().papers(&sandbox.make_directory("strangers"), mount_uri);
     let pretender = Papers {
         authority: papers.authority.clone(),
-        ..Authority::new().papers(&sandbox.make_folder("pretender"), mount_uri)
+        ..Authority::new().papers(&sandbox.make_directory("pretender"), mount_uri)
     };
-    let place = sandbox.make_folder("stranger");
+    let place = sandbox.make_directory("stranger");
     for options in ["".to_string(), strangers.options(), pretender.options()] {
         let error = shell_fails(&format!(
             "timeout 60 '{}' -o 'mount-timeout=5{}' '{}' '{}'",
@@ -161,7 +161,7 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
 #[test]
 fn certificates_and_their_authority_are_replaced_without_a_restart() {
     let sandbox = Sandbox::light("renew");
-    let folder = sandbox.make_folder("papers");
+    let folder = sandbox.make_directory("papers");
     let run = |script: &str| {
         let tls = format!("tls() {{ '{}' tls \"$@\"; }}", binary("quorumfs").display());
         shell(&format!("cd '{}'; {tls}; {script}", folder.display()))

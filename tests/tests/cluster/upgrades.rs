@@ -6,11 +6,11 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use quorumfs_tests::concurrent::change_and_look;
 use quorumfs_tests::environment::{Finally, HANG, earlier_binary, wait_for};
 use quorumfs_tests::healing::assert_same_metadata;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::shell::shell_fails;
-use quorumfs_tests::together::change_and_look;
 use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
 

@@ -33,7 +33,7 @@ fn with_client(name: &str, programs: &[&str], script: &str) {
     let mount = cluster.mount_by_default();
     let address = cluster.http(1).address().to_string();
     let mnt = mount.path("");
-    let folder = sandbox.make_folder("client");
+    let folder = sandbox.make_directory("client");
     let output = run(&format!(
         "cd '{}'; export dav=http://{address}/dav mnt='{}'\n{script}",
         folder.display(),

@@ -16,7 +16,7 @@ use quorumfs_proto::{ClientRequest, ClientResponse, Command, FsError, Operation,
 const MS: Duration = Duration::from_millis(1);
 
 fn unavailable() -> Act {
-    Act::Reply(ClientResponse::Refused(Refusal::Unavailable {
+    Act::ScriptedReply(ClientResponse::Refused(Refusal::Unavailable {
         reason: String::from("no quorum"),
     }))
 }

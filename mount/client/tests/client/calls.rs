@@ -155,7 +155,7 @@ async fn a_cluster_that_is_not_there_is_reported_with_the_reason() {
     assert!(error.contains("knows no leader"), "{error}");
     fake.world.lock().elect(Some(0));
     fake.on_call(|_, _| {
-        Act::Reply(ClientResponse::Refused(Refusal::Unavailable {
+        Act::ScriptedReply(ClientResponse::Refused(Refusal::Unavailable {
             reason: String::from("two voters are away"),
         }))
     });
@@ -286,7 +286,7 @@ async fn a_leader_that_cannot_decide_is_left_for_one_that_can() {
     created(client.mutate(make("a"), &[]).await);
     // The partitioned leader still names itself.
     let unavailable = || {
-        Act::Reply(ClientResponse::Refused(Refusal::Unavailable {
+        Act::ScriptedReply(ClientResponse::Refused(Refusal::Unavailable {
             reason: String::from("no quorum"),
         }))
     };
@@ -343,7 +343,7 @@ async fn lanes_bound_what_is_under_way() {
     }
     assert_once_and_in_order(&fake, 300);
     let world = fake.world.lock();
-    assert_eq!(world.mutations_under_way_max, usize::from(LANES_MAX));
+    assert_eq!(world.mutations_in_flight_max, usize::from(LANES_MAX));
     assert_eq!(world.lanes.len(), usize::from(LANES_MAX));
 }
 
@@ -373,7 +373,7 @@ async fn a_dropped_call_is_decided_and_frees_its_lane() {
         created(call.await.unwrap());
     }
     assert_eq!(
-        fake.world.lock().mutations_under_way_max,
+        fake.world.lock().mutations_in_flight_max,
         usize::from(LANES_MAX),
         "no lane was lost"
     );
@@ -429,11 +429,11 @@ async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
     // The caller did not pass the chunk.
     assert_eq!(client.mutate(write(chunk.stored()), &[]).await, Err(FsError::Io));
     // The leader is full, and refuses before the state machine could.
-    let full = || Act::Reply(ClientResponse::Outcome(Err(FsError::NoSpace)));
+    let full = || Act::ScriptedReply(ClientResponse::Outcome(Err(FsError::NoSpace)));
     fake.on_call(first_mutation(full));
     assert_eq!(client.mutate(make("a"), &[]).await, Err(FsError::NoSpace));
     let invalid = || {
-        Act::Reply(ClientResponse::Refused(Refusal::Invalid {
+        Act::ScriptedReply(ClientResponse::Refused(Refusal::Invalid {
             reason: String::from("test"),
         }))
     };
@@ -464,7 +464,7 @@ async fn a_void_that_comes_late_answers_what_happened() {
             times += 1;
             match times {
                 1 => Act::DoAndSwallow,
-                2 => Act::Reply(ClientResponse::Outcome(Err(FsError::NoSpace))),
+                2 => Act::ScriptedReply(ClientResponse::Outcome(Err(FsError::NoSpace))),
                 _ => Act::Normal,
             }
         }

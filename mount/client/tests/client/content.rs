@@ -144,7 +144,7 @@ async fn bytes_under_way_are_bounded() {
     }
     let world = fake.world.lock();
     assert_eq!(world.puts.len(), 32);
-    let most = world.put_bytes_under_way_max;
+    let most = world.put_bytes_in_flight_max;
     assert!(most <= 4 * MIB, "{most} bytes at once");
     assert!(most > MIB, "but several at once");
 }
@@ -186,7 +186,7 @@ async fn a_damaged_or_missing_copy_is_passed_over() {
     let client = connect(&fake, None).await;
     let chunk = put(&client, 10_000).await;
     fake.on_get(|node, _| match node {
-        0 => GetAct::Damage,
+        0 => GetAct::Corruption,
         1 => GetAct::Status(ChunkStatus::NotFound),
         _ => GetAct::Normal,
     });
@@ -228,7 +228,7 @@ async fn a_chunk_of_which_every_copy_is_damaged_is_an_error_after_a_while() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     let chunk = put(&client, 10).await;
-    fake.on_get(|_, _| GetAct::Damage);
+    fake.on_get(|_, _| GetAct::Corruption);
     let began = Instant::now();
     assert_eq!(client.get_chunk(chunk.id(), 0, 10).await, Err(FsError::Io));
     assert!(began.elapsed() >= 5_000 * MS, "a repair was waited for");

@@ -14,8 +14,8 @@ use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::{
-    Addresses, Answer, ChunkBody, ChunkId, ClientRequest, ClientResponse, Command, FsError, InodeNumber,
-    Lane, Member, NodeId, Operation, OperationResult, Outcome, Refusal, SessionId, codec,
+    Addresses, ChunkBody, ChunkId, ClientRequest, ClientResponse, Command, FsError, InodeNumber, Lane,
+    Member, NodeId, Operation, OperationResult, Outcome, Refusal, Reply, SessionId, codec,
 };
 use quorumfs_wire as wire;
 use quorumfs_wire::ChunkStatus;
@@ -41,8 +41,8 @@ pub enum Act {
     /// Executes the call and breaks the stream.
     DoAndBreak,
     /// Answers this without executing the call.
-    Reply(ClientResponse),
-    /// Like [`Act::Reply`], after this time.
+    ScriptedReply(ClientResponse),
+    /// Like [`Act::ScriptedReply`], after this time.
     ReplyAfter(Duration, ClientResponse),
 }
 
@@ -60,7 +60,7 @@ pub enum GetAct {
     Normal,
     Status(ChunkStatus),
     /// Answers with one wrong bit.
-    Damage,
+    Corruption,
     Swallow,
 }
 
@@ -105,10 +105,10 @@ pub struct World {
     pub back: Option<mpsc::WeakSender<Result<wire::CallResponse, Status>>>,
     pub calls_streams: usize,
     pub discovers: usize,
-    pub put_bytes_under_way: usize,
-    pub put_bytes_under_way_max: usize,
-    pub mutations_under_way: usize,
-    pub mutations_under_way_max: usize,
+    pub put_bytes_in_flight: usize,
+    pub put_bytes_in_flight_max: usize,
+    pub mutations_in_flight: usize,
+    pub mutations_in_flight_max: usize,
     pub on_call: OnCall,
     pub on_put: OnPut,
     pub on_get: OnGet,
@@ -191,7 +191,7 @@ impl World {
     }
 
     fn answer(&mut self, call: ClientRequest) -> ClientResponse {
-        if let ClientRequest::AnswerUnlinked {
+        if let ClientRequest::UnlinkedReplies {
             from, through, held, ..
         } = &call
         {
@@ -199,7 +199,7 @@ impl World {
         }
         match call {
             ClientRequest::Mutate(mutation) => self.mutate(mutation),
-            ClientRequest::Query(_) => ClientResponse::Answer(Ok(Answer::Space(Space {
+            ClientRequest::Query(_) => ClientResponse::Reply(Ok(Reply::Space(Space {
                 capacity_bytes: 1,
                 available_bytes: 1,
                 inodes: self.executed.len() as u64,
@@ -209,14 +209,14 @@ impl World {
                 self.sessions.insert(session);
                 ClientResponse::Session(SessionState::default())
             }
-            ClientRequest::KeepAlive { session } | ClientRequest::AnswerUnlinked { session, .. }
+            ClientRequest::KeepAlive { session } | ClientRequest::UnlinkedReplies { session, .. }
                 if self.sessions.contains(&session) =>
             {
                 ClientResponse::Session(SessionState {
                     unlinked: self.unlinked.clone(),
                 })
             }
-            ClientRequest::KeepAlive { .. } | ClientRequest::AnswerUnlinked { .. } => {
+            ClientRequest::KeepAlive { .. } | ClientRequest::UnlinkedReplies { .. } => {
                 ClientResponse::Refused(Refusal::UnknownSession)
             }
             ClientRequest::ReturnLeases { number, .. } => {
@@ -289,10 +289,10 @@ impl Fake {
             back: None,
             calls_streams: 0,
             discovers: 0,
-            put_bytes_under_way: 0,
-            put_bytes_under_way_max: 0,
-            mutations_under_way: 0,
-            mutations_under_way_max: 0,
+            put_bytes_in_flight: 0,
+            put_bytes_in_flight_max: 0,
+            mutations_in_flight: 0,
+            mutations_in_flight_max: 0,
             on_call: Box::new(|_, _| Act::Normal),
             on_put: Box::new(|_, _| PutAct::Normal),
             on_get: Box::new(|_, _| GetAct::Normal),
@@ -354,13 +354,13 @@ struct FakeNode {
     world: Arc<Mutex<World>>,
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl FileSystem for FakeNode {
-    type CallsStream = Answers<wire::CallResponse>;
-    type PutChunksStream = Answers<wire::PutChunkResponse>;
-    type GetChunksStream = Answers<wire::GetChunkResponse>;
+    type CallsStream = Replies<wire::CallResponse>;
+    type PutChunksStream = Replies<wire::PutChunkResponse>;
+    type GetChunksStream = Replies<wire::GetChunkResponse>;
 
     async fn calls(
         &self,
@@ -390,9 +390,9 @@ impl FileSystem for FakeNode {
                         match act {
                             Act::Normal => (world.answer(call), None),
                             Act::After(delay) => {
-                                world.mutations_under_way += 1;
-                                world.mutations_under_way_max =
-                                    world.mutations_under_way_max.max(world.mutations_under_way);
+                                world.mutations_in_flight += 1;
+                                world.mutations_in_flight_max =
+                                    world.mutations_in_flight_max.max(world.mutations_in_flight);
                                 (world.answer(call), Some(delay))
                             }
                             Act::DoAndSwallow => {
@@ -404,9 +404,9 @@ impl FileSystem for FakeNode {
                                 world.answer(call);
                                 return;
                             }
-                            Act::Reply(reply) => (reply, None),
+                            Act::ScriptedReply(reply) => (reply, None),
                             Act::ReplyAfter(delay, reply) => {
-                                world.mutations_under_way += 1;
+                                world.mutations_in_flight += 1;
                                 (reply, Some(delay))
                             }
                         }
@@ -425,7 +425,7 @@ impl FileSystem for FakeNode {
                 tokio::spawn(async move {
                     if let Some(delay) = delay {
                         tokio::time::sleep(delay).await;
-                        world.lock().mutations_under_way -= 1;
+                        world.lock().mutations_in_flight -= 1;
                     }
                     let _ = answers.send(Ok(response)).await;
                 });
@@ -476,16 +476,16 @@ impl FileSystem for FakeNode {
                         world.chunks.insert(id, put.payload);
                         world.confirmed.insert(id);
                     }
-                    world.put_bytes_under_way += bytes;
-                    world.put_bytes_under_way_max =
-                        world.put_bytes_under_way_max.max(world.put_bytes_under_way);
+                    world.put_bytes_in_flight += bytes;
+                    world.put_bytes_in_flight_max =
+                        world.put_bytes_in_flight_max.max(world.put_bytes_in_flight);
                 }
                 let (answers, world) = (answers.clone(), world.clone());
                 tokio::spawn(async move {
                     if let Some(delay) = delay {
                         tokio::time::sleep(delay).await;
                     }
-                    world.lock().put_bytes_under_way -= bytes;
+                    world.lock().put_bytes_in_flight -= bytes;
                     let _ = answers.send(Ok(response)).await;
                 });
             }
@@ -526,7 +526,7 @@ impl FileSystem for FakeNode {
                     match act {
                         GetAct::Normal => {}
                         GetAct::Status(status) => response.set_status(status),
-                        GetAct::Damage => {
+                        GetAct::Corruption => {
                             let mut payload = response.payload.to_vec();
                             payload[0] ^= 1;
                             response.payload = payload.into();

@@ -58,7 +58,7 @@ async fn a_release_does_not_overtake_the_answer_that_says_held() {
     let mut answered: Option<Instant> = None;
     let (released, mut is_released) = tokio::sync::mpsc::unbounded_channel();
     fake.on_call(move |_, call| match call {
-        ClientRequest::AnswerUnlinked { .. } => {
+        ClientRequest::UnlinkedReplies { .. } => {
             // An answer that is sent again is decided with the first.
             answered.get_or_insert_with(Instant::now);
             Act::After(taken)
@@ -127,7 +127,7 @@ async fn a_session_that_ends_before_its_opening_is_answered_gives_way_to_another
     let mut ended = None;
     fake.on_call(move |_, call| match call {
         ClientRequest::OpenSessionWithKey { session, .. } if *ended.get_or_insert(*session) == *session => {
-            Act::Reply(ClientResponse::Refused(Refusal::UnknownSession))
+            Act::ScriptedReply(ClientResponse::Refused(Refusal::UnknownSession))
         }
         _ => Act::Normal,
     });

@@ -15,7 +15,7 @@ use quick_cache::unsync::Cache;
 use quorumfs_leases::changes::RecentChanges;
 use quorumfs_proto::lease::{OtherNames, RecalledInode};
 use quorumfs_proto::query::{DirectoryPage, EntryDetail, ExtentsPage};
-use quorumfs_proto::{Answer, Attributes, FileKind, FsError, InodeNumber, Name, Query};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Reply};
 
 use super::known_names::{KnownNames, NameState};
 
@@ -108,15 +108,15 @@ impl LeaseView {
     }
 
     /// Answers `query`, if that is possible under `lease`.
-    pub fn answer(&mut self, lease: LeaseNumber, query: &Query) -> Option<Result<Answer, FsError>> {
+    pub fn answer(&mut self, lease: LeaseNumber, query: &Query) -> Option<Result<Reply, FsError>> {
         if !self.switch_to(lease) {
             return None;
         }
         match query {
-            Query::Attributes { inode } => Some(Ok(Answer::Attributes(self.attributes.get(inode)?.clone()))),
+            Query::Attributes { inode } => Some(Ok(Reply::Attributes(self.attributes.get(inode)?.clone()))),
             Query::Lookup { parent, name } => match self.directories.get_mut(parent)?.get(name) {
                 NameState::Present(inode, _) => {
-                    Some(Ok(Answer::Attributes(self.attributes.get(&inode)?.clone())))
+                    Some(Ok(Reply::Attributes(self.attributes.get(&inode)?.clone())))
                 }
                 NameState::Absent => Some(Err(FsError::NotFound)),
                 NameState::Unknown => None,
@@ -128,7 +128,7 @@ impl LeaseView {
                 detail,
             } => self
                 .page(*inode, *after, *bytes_max as usize, *detail)
-                .map(|page| Ok(Answer::Entries(page))),
+                .map(|page| Ok(Reply::Entries(page))),
             Query::Extents {
                 inode,
                 from: 0,
@@ -138,7 +138,7 @@ impl LeaseView {
                 let attributes = self.attributes.get(inode)?;
                 let known = self.extents.get(inode)?;
                 (known.attributes.content_version == attributes.content_version).then(|| {
-                    Ok(Answer::Extents(ExtentsPage {
+                    Ok(Reply::Extents(ExtentsPage {
                         attributes: attributes.clone(),
                         ..known.clone()
                     }))
@@ -151,7 +151,7 @@ impl LeaseView {
             }
             Query::ListXattrs { inode } => {
                 let has_none = self.attributes.get(inode)?.xattr_count == 0;
-                has_none.then(|| Ok(Answer::XattrNames(Vec::new())))
+                has_none.then(|| Ok(Reply::XattrNames(Vec::new())))
             }
             _ => None,
         }
@@ -221,19 +221,19 @@ impl LeaseView {
     }
 
     /// Keeps the answer to `query` under `lease`; it shows the state at the index `as_of`.
-    pub fn keep(&mut self, lease: LeaseNumber, as_of: u64, query: &Query, answer: &Result<Answer, FsError>) {
+    pub fn keep(&mut self, lease: LeaseNumber, as_of: u64, query: &Query, answer: &Result<Reply, FsError>) {
         if !self.switch_to(lease) {
             return;
         }
         match (query, answer) {
-            (Query::Lookup { parent, name }, Ok(Answer::Attributes(found))) => {
+            (Query::Lookup { parent, name }, Ok(Reply::Attributes(found))) => {
                 self.keep_attributes(as_of, found);
                 self.keep_name(*parent, as_of, name, NameState::Present(found.inode, found.kind));
             }
             (Query::Lookup { parent, name }, Err(FsError::NotFound)) => {
                 self.keep_name(*parent, as_of, name, NameState::Absent);
             }
-            (Query::Extents { inode, from, .. }, Ok(Answer::Extents(page))) => {
+            (Query::Extents { inode, from, .. }, Ok(Reply::Extents(page))) => {
                 self.keep_attributes(as_of, &page.attributes);
                 let is_whole = *from == 0 && page.known_to >= page.attributes.size;
                 if is_whole
@@ -243,14 +243,14 @@ impl LeaseView {
                     self.extents.insert(*inode, page.clone());
                 }
             }
-            (Query::ReadDirectory { inode, after, .. }, Ok(Answer::Entries(page))) => {
+            (Query::ReadDirectory { inode, after, .. }, Ok(Reply::Entries(page))) => {
                 let attributes = page.entries.iter().filter_map(|entry| entry.attributes.as_ref());
                 attributes.for_each(|attributes| self.keep_attributes(as_of, attributes));
                 if self.changes.is_current(*inode, as_of) {
                     self.with_names(*inode, true, |names| names.add_page(*after, page));
                 }
             }
-            (_, Ok(Answer::Attributes(attributes))) => self.keep_attributes(as_of, attributes),
+            (_, Ok(Reply::Attributes(attributes))) => self.keep_attributes(as_of, attributes),
             _ => {}
         }
     }

@@ -36,7 +36,7 @@ impl Effects {
             in_created: false,
             has_piggyback: command.has_piggyback(),
         };
-        for (at, (held, operation)) in command.with_held_back().enumerate() {
+        for (at, (held, operation)) in command.with_deferred().enumerate() {
             match held.is_some() && operation.signature().content.is_none() {
                 true => effects.held.push(at),
                 false => effects.add(at, operation),

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use quorumfs_client::JournalHolder as _;
+use quorumfs_client::WriteBackHolder as _;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, RenameMode, SetTime};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SymlinkTarget, Timestamp};
 
 use super::held::{Mount, close, create, directory_of, mount_with, write};
 use super::support::{ROOT, pattern, read_write};
-use crate::journal::Holder;
+use crate::write_back::Holder;
 use crate::{Durability, OpenFlags, Order, Reader};
 
 fn new_inode(kind: NewKind) -> NewInode {
@@ -38,8 +38,8 @@ async fn committed_content_counts_although_the_clock_of_the_mount_was_ahead() {
 #[tokio::test]
 async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
     let fs = mount_with(&MemoryCluster::new(), 1, Durability::Fsync);
-    let journal = Holder(Arc::downgrade(&fs), Durability::Fsync);
-    let is_private = |inode| fs.leased.lock().journal.is_private(inode);
+    let queue = Holder(Arc::downgrade(&fs), Durability::Fsync);
+    let is_private = |inode| fs.leased.lock().queue.is_private(inode);
     let (idle, busy) = (directory_of(&fs, "idle").await, directory_of(&fs, "busy").await);
     let (in_idle, _) = create(&fs, idle, "file").await;
     let (moved, _) = create(&fs, busy, "moved").await;
@@ -55,8 +55,8 @@ async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
     fs.fsync_directory(idle).await.unwrap();
     assert!(is_private(exchanged));
     let (in_busy, _) = create(&fs, busy, "file").await;
-    journal.commit_for_idle(&[idle]).await;
-    assert!(fs.leased.lock().journal.is_empty());
+    queue.commit_for_idle(&[idle]).await;
+    assert!(fs.leased.lock().queue.is_empty());
     assert_eq!(
         [in_idle, moved, exchanged, in_busy].map(is_private),
         [false, false, false, true]
@@ -70,7 +70,7 @@ async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
         .unwrap();
     let (in_new, _) = create(&fs, new.inode, "file").await;
     assert!(is_private(in_new));
-    journal.commit_for_idle(&[busy]).await;
+    queue.commit_for_idle(&[busy]).await;
     assert!(!is_private(in_new));
 }
 
@@ -356,7 +356,7 @@ async fn is_like_strict(steps: Vec<(usize, Place, Change, bool)>) {
     }
     for fs in &mounts {
         fs.flush_all().await.unwrap();
-        assert!(fs.leased.lock().journal.is_empty());
+        assert!(fs.leased.lock().queue.is_empty());
         assert_eq!(tree(fs).await, expected, "after everything is committed");
     }
 }

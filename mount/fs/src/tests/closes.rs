@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorumfs_client::LeaseHolder as _;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, RenameMode};
-use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
+use quorumfs_proto::limits::QUEUE_BYTES_MAX;
 use quorumfs_proto::{FsError, InodeNumber, Name};
 
 use super::held::{Mount, close, create, directory_of, mount_with, write};
@@ -139,7 +139,7 @@ async fn a_late_chmod_takes_effect_unless_another_mount_has_changed_the_permissi
                 .await
                 .unwrap();
         }
-        assert!(one.leased.lock().journal.changes(file));
+        assert!(one.leased.lock().queue.changes(file));
         cluster.evict(1).await;
         other.set_attributes(file, None, newer).await.unwrap();
         let handle = one.open(file, libc::O_RDONLY.into()).await.unwrap().handle;
@@ -203,7 +203,7 @@ async fn a_new_file_outlasts_the_session_that_held_it_back() {
 async fn a_close_waits_if_a_recall_could_not_wait_for_its_bytes() {
     let (_cluster, one, _) = two_mounts();
     let file = leased_file(&one).await;
-    assert!(!overwrite(&one, file, &pattern(JOURNAL_BYTES_MAX as usize + 1, 1)).await);
+    assert!(!overwrite(&one, file, &pattern(QUEUE_BYTES_MAX as usize + 1, 1)).await);
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn p9_a_path_recalls_the_directories_that_it_passes_and_no_others() {
         other.resolve(&path(["elsewhere", "new"])).await,
         Err(FsError::NotFound)
     );
-    assert!(!one.leased.lock().journal.is_empty());
+    assert!(!one.leased.lock().queue.is_empty());
     assert_eq!(other.resolve(&path(["d", "new"])).await.unwrap().inode, file);
 }
 
@@ -231,7 +231,7 @@ async fn nothing_is_held_back_before_an_unmount() {
     assert_eq!(one.dirty_bytes(), 0);
     assert!(!overwrite(&one, file, b"after").await);
     one.unlink(ROOT, b"file").await.unwrap();
-    assert!(one.leased.lock().journal.is_empty());
+    assert!(one.leased.lock().queue.is_empty());
 }
 
 #[tokio::test]
@@ -248,7 +248,7 @@ async fn bytes_whose_commit_timed_out_are_not_overtaken_and_not_forgotten() {
         let slow = cluster.put_gate.write().await;
         let (file, handle) = create(&one, directory, "new").await;
         // Too much for the journal.
-        write(&one, handle, &pattern(JOURNAL_BYTES_MAX as usize + 1, 1)).await;
+        write(&one, handle, &pattern(QUEUE_BYTES_MAX as usize + 1, 1)).await;
         let renamed = one.rename(directory, b"new", directory, b"final", RenameMode::Replace);
         assert_eq!(renamed.await, Err(FsError::TimedOut), "{durability:?}");
         drop(slow);
@@ -257,7 +257,7 @@ async fn bytes_whose_commit_timed_out_are_not_overtaken_and_not_forgotten() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let found = one.lookup(directory, b"new").await.unwrap();
-        assert_eq!((found.inode, found.size), (file, JOURNAL_BYTES_MAX + 1));
+        assert_eq!((found.inode, found.size), (file, QUEUE_BYTES_MAX + 1));
     }
 }
 

@@ -66,7 +66,7 @@ async fn a_closed_file_waits_for_space_and_is_not_lost() {
         "not all earlier changes are durable"
     );
     *cluster.put_fault.lock() = None;
-    fs.drain_journal().await;
+    fs.drain_queue().await;
     assert_eq!(fs.fsync(other).await, Ok(()));
     assert_eq!(contents(&mount(&cluster, 2), "kept").await, pattern(100_000, 1));
 }

@@ -59,7 +59,7 @@ pub(super) async fn close(mount: &Mount, handle: Handle) -> Result<(), FsError> 
 
 /// Whether the creation of `inode` is held back.
 fn is_held(mount: &Mount, inode: InodeNumber) -> bool {
-    mount.leased.lock().journal.changes(inode)
+    mount.leased.lock().queue.changes(inode)
 }
 
 /// Makes a directory and creates files in it until their names are held back.

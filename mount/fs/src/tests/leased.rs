@@ -9,7 +9,7 @@ use quorumfs_client::{Cluster, Covered, LeaseHolder, UnlinkedHandler};
 use quorumfs_memory::{Connection, MemoryChunk, MemoryCluster};
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::command::{AttributeChanges, Held, IfExists, NewInode, NewKind, RenameMode, Target};
-use quorumfs_proto::query::{Answer, EntryDetail};
+use quorumfs_proto::query::{EntryDetail, Reply};
 use quorumfs_proto::{ChunkId, Command, FsError, InodeNumber, Name, Operation, Outcome, Query, SessionId};
 
 use super::support::without_commits_by_age;
@@ -40,7 +40,7 @@ impl Cluster for TimingOut {
         self.connection.mutate_covered(command, stored).await
     }
 
-    async fn query_covered(&self, query: Query) -> Covered<Result<Answer, FsError>> {
+    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         self.connection.query_covered(query).await
     }
 
@@ -96,7 +96,7 @@ async fn counted<C: Cluster>(
     leased: &Filesystem<C>,
     cluster: &MemoryCluster,
     query: Query,
-) -> (Result<Answer, FsError>, u64) {
+) -> (Result<Reply, FsError>, u64) {
     let before = cluster.queries.load(Ordering::SeqCst);
     let answer = leased.query(query).await;
     (answer, cluster.queries.load(Ordering::SeqCst) - before)
@@ -105,7 +105,7 @@ async fn counted<C: Cluster>(
 /// Returns the root's mode and the number of queries that it took.
 async fn mode<C: Cluster>(leased: &Filesystem<C>, cluster: &MemoryCluster) -> (u16, u64) {
     match counted(leased, cluster, Query::Attributes { inode: ROOT }).await {
-        (Ok(Answer::Attributes(attributes)), queries) => (attributes.mode, queries),
+        (Ok(Reply::Attributes(attributes)), queries) => (attributes.mode, queries),
         other => panic!("{other:?}"),
     }
 }
@@ -191,7 +191,7 @@ async fn a_listing_answers_its_files_and_absent_names() {
             .unwrap();
     }
     let (listed, queries) = counted(&other, &cluster, list(ROOT)).await;
-    let Ok(Answer::Entries(page)) = &listed else {
+    let Ok(Reply::Entries(page)) = &listed else {
         panic!("{listed:?}");
     };
     assert_eq!((page.entries.len(), queries), (3, 1));
@@ -200,7 +200,7 @@ async fn a_listing_answers_its_files_and_absent_names() {
         let attributes = entry.attributes.clone().unwrap();
         assert_eq!(
             counted(&other, &cluster, found).await,
-            (Ok(Answer::Attributes(attributes)), 0)
+            (Ok(Reply::Attributes(attributes)), 0)
         );
     }
     assert_eq!(counted(&other, &cluster, list(ROOT)).await, (listed.clone(), 0));
@@ -216,9 +216,9 @@ async fn a_listing_answers_its_files_and_absent_names() {
 }
 
 /// Answers a query; a listing to its end, because a page may have any number of entries.
-async fn whole_answer<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Result<Answer, FsError> {
+async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Result<Reply, FsError> {
     let mut answer = cluster.query(query.clone()).await?;
-    while let (Query::ReadDirectory { inode, .. }, Answer::Entries(page)) = (query, &mut answer) {
+    while let (Query::ReadDirectory { inode, .. }, Reply::Entries(page)) = (query, &mut answer) {
         let Some(last) = page.entries.last().filter(|_| !page.end) else {
             break;
         };
@@ -234,7 +234,7 @@ async fn whole_answer<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Res
             bytes_max,
             detail,
         });
-        if let Answer::Entries(rest) = rest.await? {
+        if let Reply::Entries(rest) = rest.await? {
             page.entries.extend(rest.entries);
             page.end = rest.end;
         }
@@ -282,7 +282,7 @@ async fn what_one_session_changes_the_others_see_at_once() {
                     held: Held::NotOpen,
                 })),
                 4 => match truth.query(lookup(parent, &text)).await {
-                    Ok(Answer::Attributes(found)) => Some(chmod(found.inode, random(0o1000) as u16)),
+                    Ok(Reply::Attributes(found)) => Some(chmod(found.inode, random(0o1000) as u16)),
                     _ => None,
                 },
                 _ => None,
@@ -296,9 +296,9 @@ async fn what_one_session_changes_the_others_see_at_once() {
                 1 => lookup(to_parent, &to_text),
                 _ => lookup(parent, &text),
             };
-            let expected = whole_answer(&truth, &query).await;
+            let expected = whole_reply(&truth, &query).await;
             for (session, leased) in leased.iter().enumerate() {
-                let answered = whole_answer(leased, &query).await;
+                let answered = whole_reply(leased, &query).await;
                 assert_eq!(
                     answered, expected,
                     "seed {seed}, step {step}, session {session}, {query:?}"

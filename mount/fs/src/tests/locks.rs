@@ -208,7 +208,7 @@ async fn a_lock_on_a_new_file_that_found_no_space_fails_with_enospc() {
     let directory = held::directory_of(&mount, "d").await;
     let (_, handle) = held::create(&mount, directory, "new").await;
     cluster.is_full.store(true, SeqCst);
-    mount.drain_journal().await;
+    mount.drain_queue().await;
     cluster.is_full.store(false, SeqCst);
     let locked = mount
         .lock(handle, exclusive(LockOwner::Flock(handle)), true)

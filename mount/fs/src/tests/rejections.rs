@@ -57,7 +57,7 @@ async fn incident(mount: &Mount) -> String {
 }
 
 fn has_entries(mount: &Mount) -> bool {
-    !mount.leased.lock().journal.is_empty()
+    !mount.leased.lock().queue.is_empty()
 }
 
 #[tokio::test]
@@ -209,7 +209,7 @@ async fn p1_after_a_rejection_no_later_close_overwrites_anything() {
     assert!(overwrite(&one, index, b"later").await);
     cluster.evict(1).await;
     save(&other, directory, "taken", b"of the other").await;
-    one.drain_journal().await;
+    one.drain_queue().await;
     let incident = incident(&other).await;
     assert_eq!(text_at(&other, "file").await, "first");
     assert_eq!(text_at(&other, &format!("{incident}/file")).await, "later");
@@ -231,7 +231,7 @@ async fn p1_without_space_no_source_is_removed_before_its_copy_is_committed() {
     assert_eq!(text_at(&other, "d/source").await, "only copy");
     assert_eq!(content(&one, elsewhere).await, "readable");
     cluster.is_full.store(false, SeqCst);
-    one.drain_journal().await;
+    one.drain_queue().await;
     assert_eq!(one.fsync_directory(directory).await, Ok(()));
     assert_eq!(text_at(&other, "d/copy").await, "only copy");
     assert_eq!(find(&other, "d/source").await, Err(FsError::NotFound));

@@ -8,7 +8,7 @@ use super::*;
 use quorumfs_fs::OpenFlags;
 use quorumfs_proto::command::RenameMode;
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_tests::{shell, together};
+use quorumfs_tests::{concurrent, shell};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -135,15 +135,15 @@ fn a_name_that_a_creation_found_is_not_seen_after_its_removal() {
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     for round in 0..500 {
         let name = format!("{round}");
-        let together = std::sync::Barrier::new(2);
+        let concurrent = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                together.wait();
+                concurrent.wait();
                 other
                     .runtime
                     .block_on(put(&other.filesystem, name.as_bytes(), b""));
             });
-            together.wait();
+            concurrent.wait();
             let mut options = File::options();
             options.create(true).append(true).open(one.path(&name)).unwrap();
         });
@@ -182,7 +182,7 @@ fn use_moved_directories_in_a_busy_kernel(here: &TestMount, there: &TestMount) {
         fs::rename(&from, &to).expect("rename");
         fs::remove_file(&to).expect("unlink");
     };
-    together::meanwhile(2, busy, || {
+    concurrent::meanwhile(2, busy, || {
         for round in 0..20 {
             let at = |place: &str, below: &str| format!("{place}/job-{round}{below}");
             fs::create_dir_all(there.path(at("incoming", "/below"))).expect("mkdir");

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use quorumfs_memory::MemoryCluster;
+use quorumfs_tests::concurrent::change_and_look;
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_tests::together::change_and_look;
 use quorumfs_tests::{Stopwatch, posix, process};
 
 use super::Mounting as _;

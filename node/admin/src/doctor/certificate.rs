@@ -9,13 +9,13 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
-use super::Verdict;
+use super::CheckResult;
 
 /// The role of a node, as a URI among the alternative names of the subject.
 const ROLE: &str = "quorumfs:node";
 
 /// Checks the files; `host` is the name or address by which others reach the node.
-pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str>) -> (Verdict, String) {
+pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str>) -> (CheckResult, String) {
     let identity = Some(IdentityFiles {
         certificate: certificate.into(),
         key: key.into(),
@@ -26,15 +26,15 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
     });
     let ends = match read.and_then(|read| check_names(certificate, host).map(|()| read.ends_unix_s())) {
         Ok(ends) => ends,
-        Err(error) => return (Verdict::Problem, format!("{error:#}")),
+        Err(error) => return (CheckResult::Problem, format!("{error:#}")),
     };
     let left_s = ends - OffsetDateTime::now_utc().unix_timestamp();
     match ending(ends) {
         Some(ends) => {
             let verdict = if left_s > 0 {
-                Verdict::Notice
+                CheckResult::Notice
             } else {
-                Verdict::Problem
+                CheckResult::Problem
             };
             (
                 verdict,
@@ -42,7 +42,7 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
             )
         }
         None => (
-            Verdict::Good,
+            CheckResult::Good,
             format!("the certificate is valid for {} days", left_s / 86_400),
         ),
     }

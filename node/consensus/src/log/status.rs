@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use quorumfs_measure::Snapshot;
+use quorumfs_measure::HistogramSnapshot;
 use serde::Serialize;
 
 use super::LogStore;
@@ -41,7 +41,7 @@ impl LogStore {
     }
 
     /// Returns the distributions of the durations of flushes (nanoseconds) and of the number of entries in each.
-    pub fn flush_distributions(&self) -> (Snapshot, Snapshot) {
+    pub fn flush_distributions(&self) -> (HistogramSnapshot, HistogramSnapshot) {
         let counters = &self.0.shared.counters;
         (counters.flush_times.snapshot(), counters.flush_entries.snapshot())
     }

@@ -180,7 +180,7 @@ async fn damage_below_the_watermark_is_never_cut() {
         match open(copy.path(), &small()) {
             // The number of the version: whether it is damaged cannot be known.
             Err(WalError::UnknownVersion { .. }) if at == 7 => {}
-            Err(WalError::DamagedBelowWatermark { file, offset }) => {
+            Err(WalError::CorruptBelowWatermark { file, offset }) => {
                 assert!(at < ends[1], "byte {at} is in the last batch");
                 assert_eq!(file.file_name(), path.file_name());
                 assert!(offset <= at, "byte {at} is reported at {offset}");
@@ -209,7 +209,7 @@ async fn a_log_that_was_closed_has_no_byte_that_may_be_cut() {
         std::fs::write(&path, &damaged).unwrap();
         let copy = copy(folder.path());
         let is_refused = match open(copy.path(), &small()) {
-            Err(WalError::DamagedBelowWatermark { .. }) => at != 7,
+            Err(WalError::CorruptBelowWatermark { .. }) => at != 7,
             Err(WalError::UnknownVersion { .. }) => at == 7,
             _ => false,
         };
@@ -294,7 +294,7 @@ async fn a_file_that_is_missing_or_too_short_is_told() {
     std::fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
     assert!(matches!(
         open(short.path(), &small()),
-        Err(WalError::DamagedBelowWatermark { .. })
+        Err(WalError::CorruptBelowWatermark { .. })
     ));
 }
 
@@ -507,7 +507,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
     };
     let mut question = request(Vec::new());
     assert!(stream.admit(&question, 100).await);
-    stream.hold_back(&mut question);
+    stream.defer(&mut question);
     assert_eq!(question.leader_commit, None);
     let mut more = request(vec![large(index)]);
     let taken = tokio::time::timeout(
@@ -532,7 +532,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
     assert!(!log.status().disk_full);
     answers.answered();
     assert!(stream.admit(&more, 8 << 10).await);
-    stream.hold_back(&mut more);
+    stream.defer(&mut more);
     let said = if log.is_pressed() { last } else { last + 1 };
     assert_eq!(more.leader_commit, Some(log_id(1, said)));
     drop(answers);

@@ -1,10 +1,10 @@
 //! Tests of the log's files and of the whole layer.
 
 pub(super) mod cluster;
-mod fit;
 mod log_files;
 mod log_model;
 mod rescue;
+mod startup_check;
 mod storage_suite;
 
 use openraft::storage::RaftLogStorageExt;

@@ -44,12 +44,12 @@ impl Counters {
     /// Returns the longest flush in milliseconds since the last call, including the one in progress.
     pub fn take_slowest_flush_ms(&self) -> u64 {
         let began = self.flush_began.load(Ordering::Relaxed);
-        let under_way = if began == 0 {
+        let in_flight = if began == 0 {
             0
         } else {
             (self.now_ms() + 1).saturating_sub(began)
         };
-        self.slowest_ms.swap(0, Ordering::Relaxed).max(under_way)
+        self.slowest_ms.swap(0, Ordering::Relaxed).max(in_flight)
     }
 }
 

@@ -179,7 +179,7 @@ impl WalDirectory {
             error.is_some_and(|error| error.kind() == ErrorKind::StorageFull)
         };
         let whole_bytes = self.file_bytes.max(needed_bytes);
-        let whole = self.allocate_leaving_room(path, whole_bytes);
+        let whole = self.allocate_leaving_space(path, whole_bytes);
         if !is_full(&whole) {
             return Ok((whole?, whole_bytes));
         }
@@ -189,13 +189,13 @@ impl WalDirectory {
         }
         let small_bytes = SMALL_FILE_BYTES.min(self.file_bytes).max(needed_bytes);
         let small = match purpose {
-            Purpose::Growth => self.allocate_leaving_room(path, small_bytes),
+            Purpose::Growth => self.allocate_leaving_space(path, small_bytes),
             Purpose::Opening => allocate(path, small_bytes),
         };
         Ok((small?, small_bytes))
     }
 
-    fn allocate_leaving_room(&self, path: &Path, bytes: u64) -> io::Result<File> {
+    fn allocate_leaving_space(&self, path: &Path, bytes: u64) -> io::Result<File> {
         // If the free space is unknown, a full disk is noticed by a failed write.
         if let Ok(stat) = nix::sys::statvfs::statvfs(&self.path) {
             let unit = stat.fragment_size();
@@ -223,7 +223,7 @@ impl WalDirectory {
         let unfinished = self.path.join("reserve.new");
         let made = match std::fs::remove_file(&unfinished) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => self.allocate_leaving_room(&unfinished, self.file_bytes),
+            _ => self.allocate_leaving_space(&unfinished, self.file_bytes),
         };
         let made = made
             .and_then(|file| file.sync_all())
@@ -322,7 +322,7 @@ impl WalDirectory {
             // Its creation was interrupted, unless it has more than its start.
             let path = self.file_path(last);
             let bytes = std::fs::read(&path).map_err(io_error("read log file", &path))?;
-            if let Some(offset) = frame::scan(&bytes, last).damaged_below_watermark {
+            if let Some(offset) = frame::scan(&bytes, last).corrupt_below_watermark {
                 return Err(damaged(&path, offset));
             }
             ending.unfinished = sequences.pop();
@@ -371,7 +371,7 @@ impl WalDirectory {
         if let Some(kind) = found.unknown_kind {
             return Err(unknown(&path, format!("records of kind {kind}")));
         }
-        if let Some(offset) = found.damaged_below_watermark {
+        if let Some(offset) = found.corrupt_below_watermark {
             return Err(damaged(&path, offset));
         }
         if sealed_bytes.is_some_and(|sealed| found.end as u64 != sealed) {
@@ -517,7 +517,7 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalEr
 }
 
 fn damaged(file: &Path, offset: usize) -> WalError {
-    WalError::DamagedBelowWatermark {
+    WalError::CorruptBelowWatermark {
         file: file.to_path_buf(),
         offset: offset as u64,
     }

@@ -191,7 +191,7 @@ pub struct Scan {
     pub end: usize,
     /// If flushed data is damaged (see the module documentation): the offset from which the first damaged byte is to be
     /// looked for.
-    pub damaged_below_watermark: Option<usize>,
+    pub corrupt_below_watermark: Option<usize>,
     /// The kind of a whole record that this version does not have: what follows it cannot be read either.
     pub unknown_kind: Option<u8>,
 }
@@ -202,7 +202,7 @@ pub fn scan(bytes: &[u8], file_sequence: u64) -> Scan {
         records: Vec::new(),
         last_batch: 0,
         end: 0,
-        damaged_below_watermark: None,
+        corrupt_below_watermark: None,
         unknown_kind: None,
     };
     loop {
@@ -218,7 +218,7 @@ pub fn scan(bytes: &[u8], file_sequence: u64) -> Scan {
                     unknown_kind(bytes.get(damage..end)?, file_sequence, damage as u64)
                 });
                 if header_after(bytes, file_sequence, scan.end + 1) {
-                    scan.damaged_below_watermark = Some(damage);
+                    scan.corrupt_below_watermark = Some(damage);
                 }
                 return scan;
             }
@@ -284,7 +284,7 @@ mod tests {
         let found = scan(&bytes, 7);
         let payloads: Vec<&[u8]> = found.records.iter().map(|r| r.payload(&bytes)).collect();
         assert_eq!(payloads, [&b"one"[..], b"", b"three"]);
-        assert_eq!((found.end, found.damaged_below_watermark), (end, None));
+        assert_eq!((found.end, found.corrupt_below_watermark), (end, None));
         assert_eq!(scan(&bytes, 8).end, 0, "bytes of another file never pass");
     }
 
@@ -306,7 +306,7 @@ mod tests {
                 if batch == 0 { 0 } else { ends[batch - 1] },
                 "byte {at}"
             );
-            assert_eq!(found.damaged_below_watermark.is_some(), batch < 2, "byte {at}");
+            assert_eq!(found.corrupt_below_watermark.is_some(), batch < 2, "byte {at}");
         }
     }
 }

@@ -108,7 +108,7 @@ pub enum Appended {
 
 /// An entry for a reader.
 #[derive(Clone, Debug)]
-pub enum Held {
+pub enum StoredEntry {
     /// An entry in memory.
     InMemory(Arc<Entry>),
     /// An entry that must be read.
@@ -293,7 +293,7 @@ impl LogMemory {
     }
 
     /// Returns the first entry of `range` that the log has, and as many of the next ones as `bytes_max` admits.
-    pub fn read(&self, range: Range<u64>, bytes_max: u64) -> Vec<Held> {
+    pub fn read(&self, range: Range<u64>, bytes_max: u64) -> Vec<StoredEntry> {
         let held = self.range();
         let mut found = Vec::new();
         let mut bytes = 0;
@@ -304,8 +304,8 @@ impl LogMemory {
                 break;
             }
             found.push(match (&slot.entry, slot.written) {
-                (Some(entry), _) => Held::InMemory(entry.clone()),
-                (None, Written::At { file, at, bytes }) => Held::OnDisk {
+                (Some(entry), _) => StoredEntry::InMemory(entry.clone()),
+                (None, Written::At { file, at, bytes }) => StoredEntry::OnDisk {
                     file: self.files[&file].file.clone(),
                     place: EntryLocation { file, at, bytes },
                 },

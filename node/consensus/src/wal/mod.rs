@@ -1,7 +1,7 @@
 //! The write-ahead log, which makes log entries and votes durable.
 //!
 //! Contract: everything that it has reported as flushed is found again after a crash, or the log refuses to open and
-//! says so ([`WalError::DamagedBelowWatermark`]): a node must not vote with a log that has lost entries. Operations
+//! says so ([`WalError::CorruptBelowWatermark`]): a node must not vote with a log that has lost entries. Operations
 //! that it has not reported may be found or not, but never a later one without an earlier one.
 //!
 //! - [`frame`]: the bytes; pure.
@@ -29,7 +29,7 @@ use std::path::PathBuf;
 pub enum WalError {
     /// Flushed bytes are damaged. The node has lost promises: it must not vote under its incarnation again.
     #[error("log file {file} is damaged at byte {offset}, below what had been flushed", file = file.display())]
-    DamagedBelowWatermark {
+    CorruptBelowWatermark {
         /// Path of the log file.
         file: PathBuf,
         /// Offset in the file.
@@ -74,7 +74,7 @@ pub enum WalError {
 
 /// Where the log is written from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum WriterContext {
     /// From a thread of its own, which waits for the disk.
     Thread,
     /// From a task of the runtime that opens the log, if it has several threads and the filesystem writes and flushes
@@ -86,7 +86,7 @@ pub enum Place {
 #[derive(Clone, Debug)]
 pub struct WalOptions {
     /// Where it is written from.
-    pub place: Place,
+    pub place: WriterContext,
     /// Size of each file. Purging removes whole files.
     pub file_bytes: u64,
     /// Most entries in a file: each has a slot in memory.
@@ -103,7 +103,7 @@ pub struct WalOptions {
 impl Default for WalOptions {
     fn default() -> WalOptions {
         WalOptions {
-            place: Place::Thread,
+            place: WriterContext::Thread,
             file_bytes: 64 << 20,
             file_entries_max: 256 << 10,
             // A second of the fastest writers; a follower that is further behind gets its entries from the disk.

@@ -1,4 +1,4 @@
-//! The one task that writes the log; it runs on the runtime of the node or on a thread of its own ([`Place`]).
+//! The one task that writes the log; it runs on the runtime of the node or on a thread of its own ([`WriterContext`]).
 //!
 //! It takes everything that is queued (up to a bound), makes one batch of it, writes and flushes it once, and then
 //! notifies all waiting operations: a thousand appends that wait together share a flush. A [`DirectWriter`] writes and
@@ -8,7 +8,7 @@
 //! no failure: the writer waits for space, and so do appends. A purge does not wait behind operations that wait for
 //! space, since it may free some: see [`WalWriter::purge_meanwhile`].
 //!
-//! [`Place`]: super::Place
+//! [`WriterContext`]: super::Place
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
@@ -301,7 +301,7 @@ impl WalWriter {
     /// Writes and flushes `batch` at the end of the file. Blocking; waits for space.
     fn flush(&self, batch: &[u8]) -> Result<(), WalError> {
         let path = || self.directory.file_path(self.open.sequence);
-        self.when_room(|| self.open.file.write_all_at(batch, self.open.offset))
+        self.when_space(|| self.open.file.write_all_at(batch, self.open.offset))
             .map_err(io_error("write log file", path()))?;
         let _measured = self.shared.counters.measure_flush();
         #[cfg(test)]
@@ -364,7 +364,7 @@ impl WalWriter {
                 .create(sequence, &start, bytes_min, Purpose::Growth)
             {
                 Err(WalError::Io { error, .. }) if error.kind() == ErrorKind::StorageFull => {
-                    self.wait_for_room();
+                    self.wait_for_space();
                     self.purge_meanwhile(first_entry)?;
                 }
                 created => break created?,
@@ -421,7 +421,7 @@ impl WalWriter {
         Ok(())
     }
 
-    fn wait_for_room(&self) {
+    fn wait_for_space(&self) {
         if !self.shared.counters.disk_full.swap(true, Ordering::Relaxed) {
             tracing::warn!("the disk is full and the log's reserve is used up: waiting for room");
         }
@@ -429,10 +429,10 @@ impl WalWriter {
     }
 
     /// Calls `act`, and repeats it while the disk is full.
-    fn when_room<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    fn when_space<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match act() {
-                Err(error) if error.kind() == ErrorKind::StorageFull => self.wait_for_room(),
+                Err(error) if error.kind() == ErrorKind::StorageFull => self.wait_for_space(),
                 result => {
                     self.shared.counters.disk_full.store(false, Ordering::Relaxed);
                     return result;
@@ -487,7 +487,7 @@ impl WalWriter {
     }
 
     fn remove(&mut self, files: Vec<u64>) {
-        let gives_room = !files.is_empty();
+        let gives_space = !files.is_empty();
         for sequence in files {
             match self.directory.remove(sequence) {
                 Ok(()) => {
@@ -501,7 +501,7 @@ impl WalWriter {
             }
         }
         // The reserve is created first: content would leave no space for it.
-        if gives_room && !self.shared.counters.reserve_held.load(Ordering::Relaxed) {
+        if gives_space && !self.shared.counters.reserve_held.load(Ordering::Relaxed) {
             self.shared.look_after_reserve(&self.directory);
         }
     }

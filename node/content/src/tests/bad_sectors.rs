@@ -13,7 +13,7 @@ use super::*;
 
 /// By path, because inode numbers are reused.
 static BAD: Mutex<BTreeMap<PathBuf, Vec<Range<u64>>>> = Mutex::new(BTreeMap::new());
-static BAD_FOLDERS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+static BAD_DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 fn spoil(path: &Path, range: Range<u64>) {
     BAD.lock().entry(path.to_path_buf()).or_default().push(range);
@@ -39,8 +39,8 @@ pub(crate) fn check(file: &File, at: u64, bytes: u64) -> io::Result<()> {
 }
 
 /// Whether `directory` can be listed.
-pub(crate) fn check_folder(directory: &Path) -> io::Result<()> {
-    let mut bad = BAD_FOLDERS.lock();
+pub(crate) fn check_directory(directory: &Path) -> io::Result<()> {
+    let mut bad = BAD_DIRECTORIES.lock();
     // A folder that was renamed is another folder.
     match bad.iter().position(|folder| folder == directory) {
         Some(at) if std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none()) => {
@@ -176,7 +176,7 @@ fn a_folder_that_cannot_be_listed_is_set_aside_where_others_have_its_content() {
     let parent = tempfile::tempdir().unwrap();
     let folder = parent.path().join("content");
     sealed(&folder, 3);
-    BAD_FOLDERS.lock().push(folder.clone());
+    BAD_DIRECTORIES.lock().push(folder.clone());
     let alone = ContentOptions {
         unlisted: Unlisted::Refuse,
         ..options()

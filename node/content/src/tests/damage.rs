@@ -152,7 +152,7 @@ async fn a_damaged_block_is_never_served_and_the_others_are() {
     assert_served(&store, &chunks[2]);
 
     assert_eq!(store.quarantine(id(0), None).unwrap(), Quarantined::Healthy);
-    assert_eq!(store.quarantine(id(1), None).unwrap(), Quarantined::SetAside);
+    assert_eq!(store.quarantine(id(1), None).unwrap(), Quarantined::Quarantine);
     assert_eq!(store.quarantine(id(1), None).unwrap(), Quarantined::NotHeld);
     assert!(!store.holds(id(1)));
     assert!(matches!(
@@ -243,7 +243,7 @@ fn a_sealed_segment_with_a_damaged_footer_is_scanned_and_the_dead_stay_dead() {
     }
     writable(segment).write_all_at(&[0; 64], 0).unwrap();
     let (store, report) = open(folder.path());
-    assert_eq!((report.damaged_headers, report.chunks), (1, 30));
+    assert_eq!((report.corrupt_headers, report.chunks), (1, 30));
     assert_served(&store, &chunks[0]);
 }
 

@@ -75,7 +75,7 @@ async fn a_full_disk_is_an_error_to_the_writer_and_the_store_goes_on() {
         assert!(payload_bytes > 52 << 20, "{payload_bytes} of 64 MiB were used");
         let space = store.space().unwrap();
         assert!(space.available_bytes > 3 << 20, "the reserve is left: {space:?}");
-        assert!(space.room_bytes < 2 << 20, "{space:?}");
+        assert!(space.space_bytes < 2 << 20, "{space:?}");
         stored.iter().for_each(|chunk| assert_served(&store, chunk));
 
         // Deleting frees space.

@@ -4,7 +4,7 @@ pub(crate) mod bad_sectors;
 mod damage;
 mod disk_full;
 mod model;
-mod pace;
+mod speed;
 mod store;
 mod whole;
 
@@ -44,7 +44,7 @@ fn options() -> ContentOptions {
     ContentOptions {
         segment_bytes: 4 << 20,
         reserve_bytes: 64 << 10,
-        unlisted: Unlisted::SetAside,
+        unlisted: Unlisted::Quarantine,
     }
 }
 

@@ -10,13 +10,13 @@ use super::*;
 const WHOLE: usize = 1 << 20;
 
 /// Not in the folder for temporary files, which may be in memory.
-fn folder_on_disk() -> tempfile::TempDir {
+fn directory_on_disk() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap()
 }
 
 #[tokio::test]
 async fn whole_chunks_have_segments_of_their_own_and_are_there_after_a_kill() {
-    let folder = folder_on_disk();
+    let folder = directory_on_disk();
     let (store, _) = open(folder.path());
     // Three whole ones fill a segment. Each is put twice, and its neighbours are read while the next are written.
     let chunks = Vec::from_iter((0..20).map(|counter| chunk(counter, [WHOLE, 5000][counter as usize % 2])));
@@ -35,7 +35,7 @@ async fn whole_chunks_have_segments_of_their_own_and_are_there_after_a_kill() {
     drop(store);
     let (store, report) = open(folder.path());
     assert_eq!(
-        (report.chunks, report.damaged_headers, report.torn_records),
+        (report.chunks, report.corrupt_headers, report.torn_records),
         (19, 0, 0)
     );
     chunks[..18].iter().for_each(|chunk| assert_served(&store, chunk));
@@ -44,7 +44,7 @@ async fn whole_chunks_have_segments_of_their_own_and_are_there_after_a_kill() {
 #[tokio::test]
 async fn the_copy_that_replaces_a_bad_one_counts_whichever_segment_is_older() {
     for small_first in [false, true] {
-        let folder = folder_on_disk();
+        let folder = directory_on_disk();
         let (store, _) = open(folder.path());
         let (small, whole) = (chunk(1, 100), chunk(2, WHOLE));
         let mut chunks = [&whole, &small];
@@ -55,7 +55,7 @@ async fn the_copy_that_replaces_a_bad_one_counts_whichever_segment_is_older() {
         let segment = &segment_files(folder.path())[usize::from(small_first)];
         let at = find(segment, &whole.payload()[..32]);
         writable(segment).write_all_at(b"damage", at).unwrap();
-        assert_eq!(store.quarantine(id(2), None).unwrap(), Quarantined::SetAside);
+        assert_eq!(store.quarantine(id(2), None).unwrap(), Quarantined::Quarantine);
         store.put(whole.clone()).await.unwrap();
         drop(store);
         assert_served(&open(folder.path()).0, &whole);

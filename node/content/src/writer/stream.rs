@@ -62,7 +62,7 @@ impl SegmentWriter {
 
     /// Writes the first of `chunks` with one call; returns how many.
     fn write_together(&self, stream: &mut Stream, chunks: &[&Chunk]) -> Result<usize, ContentError> {
-        let (mut open, file) = self.stream_with_room(stream)?;
+        let (mut open, file) = self.stream_with_space(stream)?;
         let from = open.end;
         let mut records = Vec::new();
         for chunk in chunks.iter().take(RECORDS_TOGETHER_MAX) {
@@ -104,7 +104,7 @@ impl SegmentWriter {
     ///
     /// # Errors
     /// [`ContentError::NoSpace`] also if the disk is too short of space for two segments that are not used up.
-    fn stream_with_room<'a>(
+    fn stream_with_space<'a>(
         &self,
         stream: &'a mut Stream,
     ) -> Result<(OpenSegment, &'a mut DirectFile), ContentError> {

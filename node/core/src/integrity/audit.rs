@@ -29,8 +29,8 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
-use self::schedule::{Schedule, Standing, Step};
-use crate::observe::clock::StampClock;
+use self::schedule::{AuditState, Schedule, Step};
+use crate::observe::clock::CommandClock;
 use crate::wall_clock::unix_ms;
 use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, StorageFault, View, level};
@@ -38,7 +38,7 @@ use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Purpose, Transport};
 
 /// Interval at which the auditor looks for a view to digest.
-const LOOK_INTERVAL_MS: u64 = 200;
+const POLL_INTERVAL_MS: u64 = 200;
 /// Number of digests kept for questions of other nodes.
 const DIGESTS_KEPT: usize = 4;
 /// Interval at which the other voters are asked until they answer.
@@ -46,7 +46,7 @@ const ASK_INTERVAL_MS: u64 = 500;
 /// Longest time for which they are asked: they may be slower, or away.
 const ASK_MS_MAX: u64 = 600_000;
 /// Most time for an answer, which comes from memory.
-const ANSWER_TIMEOUT_MS: u64 = 2_000;
+const REPLY_TIMEOUT_MS: u64 = 2_000;
 
 /// The result of an audit for this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -84,7 +84,7 @@ pub struct Auditor {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     transport: Arc<Transport>,
-    stamps: Arc<StampClock>,
+    stamps: Arc<CommandClock>,
     interval: Duration,
     digests: Mutex<VecDeque<(u64, Sha256)>>,
     last: Mutex<Option<AuditReport>>,
@@ -105,7 +105,7 @@ impl Auditor {
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
         transport: Arc<Transport>,
-        stamps: Arc<StampClock>,
+        stamps: Arc<CommandClock>,
         interval: Duration,
         note: impl Fn(u64) + Send + Sync + 'static,
     ) -> Arc<Auditor> {
@@ -179,7 +179,7 @@ impl Auditor {
     async fn run_schedule(self: Arc<Self>) {
         let mut schedule = Schedule::new(self.interval, Instant::now());
         loop {
-            tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             if self.consensus.take_suspicion() {
                 warn!(
                     "rows of this node's metadata contradict each other: all nodes will compare their metadata"
@@ -191,7 +191,7 @@ impl Auditor {
                 .lock()
                 .as_ref()
                 .map(|report| (report.index, report.digest_ms));
-            let standing = Standing {
+            let standing = AuditState {
                 leads_in: self.consensus.is_leader().then(|| self.consensus.term()),
                 last,
                 is_comparing: self.is_comparing.load(Ordering::Relaxed),
@@ -213,7 +213,7 @@ impl Auditor {
         let peer = self.transport.peer(&leader, Purpose::Control);
         let mut peer = peer.map_err(|error| error.to_string())?;
         let asked = peer.begin_audit(wire::BeginAuditRequest {});
-        match tokio::time::timeout(Duration::from_millis(ANSWER_TIMEOUT_MS), asked).await {
+        match tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), asked).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) => Err(status.message().to_string()),
             Err(_) => Err("the leader does not answer".to_string()),
@@ -223,7 +223,7 @@ impl Auditor {
     async fn run_comparing(self: Arc<Self>) {
         loop {
             self.is_comparing.store(false, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             let Some(view) = self.consensus.take_audited() else {
                 continue;
             };
@@ -297,7 +297,7 @@ impl Auditor {
                     // A panic has been logged; the result stands in any case.
                     let _ = quorumfs_runtime::blocking(move || note(index)).await;
                     let agreed = majority(&answers, voters.len());
-                    self.consensus.step_aside(|node| agreed.contains(&node)).await;
+                    self.consensus.step_down(|node| agreed.contains(&node)).await;
                     self.contradicted.send_replace(Some(index));
                 }
                 return;
@@ -313,7 +313,7 @@ impl Auditor {
     async fn ask(&self, member: &Member, index: u64) -> Option<Sha256> {
         let mut peer = self.transport.peer(member, Purpose::Control).ok()?;
         let asked = peer.state_digest(wire::StateDigestRequest { index });
-        let answer = tokio::time::timeout(Duration::from_millis(ANSWER_TIMEOUT_MS), asked).await;
+        let answer = tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), asked).await;
         let digest = answer.ok()?.ok()?.into_inner().sha256;
         digest.as_ref().try_into().ok().map(Sha256)
     }

@@ -16,7 +16,7 @@ pub const LACKING_CHUNKS_MAX: usize = 4096;
 /// Longest wait for chunks that files refer to and that are not here yet, mostly on their way from the leader.
 const PATIENCE_MS: u64 = 4_000;
 /// Interval at which they are looked for.
-const LOOK_INTERVAL_MS: u64 = 100;
+const POLL_INTERVAL_MS: u64 = 100;
 
 /// The chunks of the metadata that are here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub async fn completeness(
                 missing: 1,
             });
         }
-        tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+        tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
     }
     // Chunks named up to now must be here; later ones do not matter.
     let through_index = metadata.position().index;
@@ -87,12 +87,12 @@ pub async fn completeness(
                     missing: 1,
                 });
             }
-            None => tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await,
+            None => tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await,
         }
     };
     let deadline = Instant::now() + Duration::from_millis(PATIENCE_MS);
     while !missing.is_empty() && missing.len() < LACKING_CHUNKS_MAX && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+        tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
         let view = metadata.view()?;
         let mut still = BTreeSet::new();
         for id in missing {

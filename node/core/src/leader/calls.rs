@@ -16,7 +16,7 @@ use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
 use quorumfs_proto::query::DirectoryPage;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    Answer, Attributes, ClientResponse, Command, InodeNumber, Name, Operation, Query, Refusal, SessionId,
+    Attributes, ClientResponse, Command, InodeNumber, Name, Operation, Query, Refusal, Reply, SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tracing::{debug, instrument};
@@ -60,7 +60,7 @@ impl LeaderCalls {
     /// Returns what the sender of `request` may defer from now on. When space runs out, this recalls all write leases while there is
     /// still room for the changes that programs were told are done.
     fn holding(&self, view: &View, request: &CallRequest) -> Holding {
-        if !self.read_path.space.has_room_for_journals(0) {
+        if !self.read_path.space.has_space_for_write_back(0) {
             self.leases.recall_all_writes();
             return Holding::Nothing;
         }
@@ -103,7 +103,7 @@ impl LeaderCalls {
         }
         let names = names_of(command);
         leases.note_use(session, names.iter().map(|(directory, _)| *directory));
-        let deferred = command.held_back_inodes();
+        let deferred = command.deferred_inodes();
         let is_deferred = !deferred.is_empty();
         // A command that holds names waits for deferred changes, so those skip the name locks; otherwise the two would deadlock.
         let _used = if is_deferred {
@@ -121,7 +121,7 @@ impl LeaderCalls {
             .await;
         let reserved_bytes = footprint::reserved_bytes(command);
         let outdates_allowances = footprint::changes_quotas(&self.view()?, command)
-            || (reserved_bytes > 0 && !self.read_path.space.has_room_for_journals(reserved_bytes));
+            || (reserved_bytes > 0 && !self.read_path.space.has_space_for_write_back(reserved_bytes));
         let all_needed = if outdates_allowances {
             Some(leases.admit(SessionId(0), admission, || ShownInodes::Any).await)
         } else {
@@ -207,7 +207,7 @@ impl LeaderCalls {
     fn growth_below_quotas(&self, command: &Command) -> Result<(Vec<InodeNumber>, Allowance), Refusal> {
         let view = self.view()?;
         let quotas = footprint::quotas_of(&view, command);
-        if quotas.is_empty() || command.is_held_back() {
+        if quotas.is_empty() || command.is_deferred() {
             return Ok((quotas, Allowance::default()));
         }
         Ok((quotas, footprint::growth_max(&view, command)))
@@ -280,7 +280,7 @@ impl LeaderCalls {
                 self.read_path.barrier().await?;
             }
             let (mut answer, as_of, mut shown) = self.read_path.query(query).await?;
-            if let Ok(Answer::Entries(page)) = &mut answer
+            if let Ok(Reply::Entries(page)) = &mut answer
                 && request.accepts_partial_listings
                 && self.leases.omit_written(session, page)
             {
@@ -301,14 +301,14 @@ impl LeaderCalls {
             _ => {}
         }
         self.leases.settle(session, &shown, as_of).await;
-        if let (Query::Locks { inode }, Ok(Answer::Locks(file))) = (query, &answer)
+        if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &answer)
             && let Some(decider) = file.decider.filter(|_| !file.queue.is_empty())
         {
             // Whoever asks waits for it, so it has not heard, or not answered yet.
             self.leases.locks_changed(&[(decider, *inode)]);
         }
         let (mut offer, mut _offered) = (None, None);
-        if let (Query::ReadDirectory { inode, .. }, Ok(Answer::Entries(page))) = (query, &answer)
+        if let (Query::ReadDirectory { inode, .. }, Ok(Reply::Entries(page))) = (query, &answer)
             && !inode.is_past()
             && let Some(removed) = self.removing.directories(session)
         {
@@ -321,7 +321,7 @@ impl LeaderCalls {
             offer = self.offer_for_listing(session, directories, request).await;
         }
         let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, offer));
-        Ok((ClientResponse::Answer(answer), grant))
+        Ok((ClientResponse::Reply(answer), grant))
     }
 
     /// Returns the directories in which `session` will probably remove names after it has listed `directory`. It has just

@@ -61,7 +61,7 @@ impl Evictor {
         let has_ended = |session| matches!(view.session(session), Ok(Some(record)) if record.ended.is_some());
         let holders = self.leases.pass_time(step, has_ended);
         // Something other than this cluster may have filled the disks.
-        if !holders.is_empty() && !self.read_path.space.has_room_for_journals(0) {
+        if !holders.is_empty() && !self.read_path.space.has_space_for_write_back(0) {
             self.leases.recall_all_writes();
         }
         let eviction_time = Duration::from_secs(view.write_back()?.eviction_s.into());

@@ -1,7 +1,7 @@
 //! What a command touches in a given state, as far as write leases are concerned: inodes, quotas and disk space. Pure.
 
 use quorumfs_leases::shown::ShownInodes;
-use quorumfs_leases::table::QuotaRoom;
+use quorumfs_leases::table::QuotaSpace;
 use quorumfs_metadata::View;
 use quorumfs_proto::command::{NameUse, Signature, Target};
 use quorumfs_proto::lease::Allowance;
@@ -23,7 +23,7 @@ pub fn concerned_inodes(view: &View, command: &Command) -> ShownInodes {
 /// Whether `command` changes which quotas count a directory. The allowances of all write leases are outdated then, even those of the
 /// sender.
 pub fn changes_quotas(view: &View, command: &Command) -> bool {
-    command.with_held_back().any(|(held, operation)| match operation {
+    command.with_deferred().any(|(held, operation)| match operation {
         Operation::SetQuota { .. } => true,
         Operation::Rename {
             from_parent: Target::Inode(from),
@@ -50,13 +50,13 @@ pub fn reserved_bytes(command: &Command) -> u64 {
 }
 
 /// Returns the quotas that count `inode`, the innermost first.
-pub fn rooms_of(view: &View, inode: InodeNumber) -> Vec<QuotaRoom> {
+pub fn rooms_of(view: &View, inode: InodeNumber) -> Vec<QuotaSpace> {
     if !view.has_quotas() {
         return Vec::new();
     }
     // An inode that does not exist counts nowhere, and after corruption the node stops.
     let quotas = view.quotas(inode).unwrap_or_default();
-    Vec::from_iter(quotas.iter().map(QuotaRoom::from))
+    Vec::from_iter(quotas.iter().map(QuotaSpace::from))
 }
 
 /// Returns the directories whose quotas `command` may change.
@@ -72,7 +72,7 @@ pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
 }
 
 /// Returns the quotas that count any of `inodes`, each once.
-pub fn rooms_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaRoom> {
+pub fn rooms_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaSpace> {
     let mut rooms = Vec::from_iter(inodes.iter().flat_map(|inode| rooms_of(view, *inode)));
     rooms.sort_unstable_by_key(|room| room.directory);
     rooms.dedup();
@@ -80,7 +80,7 @@ pub fn rooms_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaRoom> {
 }
 
 /// Returns what the quotas of these directories have left.
-pub fn rooms(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaRoom> {
+pub fn rooms(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaSpace> {
     let own = |directory: &InodeNumber| {
         let innermost = rooms_of(view, *directory).into_iter().next();
         innermost.filter(|room| room.directory == *directory)

@@ -148,8 +148,8 @@ impl Leases {
     }
 
     /// Notes when everything has lapsed that was granted to `session`, as it says: others need not wait for it longer.
-    pub fn report(&self, session: SessionId, lapses_in: Duration) {
-        let is_earlier = self.state.lock().table.report(session, lapses_in, self.now());
+    pub fn report(&self, session: SessionId, expires_in: Duration) {
+        let is_earlier = self.state.lock().table.report(session, expires_in, self.now());
         if is_earlier {
             self.returned.notify_waiters();
         }
@@ -280,7 +280,7 @@ impl Leases {
         let length = if leads {
             state
                 .table
-                .lease_with_answer(call.session, call.arrived, call.unconfirmed_for, now)
+                .lease_with_reply(call.session, call.arrived, call.unconfirmed_for, now)
         } else {
             Duration::ZERO
         };

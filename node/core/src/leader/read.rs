@@ -15,7 +15,7 @@ use quorumfs_leases::shown::ShownInodes;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::snapshot::{Schedule, SnapshotList};
-use quorumfs_proto::{Answer, ChunkId, ChunkRange, FsError, Query, Refusal};
+use quorumfs_proto::{ChunkId, ChunkRange, FsError, Query, Refusal, Reply};
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
@@ -36,7 +36,7 @@ const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
 const UNNAMED_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// What [`ReadPath::query`] returns.
-type Answered = (Result<Answer, FsError>, u64, ShownInodes);
+type Answered = (Result<Reply, FsError>, u64, ShownInodes);
 
 /// The read path of a node; see the module documentation.
 pub struct ReadPath {
@@ -97,10 +97,10 @@ impl ReadPath {
         Ok((answer, as_of, shown))
     }
 
-    async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Answer, FsError>, StorageFault> {
+    async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Reply, FsError>, StorageFault> {
         if matches!(query, Query::Space) {
             let (capacity_bytes, available_bytes) = self.space.cluster_bytes();
-            return Ok(Ok(Answer::Space(Space {
+            return Ok(Ok(Reply::Space(Space {
                 capacity_bytes,
                 available_bytes,
                 inodes: view.inode_count(),
@@ -111,7 +111,7 @@ impl ReadPath {
             && matches!(view.schedule(), Ok(None))
         {
             // A program that changes one setting sends back the others, and must not take them for zero.
-            return Ok(Ok(Answer::Snapshots(SnapshotList {
+            return Ok(Ok(Reply::Snapshots(SnapshotList {
                 snapshots: view.snapshots().cloned().collect(),
                 schedule: Schedule::USUAL,
             })));

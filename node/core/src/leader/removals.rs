@@ -10,7 +10,7 @@ use quorumfs_metadata::View;
 use quorumfs_proto::command::{NameUse, Signature};
 use quorumfs_proto::limits::REMOVING_MS;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
-use quorumfs_proto::{Answer, Command, FileKind, InodeNumber, Operation, Query, SessionId};
+use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, Query, Reply, SessionId};
 
 const REMOVING_TIME: Duration = Duration::from_millis(REMOVING_MS);
 /// Maximum number of directories in one prediction.
@@ -103,7 +103,7 @@ pub(super) fn following(
 fn first_entries(view: &View, directory: InodeNumber) -> Vec<DirectoryEntry> {
     let (query, _) = Query::read_directory(directory, 0, PAGE_BYTES_MAX, EntryDetail::Name).into_parts();
     match view.answer(&query) {
-        Ok(Answer::Entries(page)) => page.entries,
+        Ok(Reply::Entries(page)) => page.entries,
         _ => Vec::new(),
     }
 }

@@ -31,11 +31,11 @@ use tracing::{debug, info, warn};
 use crate::leader::read::ReadPath;
 use crate::leader::sessions::SessionTracker;
 use crate::leader::write::WritePath;
-use crate::pace::Pacer;
+use crate::rate::Pacer;
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{
-    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Crowded, Failure, LogBody, MetadataStore, Run, RunTerms, Runs,
-    SessionKey, View,
+    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, MetadataStore, Run, RunTerms, Runs, SessionKey,
+    TooFragmented, View,
 };
 
 /// Interval at which noted files are looked for.
@@ -126,11 +126,11 @@ impl Rewriter {
 
     /// Applies a mutation of a client, and combines extents for it if necessary.
     pub async fn mutate(&self, mutation: Mutation) -> ClientResponse {
-        let may_be_crowded = mutation
+        let may_be_too_fragmented = mutation
             .command
             .signatures()
             .any(|signature| signature.content.is_some());
-        let again = may_be_crowded.then(|| mutation.clone());
+        let again = may_be_too_fragmented.then(|| mutation.clone());
         let mut crowded = match (self.write_path.mutate(mutation).await, &again) {
             (Ok(reply), _) => return reply,
             (Err(crowded), _) => crowded,
@@ -142,7 +142,7 @@ impl Rewriter {
             ))
             .into();
         };
-        let unavailable = |crowded: Crowded, why: &str| {
+        let unavailable = |crowded: TooFragmented, why: &str| {
             let inode = crowded.inode;
             Refusal::unavailable(format!(
                 "the extents of inode {inode} must be combined first{why}"
@@ -164,9 +164,9 @@ impl Rewriter {
     }
 
     /// Combines the extents that are in the way of a mutation, once.
-    async fn combine_extents(&self, crowded: Crowded, deadline: Instant) -> Result<(), String> {
+    async fn combine_extents(&self, crowded: TooFragmented, deadline: Instant) -> Result<(), String> {
         let _turn = self.combining.lock().await;
-        let Crowded { inode, from, to } = crowded;
+        let TooFragmented { inode, from, to } = crowded;
         let mut at = from;
         let mut extents = 0;
         while Instant::now() < deadline {
@@ -395,7 +395,7 @@ impl Rewriter {
     ) -> Result<Option<Runs>, String> {
         self.read_metadata(move |view| match view.runs(inode, from, to, terms) {
             Ok(found) => Ok(Some(found)),
-            Err(Failure::Verdict(_)) => Ok(None),
+            Err(Failure::Rejected(_)) => Ok(None),
             Err(fault) => Err(fault),
         })
         .await

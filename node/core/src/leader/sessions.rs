@@ -20,10 +20,10 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{info, warn};
 
 use crate::call_stream::CallStream;
-use crate::incoming::Connection;
-use crate::observe::clock::StampClock;
+use crate::connection_info::Connection;
+use crate::observe::clock::CommandClock;
 use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_metadata::{Failure, LogBody, LogCommand, MetadataStore, UnlinkedAnswer, View, level};
+use quorumfs_metadata::{Failure, LogBody, LogCommand, MetadataStore, UnlinkedReply, View, level};
 use quorumfs_runtime::Tasks;
 
 /// Interval at which the leader checks sessions.
@@ -42,7 +42,7 @@ const SILENCE_RECORDED_MS: u64 = 10_000;
 /// A new leader ends no session before this time, whatever silence is recorded: three keep-alives.
 const NEW_LEADER_GRACE_MS: u64 = 15_000;
 /// Most answers of sessions in one command, and most inodes in them.
-const ANSWERS_PER_COMMAND_MAX: usize = 256;
+const REPLIES_PER_COMMAND_MAX: usize = 256;
 const HELD_PER_COMMAND_MAX: usize = 4096;
 /// Most questions per second to all sessions together.
 const ASKED_PER_S_MAX: u64 = 200;
@@ -101,17 +101,17 @@ impl Contact {
 }
 
 /// An answer, and the channel to its waiting sender.
-type PendingAnswer = (UnlinkedAnswer, oneshot::Sender<Result<(), Refusal>>);
+type PendingReply = (UnlinkedReply, oneshot::Sender<Result<(), Refusal>>);
 
 /// The session tracker of a node; see the module documentation.
 pub struct SessionTracker {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
-    stamps: Arc<StampClock>,
+    stamps: Arc<CommandClock>,
     /// The living sessions; all are examined in each check.
     contacts: Mutex<HashMap<SessionId, Contact>>,
-    answers: mpsc::Sender<PendingAnswer>,
-    answers_due: tokio::sync::Mutex<mpsc::Receiver<PendingAnswer>>,
+    answers: mpsc::Sender<PendingReply>,
+    answers_due: tokio::sync::Mutex<mpsc::Receiver<PendingReply>>,
     /// Notified when there may be something to free.
     freeable: Notify,
 }
@@ -121,9 +121,9 @@ impl SessionTracker {
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
-        stamps: Arc<StampClock>,
+        stamps: Arc<CommandClock>,
     ) -> Arc<SessionTracker> {
-        let (answers, answers_due) = mpsc::channel(ANSWERS_PER_COMMAND_MAX);
+        let (answers, answers_due) = mpsc::channel(REPLIES_PER_COMMAND_MAX);
         Arc::new(SessionTracker {
             consensus,
             metadata,
@@ -260,7 +260,7 @@ impl SessionTracker {
     ///
     /// # Errors
     /// [`Refusal`] if it was not decided.
-    pub async fn answer_unlinked(&self, answer: UnlinkedAnswer) -> Result<(), Refusal> {
+    pub async fn answer_unlinked(&self, answer: UnlinkedReply) -> Result<(), Refusal> {
         let (sender, decided) = oneshot::channel();
         let stopped = || Refusal::unavailable("the node is stopping");
         self.answers.send((answer, sender)).await.map_err(|_| stopped())?;
@@ -270,7 +270,7 @@ impl SessionTracker {
     /// Starts the tasks that check sessions while this node leads.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks.supervise("sessions-expiry", self.clone(), Self::run_expiry);
-        tasks.supervise("sessions-answers", self.clone(), Self::run_answers);
+        tasks.supervise("sessions-answers", self.clone(), Self::run_replies);
         tasks.supervise("sessions-reclaiming", self.clone(), Self::run_reclaiming);
     }
 
@@ -395,18 +395,18 @@ impl SessionTracker {
         Ok(())
     }
 
-    async fn run_answers(self: Arc<Self>) {
+    async fn run_replies(self: Arc<Self>) {
         let mut due = self.answers_due.lock().await;
         while let Some(first) = due.recv().await {
             let mut named = first.0.held.len();
             let mut some = vec![first];
-            while some.len() < ANSWERS_PER_COMMAND_MAX && named < HELD_PER_COMMAND_MAX {
+            while some.len() < REPLIES_PER_COMMAND_MAX && named < HELD_PER_COMMAND_MAX {
                 let Ok(next) = due.try_recv() else { break };
                 named += next.0.held.len();
                 some.push(next);
             }
             let (answers, waiting): (Vec<_>, Vec<_>) = some.into_iter().unzip();
-            let decided = self.propose(LogBody::AnswerUnlinked { answers }).await;
+            let decided = self.propose(LogBody::UnlinkedReplies { answers }).await;
             let decided = decided.map_err(Refusal::from);
             for sender in waiting {
                 // A client that has disconnected sends the answer again.

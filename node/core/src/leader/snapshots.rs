@@ -23,7 +23,7 @@ use super::retention::{Reason, Retention};
 use super::write::WritePath;
 use crate::replication::space::SpaceMonitor;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A snapshot that was read so lately does not go by itself.
 const IN_USE_FOR: Duration = Duration::from_hours(1);
 /// Only so many, the last to be read: else a program that walks through all of them would keep all.
@@ -128,7 +128,7 @@ impl SnapshotKeeper {
     /// One full node does not count: a log file there must not delete the history of all.
     fn is_short_of_space(&self) -> bool {
         let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
-        free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_room()
+        free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_space()
     }
 
     /// Returns the time, in seconds since 1970, if this node leads a cluster that has snapshots.
@@ -180,7 +180,7 @@ impl SnapshotKeeper {
     async fn run_schedule(self: Arc<Self>) {
         let mut done_minute = None;
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let Some(now_s) = self.time_as_leader() else {
                 *self.leads_since.lock() = Instant::now();
                 continue;
@@ -223,7 +223,7 @@ impl SnapshotKeeper {
         // So many snapshots were deleted when the last complete look began.
         let (mut pruned_for, mut rests_until) = (0, Instant::now());
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if let Err(error) = self.free(&mut pruned_for, &mut rests_until).await {
                 debug!(%error, "cannot free what snapshots keep now; it is tried again");
             }
@@ -289,7 +289,7 @@ impl SnapshotKeeper {
     async fn run_counting(self: Arc<Self>) {
         let (mut counted_at, mut rest) = (0, Duration::ZERO);
         loop {
-            tokio::time::sleep(LOOK_INTERVAL + std::mem::take(&mut rest)).await;
+            tokio::time::sleep(POLL_INTERVAL + std::mem::take(&mut rest)).await;
             let Some(view) = self
                 .metadata
                 .view()

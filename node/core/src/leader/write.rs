@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use quorumfs_measure::Ending;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::limits::{JOURNAL_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
+use quorumfs_proto::limits::{QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
 use quorumfs_proto::{
     Chunk, ChunkBody, ChunkId, ClientResponse, FsError, Member, NodeId, Refusal, SessionId, Timestamp,
 };
@@ -35,7 +35,7 @@ use self::chain::{CopyError, Head, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
 use super::support::{Support, support_of};
-use crate::observe::clock::StampClock;
+use crate::observe::clock::CommandClock;
 use crate::observe::metrics::Metrics;
 use crate::replication::PeerChunks;
 use crate::replication::peers::STALL_TIME;
@@ -44,7 +44,7 @@ use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_content::ContentStore;
-use quorumfs_metadata::{ApplyResult, Crowded, LogBody, LogCommand, SessionKey, Token, TokenId, level};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, SessionKey, Token, TokenId, TooFragmented, level};
 
 /// Maximum time for the peers to say which chunks they hold, while those that have answered are no quorum.
 const HELD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ pub struct WritePath {
     placement: Arc<Placement>,
     space: Arc<SpaceMonitor>,
     leases: Arc<Leases>,
-    stamps: Arc<StampClock>,
+    stamps: Arc<CommandClock>,
     metrics: Arc<Metrics>,
     holders: Mutex<Holders>,
 }
@@ -87,7 +87,7 @@ impl WritePath {
         peers: Arc<PeerChunks>,
         placement: Arc<Placement>,
         (space, leases): (Arc<SpaceMonitor>, Arc<Leases>),
-        stamps: Arc<StampClock>,
+        stamps: Arc<CommandClock>,
         metrics: Arc<Metrics>,
     ) -> Arc<WritePath> {
         Arc::new(WritePath {
@@ -135,7 +135,7 @@ impl WritePath {
     /// # Errors
     /// [`PutError`]; the client then sends the chunk to the leader.
     pub async fn stand_in(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
-        if !self.space.own().has_room || !self.space.quorum_has_room() {
+        if !self.space.own().has_room || !self.space.quorum_has_space() {
             return Err(PutError::NoSpace);
         }
         self.replicate(chunk, Head::StandIn).await
@@ -212,19 +212,19 @@ impl WritePath {
         if writers.contains(&session) {
             return self.space.quorum_keeps_free(0);
         }
-        let reserved_bytes = writers.len() as u64 * JOURNAL_BYTES_MAX;
+        let reserved_bytes = writers.len() as u64 * QUEUE_BYTES_MAX;
         let keeps_reserve = writers.is_empty() || self.space.quorum_keeps_free(reserved_bytes);
-        (keeps_reserve && self.space.quorum_has_room())
+        (keeps_reserve && self.space.quorum_has_space())
             || has_set_aside()
-            || (keeps_reserve && self.space.quorum_gets_room().await)
+            || (keeps_reserve && self.space.quorum_gets_space().await)
     }
 
     /// Applies a mutation once, however often it arrives.
     ///
     /// # Errors
-    /// [`Crowded`] if too many extents are in its way: nothing was done, and it may be repeated when they have been
+    /// [`TooFragmented`] if too many extents are in its way: nothing was done, and it may be repeated when they have been
     /// combined.
-    pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, Crowded> {
+    pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, TooFragmented> {
         let session = mutation.request.session;
         let within_bounds = mutation
             .command
@@ -259,13 +259,13 @@ impl WritePath {
                 return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
             }
             match self.decide(LogBody::Call(mutation), &stored).await {
-                Ok(ApplyResult::Crowded(crowded)) => return Err(crowded),
+                Ok(ApplyResult::TooFragmented(crowded)) => return Err(crowded),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats just the command.
                 Err(ProposeError::Overtaken) => ClientResponse::Refused(Refusal::PutAgain {
                     chunks: self.unconfirmed(&stored).await,
                 }),
                 // Leadership is being handed to a node with space.
-                Err(ProposeError::NoSpace) if self.space.quorum_has_room() => Refusal::unavailable(
+                Err(ProposeError::NoSpace) if self.space.quorum_has_space() => Refusal::unavailable(
                     "the disk of the leader is full and others have space: leadership is being transferred",
                 )
                 .into(),
@@ -384,7 +384,7 @@ impl WritePath {
                 self.space.note_disk_full(*node);
             }
         }
-        if !self.space.quorum_has_room() {
+        if !self.space.quorum_has_space() {
             return PutError::NoSpace;
         }
         if refusals.is_empty() {
@@ -477,7 +477,7 @@ fn reply_to(decided: Result<ApplyResult, ProposeError>) -> ClientResponse {
             reason: String::from("another client has opened a session with this id"),
         }),
         Ok(ApplyResult::StaleSequence) => ClientResponse::Refused(Refusal::StaleSequence),
-        Ok(ApplyResult::Crowded(crowded)) => {
+        Ok(ApplyResult::TooFragmented(crowded)) => {
             let inode = crowded.inode;
             Refusal::unavailable(format!(
                 "inode {inode} has too many extents to be overwritten by one command"

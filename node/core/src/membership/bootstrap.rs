@@ -25,7 +25,7 @@ use quorumfs_wire as wire;
 use sha2::Digest as _;
 use tracing::{error, info, warn};
 
-use super::identity::{DataFolder, IdentityError, Membership};
+use super::identity::{DataDirectory, IdentityError, Membership};
 use super::relocation::Relocations;
 use crate::config::Config;
 use crate::logging::RecentMessages;
@@ -43,7 +43,7 @@ const JOIN_TIMEOUT_MS: u64 = 10_000;
 /// Most nodes asked for acceptance in one round: all members, and those that they name.
 const JOIN_ASKED_MAX: usize = 16;
 /// Most time for a member to answer.
-const ANSWER_TIMEOUT_MS: u64 = 1_000;
+const REPLY_TIMEOUT_MS: u64 = 1_000;
 
 /// What this node is waiting for, for `/status`.
 pub type WaitReason = Arc<Mutex<Option<String>>>;
@@ -54,7 +54,7 @@ pub type Invitation = Arc<Mutex<Option<Membership>>>;
 /// Finds the cluster that this node belongs to; asks the members until it is known. Durable when it returns.
 pub async fn find_membership(
     config: &Config,
-    folder: &DataFolder,
+    folder: &DataDirectory,
     own: &Member,
     transport: &Transport,
     waiting_for: &WaitReason,
@@ -142,7 +142,7 @@ pub async fn watch_members(
             warn!("the settings of this node are outdated: {reason}");
         }
         told = outdated;
-        let knows_us = |answer: &Answer| answer.cluster == Some(cluster) && answer.knows_us != Some(false);
+        let knows_us = |answer: &Reply| answer.cluster == Some(cluster) && answer.knows_us != Some(false);
         let is_calm =
             waiting_for.lock().is_none() && answers.iter().all(|answer| answer.as_ref().is_ok_and(knows_us));
         for _ in 0..CALM_INTERVALS_MAX {
@@ -156,7 +156,7 @@ pub async fn watch_members(
 
 /// Whether most of the other `members` that answer do not count this node as one. Not all: one that was removed with it does not know. And
 /// what a removed node says of one that came later has no weight, because that one does not know it.
-fn is_unknown_to_most(answers: &[Result<Answer, String>], own: &Member, members: &[Member]) -> bool {
+fn is_unknown_to_most(answers: &[Result<Reply, String>], own: &Member, members: &[Member]) -> bool {
     let others = answers.iter().flatten().filter(|answer| {
         answer.node.id != own.id && members.iter().any(|member| member.id == answer.node.id)
     });
@@ -169,10 +169,10 @@ fn is_unknown_to_most(answers: &[Result<Answer, String>], own: &Member, members:
 }
 
 /// Returns the problem if, of the other members that answer, more belong to one other cluster than to this one.
-fn stranger(answers: &[Result<Answer, String>], own: &Member, cluster: ClusterId) -> Option<String> {
+fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId) -> Option<String> {
     let others = || answers.iter().flatten().filter(|answer| answer.node.id != own.id);
     let same = others().filter(|answer| answer.cluster == Some(cluster)).count();
-    let strange: Vec<&Answer> = others()
+    let strange: Vec<&Reply> = others()
         .filter(|answer| answer.cluster.is_some_and(|other| other != cluster))
         .collect();
     let first = strange.first().filter(|_| strange.len() > same)?;
@@ -187,7 +187,7 @@ fn stranger(answers: &[Result<Answer, String>], own: &Member, cluster: ClusterId
 
 /// A member's answer about itself.
 #[derive(Clone, Debug)]
-struct Answer {
+struct Reply {
     node: Member,
     cluster: Option<ClusterId>,
     empty: bool,
@@ -196,10 +196,10 @@ struct Answer {
     knows_us: Option<bool>,
 }
 
-async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> Vec<Result<Answer, String>> {
+async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> Vec<Result<Reply, String>> {
     let asked = addresses.iter().map(|address| async move {
         if *address == own.addresses.grpc {
-            return Ok(Answer {
+            return Ok(Reply {
                 node: own.clone(),
                 cluster: None,
                 empty: true,
@@ -221,7 +221,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                 .map_err(|status| status.message().to_string())?
                 .into_inner();
             let node = answer.node.ok_or("answered without saying who it is")?;
-            Ok(Answer {
+            Ok(Reply {
                 node: Member::try_from(node).map_err(|e| e.to_string())?,
                 cluster: ClusterId::from_bytes(&answer.cluster_id),
                 empty: answer.empty,
@@ -233,7 +233,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                 knows_us: answer.asker_is_member,
             })
         };
-        tokio::time::timeout(Duration::from_millis(ANSWER_TIMEOUT_MS), ask)
+        tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), ask)
             .await
             .unwrap_or_else(|_| Err("does not answer".to_string()))
             .map_err(|reason| format!("{address}: {reason}"))
@@ -307,12 +307,12 @@ enum Decision {
 }
 
 fn decide(
-    answers: &[Result<Answer, String>],
+    answers: &[Result<Reply, String>],
     own: &Member,
     config: &Config,
-    folder_is_fresh: bool,
+    directory_is_fresh: bool,
 ) -> Decision {
-    let heard: Vec<&Answer> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    let heard: Vec<&Reply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
     for answer in &heard {
         if let Some(cluster) = answer.cluster
             && answer.founders.iter().any(|founder| founder.id == own.id)
@@ -325,7 +325,7 @@ fn decide(
     }
     if let Some((cluster, answer)) = heard.iter().find_map(|answer| Some((answer.cluster?, answer))) {
         let of_it = heard.iter().filter(|answer| answer.cluster == Some(cluster));
-        let reason = match config.founds && folder_is_fresh {
+        let reason = match config.founds && directory_is_fresh {
             true => format!(
                 "this node's data folder is empty although its cluster {cluster} exists (node {} belongs to it); \
                  it does not vote with what it may have forgotten",
@@ -339,7 +339,7 @@ fn decide(
             reason,
         };
     }
-    if !config.founds || !folder_is_fresh {
+    if !config.founds || !directory_is_fresh {
         let silent = answers.iter().find_map(|answer| answer.as_ref().err());
         return Decision::Wait(match silent {
             Some(silent) => {
@@ -397,8 +397,8 @@ mod tests {
         }
     }
 
-    fn empty(slot: u16) -> Result<Answer, String> {
-        Ok(Answer {
+    fn empty(slot: u16) -> Result<Reply, String> {
+        Ok(Reply {
             node: member(slot, 10 + u64::from(slot)),
             cluster: None,
             empty: true,
@@ -454,7 +454,7 @@ mod tests {
         let of = |slot, cluster| {
             let cluster = Some(ClusterId([cluster; 16]));
             let node = member(slot, 10 + u64::from(slot));
-            Ok(Answer {
+            Ok(Reply {
                 node,
                 cluster,
                 empty: false,
@@ -479,7 +479,7 @@ mod tests {
     fn a_removed_node_is_unknown_to_most_members() {
         let known = |slot| member(slot, 10 + u64::from(slot));
         let of = |slot, knows_us| {
-            Ok(Answer {
+            Ok(Reply {
                 node: known(slot),
                 cluster: Some(ClusterId([8; 16])),
                 empty: false,
@@ -508,7 +508,7 @@ mod tests {
     #[test]
     fn a_wiped_node_asks_and_a_founder_belongs() {
         let founders = vec![member(1, 11), member(2, 12), member(3, 13)];
-        let made = Ok(Answer {
+        let made = Ok(Reply {
             node: member(2, 12),
             cluster: Some(ClusterId([1; 16])),
             empty: false,

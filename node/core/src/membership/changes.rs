@@ -10,12 +10,12 @@
 //! than before. openraft allows one change at a time. Only the leader makes changes; the next leader finds in the
 //! membership what was begun and continues it, also a change of the voters that stopped half-way.
 //!
-//! [`removal`] removes nodes, [`renounce`] permits a node to give up its state so that it can be rebuilt.
+//! [`removal`] removes nodes, [`rejoin`] permits a node to give up its state so that it can be rebuilt.
 //!
 //! This module does not know how a node finds out what it holds.
 
+mod rejoin;
 mod removal;
-mod renounce;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use quorumfs_transport::{Peer, Purpose, Transport};
 pub use self::removal::{Gone, Removal};
 
 /// Interval at which the leader checks whether learners can become voters.
-const LOOK_INTERVAL_MS: u64 = 500;
+const POLL_INTERVAL_MS: u64 = 500;
 /// A learner that is further behind than this is not asked what it holds.
 const LAG_ENTRIES_MAX: u64 = 1_024;
 /// Most time for a node to answer who it is.
@@ -251,7 +251,7 @@ impl MembershipChanges {
     async fn run_promotions(self: Arc<Self>) {
         let mut told = String::new();
         loop {
-            tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             if !self.consensus.is_leader() {
                 continue;
             }

@@ -11,7 +11,7 @@ use tracing::warn;
 /// File with the session's id and secret.
 const SESSION_FILE: &str = "session";
 /// Interval at which a change of the session is looked for.
-const LOOK_INTERVAL_MS: u64 = 5_000;
+const POLL_INTERVAL_MS: u64 = 5_000;
 
 /// Ends the session of this folder's last process, which has certainly ended because this one has locked the folder.
 /// Then stores what the next process needs to end this one's session, until the client is closed.
@@ -35,7 +35,7 @@ pub async fn keep(folder: &Path, client: Client) {
                 }
             }
         }
-        tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+        tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
     }
 }
 

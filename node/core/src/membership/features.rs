@@ -12,26 +12,26 @@ use quorumfs_proto::Member;
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
-use crate::observe::clock::StampClock;
+use crate::observe::clock::CommandClock;
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, level};
 use quorumfs_transport::{Purpose, Transport};
 
 /// Interval at which the leader checks, while its program knows more than the level.
-const LOOK_INTERVAL_MS: u64 = 1_000;
+const POLL_INTERVAL_MS: u64 = 1_000;
 /// The interval in a new cluster, whose first users wait for its level.
-const FIRST_LOOK_INTERVAL_MS: u64 = 50;
+const FIRST_POLL_INTERVAL_MS: u64 = 50;
 /// Most time for a member's answer.
-const ANSWER_TIMEOUT_MS: u64 = 1_000;
+const REPLY_TIMEOUT_MS: u64 = 1_000;
 
 /// Raises the level when possible; never returns.
 pub async fn run(
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     transport: Arc<Transport>,
-    stamps: Arc<StampClock>,
+    stamps: Arc<CommandClock>,
 ) {
-    let mut pause_ms = FIRST_LOOK_INTERVAL_MS;
+    let mut pause_ms = FIRST_POLL_INTERVAL_MS;
     loop {
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         if !consensus.is_leader() {
@@ -45,7 +45,7 @@ pub async fn run(
             }
         };
         if now > level::FIRST {
-            pause_ms = LOOK_INTERVAL_MS;
+            pause_ms = POLL_INTERVAL_MS;
         }
         if now >= level::NEWEST {
             continue;
@@ -78,6 +78,6 @@ pub async fn run(
 async fn level_of(transport: &Transport, member: &Member) -> Option<u32> {
     let mut peer = transport.peer(member, Purpose::Control).ok()?;
     let asked = peer.node_status(wire::NodeStatusRequest { brief: true });
-    let answer = tokio::time::timeout(Duration::from_millis(ANSWER_TIMEOUT_MS), asked).await;
+    let answer = tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), asked).await;
     Some(answer.ok()?.ok()?.into_inner().feature_level)
 }

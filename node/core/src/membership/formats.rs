@@ -10,17 +10,17 @@ use std::path::Path;
 use anyhow::anyhow;
 use tracing::warn;
 
-use super::identity::DataFolder;
+use super::identity::DataDirectory;
 use quorumfs_consensus::require_known_log;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::MetadataStore;
 
 /// The log. It belongs together with [`METADATA_FILE`]: each has promises that the other completes.
-pub const LOG_FOLDER: &str = "wal";
+pub const LOG_DIRECTORY: &str = "wal";
 /// The database of the metadata.
 pub const METADATA_FILE: &str = "metadata.redb";
 /// The content store.
-pub const CONTENT_FOLDER: &str = "content";
+pub const CONTENT_DIRECTORY: &str = "content";
 /// The version of the program that used the folder last. It is for messages only: the formats decide.
 const PROGRAM_FILE: &str = "last-program";
 
@@ -32,10 +32,10 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The format that is not known, and the program that knows it.
 pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
     let check = || -> anyhow::Result<()> {
-        DataFolder::require_known_version(data).map_err(anyhow::Error::msg)?;
-        ContentStore::require_known_format(&data.join(CONTENT_FOLDER))?;
+        DataDirectory::require_known_version(data).map_err(anyhow::Error::msg)?;
+        ContentStore::require_known_format(&data.join(CONTENT_DIRECTORY))?;
         MetadataStore::require_known_format(&data.join(METADATA_FILE))?;
-        Ok(require_known_log(&data.join(LOG_FOLDER))?)
+        Ok(require_known_log(&data.join(LOG_DIRECTORY))?)
     };
     check().map_err(|unknown| {
         let needed = match last_program(data).filter(|last| last != VERSION) {
@@ -50,7 +50,7 @@ pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
 }
 
 /// Notes that this program uses `folder`, so that an earlier one can name it.
-pub fn note_program(folder: &DataFolder) {
+pub fn note_program(folder: &DataDirectory) {
     if last_program(folder.path()).is_none_or(|last| last != VERSION)
         && let Err(error) = std::fs::write(folder.path().join(PROGRAM_FILE), format!("{VERSION}\n"))
     {

@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::private_files::{FILE_MODE, FOLDER_MODE, make_private};
+use crate::private_files::{DIRECTORY_MODE, FILE_MODE, make_private};
 
 /// The version of the folder's layout.
-const FOLDER_VERSION: u32 = 2;
+const DIRECTORY_VERSION: u32 = 2;
 /// The oldest version that is converted: its metadata are in a plain redb file (version 2 has them in blocks with
 /// checksums, which a program of version 1 would take for damage).
-const FOLDER_VERSION_MIN: u32 = 1;
+const DIRECTORY_VERSION_MIN: u32 = 1;
 const IDENTITY_FILE: &str = "identity.toml";
 const LOCK_FILE: &str = "lock";
 
@@ -137,7 +137,7 @@ pub struct Membership {
 
 /// A locked data folder and its identity.
 #[derive(Debug)]
-pub struct DataFolder {
+pub struct DataDirectory {
     path: PathBuf,
     id: NodeId,
     // Locked for reading, and while the file is written.
@@ -145,13 +145,13 @@ pub struct DataFolder {
     _lock: Flock<File>,
 }
 
-impl DataFolder {
+impl DataDirectory {
     /// Opens the folder; creates it and its identity if it does not exist or is empty.
     ///
     /// # Errors
     /// [`IdentityError`].
-    pub fn open(path: &Path, slot: u16) -> Result<DataFolder, IdentityError> {
-        make_folder(path).map_err(io("create data folder", path))?;
+    pub fn open(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
+        make_directory(path).map_err(io("create data folder", path))?;
         let file_path = path.join(IDENTITY_FILE);
         // Before anything is written or changed there: it may be a folder of something else.
         if !file_path.exists() && has_other_files(path).map_err(io("list", path))? {
@@ -177,11 +177,11 @@ impl DataFolder {
             set_aside(path, remains)?;
         }
         // First of all changes: from then on no older program misreads the folder.
-        if remains.is_some() || identity.version != FOLDER_VERSION {
-            identity.version = FOLDER_VERSION;
+        if remains.is_some() || identity.version != DIRECTORY_VERSION {
+            identity.version = DIRECTORY_VERSION;
             write(path, &identity).map_err(io("write identity in", path))?;
         }
-        Ok(DataFolder {
+        Ok(DataDirectory {
             path: path.to_path_buf(),
             id: identity.id,
             identity: Mutex::new(identity),
@@ -189,16 +189,16 @@ impl DataFolder {
         })
     }
 
-    /// Locks and reads a folder that exists; unlike [`DataFolder::open`] it creates, converts and tidies nothing.
+    /// Locks and reads a folder that exists; unlike [`DataDirectory::open`] it creates, converts and tidies nothing.
     ///
     /// # Errors
     /// [`IdentityError`].
-    pub fn look_at(path: &Path, slot: u16) -> Result<DataFolder, IdentityError> {
+    pub fn look_at(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
         // A folder without that file, such as a copy, is used by no node.
         let lock = File::open(path.join(LOCK_FILE)).or_else(|_| File::open(path));
         let lock = take_lock(lock.map_err(io("open data folder", path))?, path)?;
         let identity = read(path, slot)?;
-        Ok(DataFolder {
+        Ok(DataDirectory {
             path: path.to_path_buf(),
             id: identity.id,
             identity: Mutex::new(identity),
@@ -241,7 +241,7 @@ impl DataFolder {
         !identity.reborn && identity.membership.is_none()
     }
 
-    /// Whether this incarnation has had a log ([`DataFolder::note_took_part`]).
+    /// Whether this incarnation has had a log ([`DataDirectory::note_took_part`]).
     pub fn took_part(&self) -> bool {
         self.identity.lock().took_part
     }
@@ -251,7 +251,7 @@ impl DataFolder {
         self.change(|identity| identity.took_part = true)
     }
 
-    /// Returns the entry at which a majority had other metadata ([`DataFolder::note_contradicted`]).
+    /// Returns the entry at which a majority had other metadata ([`DataDirectory::note_contradicted`]).
     pub fn contradicted_at(&self) -> Option<u64> {
         self.identity.lock().contradicted_at
     }
@@ -339,7 +339,7 @@ impl Identity {
             leaves_behind: None,
             replaces: Vec::new(),
             membership: None,
-            version: FOLDER_VERSION,
+            version: DIRECTORY_VERSION,
         }
     }
 }
@@ -371,7 +371,7 @@ fn read(folder: &Path, slot: u16) -> Result<Identity, IdentityError> {
 /// Moves the files of an earlier incarnation away; missing ones were moved before. Durable when it returns.
 fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
     let to = folder.join(&remains.to);
-    make_folder(&to).map_err(io("create", &to))?;
+    make_directory(&to).map_err(io("create", &to))?;
     for name in &remains.names {
         let from = folder.join(name);
         match std::fs::rename(&from, to.join(name)) {
@@ -390,10 +390,10 @@ fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
 }
 
 /// Creates a folder for this user alone; its parents have the usual permissions.
-fn make_folder(path: &Path) -> std::io::Result<()> {
+fn make_directory(path: &Path) -> std::io::Result<()> {
     std::fs::DirBuilder::new()
         .recursive(true)
-        .mode(FOLDER_MODE)
+        .mode(DIRECTORY_MODE)
         .create(path)
 }
 
@@ -404,7 +404,7 @@ fn temporary_name() -> String {
 fn write(folder: &Path, identity: &Identity) -> std::io::Result<()> {
     let membership = identity.membership.as_ref();
     let file = IdentityFile {
-        version: FOLDER_VERSION,
+        version: DIRECTORY_VERSION,
         slot: identity.id.slot,
         incarnation: format!("{:016x}", identity.id.incarnation),
         reborn: identity.reborn,
@@ -447,9 +447,9 @@ fn check_version(text: &str) -> Result<(), String> {
         version: u32,
     }
     match toml::from_str(text) {
-        Ok(Versioned { version }) if !(FOLDER_VERSION_MIN..=FOLDER_VERSION).contains(&version) => {
+        Ok(Versioned { version }) if !(DIRECTORY_VERSION_MIN..=DIRECTORY_VERSION).contains(&version) => {
             Err(format!(
-                "folder version {version} is not known; this program knows {FOLDER_VERSION_MIN} to {FOLDER_VERSION}"
+                "folder version {version} is not known; this program knows {DIRECTORY_VERSION_MIN} to {DIRECTORY_VERSION}"
             ))
         }
         _ => Ok(()),

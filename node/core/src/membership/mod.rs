@@ -8,5 +8,5 @@ pub mod features;
 pub mod formats;
 pub mod identity;
 pub mod recover;
+pub mod rejoin;
 pub mod relocation;
-pub mod renounce;

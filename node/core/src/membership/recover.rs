@@ -13,9 +13,9 @@ use anyhow::{Context as _, bail, ensure};
 use quorumfs_proto::{ClusterId, Member};
 use quorumfs_wire as wire;
 
-use super::formats::{LOG_FOLDER, METADATA_FILE, require_known_formats};
-use super::identity::DataFolder;
-use super::renounce::{Renounced, Renouncing};
+use super::formats::{LOG_DIRECTORY, METADATA_FILE, require_known_formats};
+use super::identity::DataDirectory;
+use super::rejoin::{Renouncing, StateDiscarded};
 use crate::config::Config;
 use crate::private_files::become_owner_of;
 use quorumfs_consensus::{ConsensusOptions, Remains};
@@ -24,7 +24,7 @@ use quorumfs_runtime::tls::Certificates;
 use quorumfs_transport::{Purpose, Transport};
 
 /// Most time for a member to answer about its state.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_000);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Bytes of metadata checked per step.
 const CHECK_BYTES: u64 = 16 << 20;
 
@@ -44,7 +44,7 @@ pub enum Consent {
 /// Refused if a majority is alive, or if the node's log or metadata are not intact.
 pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String> {
     require_known_formats(&config.data)?;
-    let folder = DataFolder::look_at(&config.data, config.slot)?;
+    let folder = DataDirectory::look_at(&config.data, config.slot)?;
     let membership = folder.membership().context(
         "this data folder belongs to no cluster yet, so there is nothing to recover. Choose the node with the \
          newest last entry",
@@ -57,7 +57,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         path.display()
     );
     let state = position_if_whole(&path).context("do not continue from this node")?;
-    let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(LOG_FOLDER));
+    let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(LOG_DIRECTORY));
     options.had_log = folder.took_part();
     let remains = Remains::read(options.clone(), state.clone()).context("do not continue from this node")?;
 
@@ -141,7 +141,7 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch from it what they lack. \
                          If it is not to stay, use `quorumfs members remove`, which waits until they have it.\n";
     require_known_formats(&config.data)?;
-    let folder = DataFolder::look_at(&config.data, config.slot)?;
+    let folder = DataDirectory::look_at(&config.data, config.slot)?;
     let Some(membership) = folder.membership() else {
         return Ok(format!(
             "This data directory belongs to no cluster, so nothing was changed. {READY}"
@@ -154,7 +154,7 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
         cluster: membership.cluster,
         transport: &transport,
         consensus: None,
-        why: &Renounced::Superseded,
+        why: &StateDiscarded::Superseded,
     };
     if let Err(refusal) = renouncing.ask().await {
         bail!(
@@ -165,14 +165,14 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     }
     become_owner_of(&config.data)
         .context("cannot act as the owner of the data directory; nothing was changed")?;
-    folder.renounce(&[LOG_FOLDER, METADATA_FILE])?;
+    folder.renounce(&[LOG_DIRECTORY, METADATA_FILE])?;
     Ok(format!(
         "This node has left cluster {}, and keeps its content. {READY}",
         membership.cluster
     ))
 }
 
-fn own_member(config: &Config, folder: &DataFolder) -> Member {
+fn own_member(config: &Config, folder: &DataDirectory) -> Member {
     Member {
         id: folder.id(),
         addresses: quorumfs_proto::Addresses {
@@ -219,6 +219,6 @@ async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Resu
             false => Err(format!("its state is unreliable ({})", answer.trouble)),
         }
     };
-    let asked = tokio::time::timeout(ANSWER_TIMEOUT, ask).await;
+    let asked = tokio::time::timeout(REPLY_TIMEOUT, ask).await;
     asked.unwrap_or_else(|_| Err("does not answer".to_string()))
 }

@@ -17,7 +17,7 @@ use quorumfs_proto::{Addresses, Member, NodeId};
 use tracing::{info, warn};
 
 use quorumfs_consensus::Consensus;
-use quorumfs_transport::{Place, Transport};
+use quorumfs_transport::{MemberAddress, Transport};
 
 /// Most addresses from claims that wait to be asked: one for each member, and some that are wrong.
 const CLAIMS_MAX: usize = 32;
@@ -142,7 +142,7 @@ impl Relocations {
         let places = members.map(|member| {
             let recorded = member.addresses.grpc;
             let found = moved.get(&member.id).map_or(&recorded, |now| &now.grpc).clone();
-            (member.id, Place { recorded, found })
+            (member.id, MemberAddress { recorded, found })
         });
         self.transport.set_places(places.collect());
     }

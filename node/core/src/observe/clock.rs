@@ -4,9 +4,9 @@
 //! that no server confirms, is reported ([`ClockMonitor::report`], and once in the log on change) and stops nothing.
 //! The node never sets the system's clock: that is the task of chrony or the host.
 
+mod command_clock;
 mod filter;
 mod ntp;
-mod stamp;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ use tracing::{info, warn};
 use self::filter::ClockFilter;
 use self::ntp::NtpServers;
 
+pub use self::command_clock::CommandClock;
 pub use self::filter::ClockState;
-pub use self::stamp::StampClock;
 
 use crate::wall_clock::unix_ms_ago;
 

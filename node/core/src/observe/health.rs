@@ -5,12 +5,12 @@
 //! like a heartbeat, so its duration is that of a heartbeat. A probe that is refused because the node has not started
 //! yet, or that another incarnation answers, has failed.
 //!
-//! Views travel with probes in both directions ([`merged`]), clocks with the answers ([`StampClock`]). [`judgement`]
+//! Views travel with probes in both directions ([`merged`]), clocks with the answers ([`CommandClock`]). [`peer_health`]
 //! judges the peers. Nothing here decides anything for the cluster: the consensus decides who leads.
 
 mod encoding;
-pub mod judgement;
 pub mod merged;
+pub mod peer_health;
 mod report;
 
 use std::collections::BTreeMap;
@@ -27,9 +27,9 @@ use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
-use self::judgement::{Change, HealthState, PeerHealth};
 use self::merged::{AgedView, Belief, Merged, View};
-use crate::observe::clock::{ClockMonitor, StampClock};
+use self::peer_health::{Change, HealthState, PeerHealth};
+use crate::observe::clock::{ClockMonitor, CommandClock};
 use quorumfs_consensus::Consensus;
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Purpose, Transport};
@@ -52,7 +52,7 @@ pub struct HealthMonitor {
     consensus: Consensus,
     transport: Arc<Transport>,
     clock: Arc<ClockMonitor>,
-    stamps: Arc<StampClock>,
+    stamps: Arc<CommandClock>,
     // Locked for look-ups and small copies, never across an await.
     known: Mutex<Known>,
 }
@@ -81,7 +81,7 @@ impl HealthMonitor {
         consensus: Consensus,
         transport: Arc<Transport>,
         clock: Arc<ClockMonitor>,
-        stamps: Arc<StampClock>,
+        stamps: Arc<CommandClock>,
     ) -> Arc<HealthMonitor> {
         Arc::new(HealthMonitor {
             own: consensus.id(),
@@ -241,7 +241,7 @@ impl HealthMonitor {
         wire::ProbeResponse {
             node: Some(self.own.into()),
             wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
-            views: self.views_for(from, Message::Answer),
+            views: self.views_for(from, Message::Reply),
             not_leading,
         }
     }
@@ -434,7 +434,7 @@ impl HealthMonitor {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Message {
     Probe,
-    Answer,
+    Reply,
 }
 
 /// Whether the probed node must confirm that it leads.

@@ -1,8 +1,8 @@
 //! Observation: metrics, health, clocks, and their history.
 
 pub mod clock;
+pub mod cluster_health;
 pub mod health;
 pub mod history;
-pub mod judgement;
 pub mod metrics;
 pub mod survey;

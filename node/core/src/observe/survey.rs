@@ -4,7 +4,7 @@
 //! get the last answers and never wait. A follower cannot see that its leader has lost the others, because the heartbeats go on:
 //! where the answers give reason to doubt, the leader must confirm with a quorum.
 //!
-//! This module does not know what follows from the answers: that is the [`judgement`](super::judgement).
+//! This module does not know what follows from the answers: that is the [`cluster_health`](super::cluster_health).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use quorumfs_consensus::Consensus;
 use quorumfs_transport::{Purpose, Transport};
 
 /// Time limit for the answer of a node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two rounds while all members take part, and while some do not.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
@@ -339,12 +339,12 @@ impl Survey {
             .member(member, Purpose::Control)
             .map_err(|error| error.to_string())?;
         let status = tokio::time::timeout(
-            ANSWER_TIMEOUT,
+            REPLY_TIMEOUT,
             self.space
                 .poll(member.id, peer, wire::NodeStatusRequest { brief: false }),
         )
         .await
-        .map_err(|_| format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()))?
+        .map_err(|_| format!("no answer in {} s", REPLY_TIMEOUT.as_secs()))?
         .map_err(|status| described(&status))?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let aside = match status.aside {

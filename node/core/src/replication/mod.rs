@@ -16,4 +16,4 @@ pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;
 
-pub use peers::{FetchError, HeldError, PeerChunks, PushError, Receipt, Verdict};
+pub use peers::{FetchError, HeldError, PeerChunks, PushError, Receipt, ReplicaCheck};

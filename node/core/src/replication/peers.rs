@@ -53,7 +53,7 @@ const VERIFY_TIMEOUT_MS: u64 = 60_000;
 
 /// The result of verifying a copy on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ReplicaCheck {
     /// The copy has the SHA-256 of the metadata.
     Healthy,
     /// There is no copy.
@@ -329,7 +329,7 @@ impl PeerChunks {
     ///
     /// # Errors
     /// A [`HeldError`].
-    pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<Verdict>, HeldError> {
+    pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, HeldError> {
         let failed = |reason: String| HeldError { peer: at.id, reason };
         let mut peer = self
             .transport
@@ -348,10 +348,10 @@ impl PeerChunks {
             return Err(failed("the answer has a different number of chunks".to_string()));
         }
         let verdict = |answer: quorumfs_wire::ChunkVerdict| match answer.status() {
-            ChunkStatus::Ok => Verdict::Healthy,
-            ChunkStatus::NotFound => Verdict::Missing,
-            ChunkStatus::Corrupt => Verdict::Corrupt(answer.detail),
-            _ => Verdict::Unknown(answer.detail),
+            ChunkStatus::Ok => ReplicaCheck::Healthy,
+            ChunkStatus::NotFound => ReplicaCheck::Missing,
+            ChunkStatus::Corrupt => ReplicaCheck::Corrupt(answer.detail),
+            _ => ReplicaCheck::Unknown(answer.detail),
         };
         Ok(answer.verdicts.into_iter().map(verdict).collect())
     }

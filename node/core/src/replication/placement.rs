@@ -5,7 +5,7 @@
 //! [`Placement`] knows the layouts of the voters that this node has applied, and of planned voters
 //! ([`Placement::prepare_for`]). The node fetches and keeps what it should hold under any of them.
 //!
-//! A copy that no layout assigns to this node is deleted ([`Placement::drop_copies_at`]) when all holders have the
+//! A copy that no layout assigns to this node is deleted ([`Placement::drop_replicas_at`]) when all holders have the
 //! chunk. Invariant: at any moment there is a layout all of whose holders have the chunk on disk. It is kept because
 //! an answer about held chunks carries an epoch, the index of the log entry of the layout; because a node deletes
 //! nothing for a reason that is older than its answer; and because epochs only increase.
@@ -229,12 +229,12 @@ impl Placement {
         (self.snapshot().epoch, read_held())
     }
 
-    /// Calls `drop_copies`, which was decided under `epoch`, if the placement has not changed since; returns `None`
+    /// Calls `drop_replicas`, which was decided under `epoch`, if the placement has not changed since; returns `None`
     /// otherwise.
-    pub fn drop_copies_at<T>(&self, epoch: u64, drop_copies: impl FnOnce() -> T) -> Option<T> {
+    pub fn drop_replicas_at<T>(&self, epoch: u64, drop_replicas: impl FnOnce() -> T) -> Option<T> {
         let _guard = self.held_lock.lock();
         let snapshot = self.snapshot();
-        (snapshot.epoch == epoch && snapshot.stable().is_some()).then(drop_copies)
+        (snapshot.epoch == epoch && snapshot.stable().is_some()).then(drop_replicas)
     }
 
     /// Returns a receiver of changes of the placement.

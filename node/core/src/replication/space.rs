@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_proto::limits::JOURNAL_BYTES_MAX;
+use quorumfs_proto::limits::QUEUE_BYTES_MAX;
 use quorumfs_proto::{InodeNumber, Member, NodeId};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
@@ -39,7 +39,7 @@ const CHECK_INTERVAL_MS: u64 = 500;
 const IDLE_AVAILABLE_BYTES_MIN: u64 = 1 << 30;
 const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
 /// Time for which a report is valid, and for which a new leader waits for reports.
-const ANSWER_AGE_MS_MAX: u64 = 5_000;
+const REPLY_AGE_MS_MAX: u64 = 5_000;
 /// Longest time for which a change waits for space that removed files give back. A mount that is cut off delays that.
 const FREEING_TIME_MAX: Duration = Duration::from_secs(5);
 /// The same for removed files that are open. The kernel tells a mount of the last close when that has returned.
@@ -200,16 +200,16 @@ impl SpaceMonitor {
     }
 
     /// Returns `false` if a quorum answers and too few of its nodes have space, apart from what is set aside.
-    pub fn quorum_has_room(&self) -> bool {
+    pub fn quorum_has_space(&self) -> bool {
         self.quorum_space_now(self.set_aside_bytes()) != QuorumSpace::Full
     }
 
     /// Whether there is room for the write-back queues of all sessions, after `reserved_bytes` more of the cluster are set aside.
     ///
     /// Every voter that reports must have that room, not only a quorum: the death of a node must not take it away.
-    pub fn has_room_for_journals(&self, reserved_bytes: u64) -> bool {
+    pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
         let sessions = self.metadata.view().map_or(0, |view| view.living_count());
-        let kept_free_bytes = self.set_aside_bytes() + sessions as u64 * JOURNAL_BYTES_MAX;
+        let kept_free_bytes = self.set_aside_bytes() + sessions as u64 * QUEUE_BYTES_MAX;
         let kept_free_bytes = kept_free_bytes.saturating_add(reserved_bytes).min(u64::MAX / 2);
         let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
         let voter_sets = self.consensus.voter_sets();
@@ -222,7 +222,7 @@ impl SpaceMonitor {
     /// Whether every voter has so much room that chunks may be stored before the leader has admitted them.
     pub fn is_plentiful(&self) -> bool {
         let sessions = self.metadata.view().map_or(0, |view| view.living_count());
-        self.has_room_for_journals(sessions as u64 * UNADMITTED_BYTES_MAX)
+        self.has_space_for_write_back(sessions as u64 * UNADMITTED_BYTES_MAX)
     }
 
     /// Returns `false` if a quorum answers and too few of its nodes have `bytes` free, set aside or not.
@@ -235,13 +235,13 @@ impl SpaceMonitor {
         self.quorum_space_by(has_room) != QuorumSpace::Full
     }
 
-    /// Like [`SpaceMonitor::quorum_has_room`], after the files are freed that have been removed before, if their space would be
+    /// Like [`SpaceMonitor::quorum_has_space`], after the files are freed that have been removed before, if their space would be
     /// enough: whoever has removed a file may use its space at once, but the sessions are asked first whether they have it open.
-    pub async fn quorum_gets_room(&self) -> bool {
+    pub async fn quorum_gets_space(&self) -> bool {
         let start = Instant::now();
         let (mut removed_through, mut closing_since) = (None, None);
         loop {
-            if self.quorum_has_room() {
+            if self.quorum_has_space() {
                 return true;
             }
             // Space on the disks comes back later.
@@ -253,12 +253,12 @@ impl SpaceMonitor {
             };
             let through = *removed_through.get_or_insert(view.index());
             let is_late = match view.freeing(through) {
-                Ok(Freeing::UnderWay) => start.elapsed() > FREEING_TIME_MAX,
+                Ok(Freeing::InFlight) => start.elapsed() > FREEING_TIME_MAX,
                 Ok(Freeing::WhenClosed) => {
                     closing_since.get_or_insert_with(Instant::now).elapsed() > CLOSING_TIME_MAX
                 }
                 // What was freed last counts.
-                Ok(Freeing::Complete) | Err(_) => return self.quorum_has_room(),
+                Ok(Freeing::Complete) | Err(_) => return self.quorum_has_space(),
             };
             if is_late {
                 return false;
@@ -292,11 +292,11 @@ impl SpaceMonitor {
         if bytes == 0 {
             return 0;
         }
-        let (nodes, copies) = self.nodes_and_copies();
+        let (nodes, copies) = self.nodes_and_replicas();
         (u128::from(bytes) * u128::from(copies) / u128::from(nodes)) as u64
     }
 
-    fn nodes_and_copies(&self) -> (u64, u64) {
+    fn nodes_and_replicas(&self) -> (u64, u64) {
         let snapshot = self.placement.snapshot();
         snapshot.newest().map_or((1, 1), |layout| {
             (layout.voters().len() as u64, layout.copies() as u64)
@@ -352,7 +352,7 @@ impl SpaceMonitor {
 
     /// Like [`SpaceMonitor::cluster_bytes`], as far as writes go: they need a majority only.
     pub fn quorum_bytes(&self) -> (u64, u64) {
-        self.bytes_of_roomiest(self.nodes_and_copies().0 as usize / 2 + 1)
+        self.bytes_of_roomiest(self.nodes_and_replicas().0 as usize / 2 + 1)
     }
 
     /// Returns the bytes available on each node that the leader hears, the least first; without a leader, on this one at least.
@@ -371,7 +371,7 @@ impl SpaceMonitor {
     }
 
     fn bytes_of_roomiest(&self, count: usize) -> (u64, u64) {
-        let (nodes, copies) = self.nodes_and_copies();
+        let (nodes, copies) = self.nodes_and_replicas();
         let of_cluster = |bytes: u64| (u128::from(bytes) * u128::from(nodes) / u128::from(copies)) as u64;
         let all = self.available_bytes_of_all();
         let available = all[all.len().saturating_sub(count)];
@@ -391,22 +391,22 @@ impl SpaceMonitor {
                 } else {
                     RESUME_BYTES
                 };
-                let has_room = space.room_bytes >= needed && self.consensus.has_room();
+                let has_room = space.space_bytes >= needed && self.consensus.has_room();
                 if own.has_room && !has_room {
                     warn!(
-                        available_bytes = space.room_bytes,
+                        available_bytes = space.space_bytes,
                         "the disk is full; only changes that free space are accepted"
                     );
                 } else if !own.has_room && has_room {
                     info!(
-                        available_bytes = space.room_bytes,
+                        available_bytes = space.space_bytes,
                         "the disk has free space again"
                     );
                 }
                 *own = NodeSpace {
                     accepted_before,
                     capacity_bytes: space.capacity_bytes,
-                    available_bytes: space.room_bytes,
+                    available_bytes: space.space_bytes,
                     has_room,
                 };
             }
@@ -419,17 +419,17 @@ impl SpaceMonitor {
             return;
         }
         let voter_sets = self.consensus.voter_sets();
-        let mut with_room: Vec<(NodeId, NodeSpace)> = self
+        let mut with_space: Vec<(NodeId, NodeSpace)> = self
             .recent_reports()
             .filter(|(id, room)| room.has_room && voter_sets.contains(id))
             .collect();
-        with_room.sort_by_key(|(_, room)| std::cmp::Reverse(room.available_bytes));
-        if with_room.is_empty() {
+        with_space.sort_by_key(|(_, room)| std::cmp::Reverse(room.available_bytes));
+        if with_space.is_empty() {
             return;
         }
         match self
             .consensus
-            .hand_on(with_room.into_iter().map(|(id, _)| id))
+            .hand_on(with_space.into_iter().map(|(id, _)| id))
             .await
         {
             Ok(to) => info!(
@@ -518,5 +518,5 @@ impl SpaceMonitor {
 }
 
 fn is_fresh(at: Instant) -> bool {
-    at.elapsed() < Duration::from_millis(ANSWER_AGE_MS_MAX)
+    at.elapsed() < Duration::from_millis(REPLY_AGE_MS_MAX)
 }

@@ -69,7 +69,7 @@ impl Access {
         });
         match progress.timeout(self.timeout, call).await {
             Some(Err(FsError::TimedOut)) | None => Err(CallError::Unavailable(self.unavailable_reason())),
-            Some(result) => result.map_err(CallError::Verdict),
+            Some(result) => result.map_err(CallError::PreconditionResult),
         }
     }
 
@@ -84,7 +84,7 @@ impl Access {
     {
         match self.call(call).await {
             // The session ended during the call, so the cluster cannot report the outcome.
-            Err(CallError::Verdict(FsError::Io)) => Err(CallError::Unavailable(
+            Err(CallError::PreconditionResult(FsError::Io)) => Err(CallError::Unavailable(
                 "the session of this node ended during the request; it is unknown whether the change took effect"
                     .to_string(),
             )),
@@ -119,7 +119,7 @@ impl Access {
             .await?;
         match parent.snapshot() != Some(SnapshotId::LIST) || self.may_enter(found.inode).await? {
             true => Ok(found),
-            false => Err(CallError::Verdict(FsError::NotFound)),
+            false => Err(CallError::PreconditionResult(FsError::NotFound)),
         }
     }
 
@@ -135,7 +135,7 @@ impl Access {
             for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
                 let top = self.resolve_anywhere(&path[..end]).await?.inode;
                 if !self.may_enter(top).await? {
-                    return Err(CallError::Verdict(FsError::NotFound));
+                    return Err(CallError::PreconditionResult(FsError::NotFound));
                 }
                 if top.is_past() {
                     break;
@@ -273,7 +273,7 @@ impl Drop for OpenFile {
 pub(super) fn verdict<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
     match result {
         Ok(value) => Ok(Ok(value)),
-        Err(CallError::Verdict(verdict)) => Ok(Err(verdict)),
+        Err(CallError::PreconditionResult(verdict)) => Ok(Err(verdict)),
         Err(unavailable) => Err(unavailable.into()),
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn etag(attributes: &Attributes) -> String {
 
 /// The result of the preconditions of a GET or HEAD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PreconditionResult {
     /// Serve the content or a part of it.
     Serve(Selected),
     /// 304.
@@ -32,7 +32,7 @@ pub(super) enum Verdict {
 }
 
 /// Evaluates the preconditions and the range in the order of RFC 9110, section 13.2.2.
-pub(super) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> Verdict {
+pub(super) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> PreconditionResult {
     let tag: ETag = etag(attributes)
         .parse()
         .expect("hexadecimal digits and a dash between quotes are an entity tag");
@@ -43,17 +43,17 @@ pub(super) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> Verdict 
         None => !date::<IfUnmodifiedSince>(headers).is_some_and(modified_after),
     };
     if !is_as_demanded {
-        return Verdict::PreconditionFailed;
+        return PreconditionResult::PreconditionFailed;
     }
     let is_new = match headers.typed_get::<IfNoneMatch>() {
         Some(listed) => listed.precondition_passes(&tag),
         None => date::<IfModifiedSince>(headers).is_none_or(modified_after),
     };
     if !is_new {
-        return Verdict::NotModified;
+        return PreconditionResult::NotModified;
     }
     let wanted = headers.get(RANGE).and_then(|value| value.to_str().ok());
-    Verdict::Serve(match wanted {
+    PreconditionResult::Serve(match wanted {
         Some(wanted) if range_applies(headers, &tag) => range::select(wanted, attributes.size),
         _ => Selected::Whole,
     })
@@ -172,7 +172,7 @@ mod tests {
         }
     }
 
-    fn verdict(headers: &[(&'static str, &str)]) -> Verdict {
+    fn verdict(headers: &[(&'static str, &str)]) -> PreconditionResult {
         let headers = headers
             .iter()
             .map(|(name, value)| {
@@ -185,8 +185,8 @@ mod tests {
         evaluate(&headers, &file())
     }
 
-    const WHOLE: Verdict = Verdict::Serve(Selected::Whole);
-    const PART: Verdict = Verdict::Serve(Selected::Part { start: 0, end: 5 });
+    const WHOLE: PreconditionResult = PreconditionResult::Serve(Selected::Whole);
+    const PART: PreconditionResult = PreconditionResult::Serve(Selected::Part { start: 0, end: 5 });
 
     #[test]
     fn tags_decide() {
@@ -194,23 +194,32 @@ mod tests {
         assert_eq!(verdict(&[]), WHOLE);
         assert_eq!(
             verdict(&[("if-none-match", "\"0-0\", W/\"1f-a\"")]),
-            Verdict::NotModified
+            PreconditionResult::NotModified
         );
-        assert_eq!(verdict(&[("if-none-match", "*")]), Verdict::NotModified);
+        assert_eq!(
+            verdict(&[("if-none-match", "*")]),
+            PreconditionResult::NotModified
+        );
         assert_eq!(verdict(&[("if-none-match", "\"0-0\"")]), WHOLE);
         assert_eq!(verdict(&[("if-match", "\"1f-a\"")]), WHOLE);
         assert_eq!(
             verdict(&[("if-match", "W/\"1f-a\"")]),
-            Verdict::PreconditionFailed
+            PreconditionResult::PreconditionFailed
         );
-        assert_eq!(verdict(&[("if-match", "\"1f-9\"")]), Verdict::PreconditionFailed);
+        assert_eq!(
+            verdict(&[("if-match", "\"1f-9\"")]),
+            PreconditionResult::PreconditionFailed
+        );
     }
 
     #[test]
     fn dates_decide_where_there_is_no_tag() {
         let same = "Sun, 06 Nov 1994 08:49:37 GMT";
         let before = "Sun, 06 Nov 1994 08:49:36 GMT";
-        assert_eq!(verdict(&[("if-modified-since", same)]), Verdict::NotModified);
+        assert_eq!(
+            verdict(&[("if-modified-since", same)]),
+            PreconditionResult::NotModified
+        );
         assert_eq!(verdict(&[("if-modified-since", before)]), WHOLE);
         assert_eq!(
             verdict(&[("if-modified-since", same), ("if-none-match", "\"x\"")]),
@@ -218,7 +227,7 @@ mod tests {
         );
         assert_eq!(
             verdict(&[("if-unmodified-since", before)]),
-            Verdict::PreconditionFailed
+            PreconditionResult::PreconditionFailed
         );
         assert_eq!(verdict(&[("if-unmodified-since", same)]), WHOLE);
     }
@@ -245,13 +254,16 @@ mod tests {
         let many = vec!["\"0-0\""; 1000].join(", ");
         assert_eq!(verdict(&[("if-none-match", &many)]), WHOLE);
         let with_ours = format!("{many}, \"1f-a\"");
-        assert_eq!(verdict(&[("if-none-match", &with_ours)]), Verdict::NotModified);
+        assert_eq!(
+            verdict(&[("if-none-match", &with_ours)]),
+            PreconditionResult::NotModified
+        );
         assert_eq!(verdict(&[("if-match", &with_ours)]), WHOLE);
         let lines = HeaderMap::from_iter([
             (IF_NONE_MATCH, HeaderValue::from_static("\"0-0\"")),
             (IF_NONE_MATCH, HeaderValue::from_static("\"1f-a\"")),
         ]);
-        assert_eq!(evaluate(&lines, &file()), Verdict::NotModified);
+        assert_eq!(evaluate(&lines, &file()), PreconditionResult::NotModified);
         for broken in [
             "",
             "\"",
@@ -267,7 +279,7 @@ mod tests {
             assert_eq!(verdict(&[("if-none-match", broken)]), WHOLE, "{broken:?}");
             assert_eq!(
                 verdict(&[("if-match", broken)]),
-                Verdict::PreconditionFailed,
+                PreconditionResult::PreconditionFailed,
                 "{broken:?}"
             );
             let part = [("range", "bytes=0-4"), ("if-range", broken)];
@@ -285,7 +297,7 @@ mod tests {
             HeaderValue::from_static(since),
         )]);
         file.mtime.seconds = i64::MIN;
-        assert_eq!(evaluate(&headers, &file), Verdict::NotModified);
+        assert_eq!(evaluate(&headers, &file), PreconditionResult::NotModified);
         file.mtime.seconds = i64::MAX;
         assert_eq!(evaluate(&headers, &file), WHOLE);
     }

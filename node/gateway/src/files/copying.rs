@@ -16,7 +16,7 @@ use super::error::{ApiError, CallError};
 use super::locate::display_names;
 
 /// Most copies at once. Each is a chain of commands, beside which others must get their turn.
-const COPIES_MAX: usize = 16;
+const REPLICAS_MAX: usize = 16;
 /// Operations after which a command is sent.
 pub(super) const OPERATIONS_MAX: usize = 200;
 /// Bytes of files after which a command is sent: some milliseconds of work on each node.
@@ -24,7 +24,7 @@ pub(super) const COMMAND_BYTES_MAX: u64 = 64 << 20;
 
 /// The copies in progress.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
+pub(super) struct Replicas {
     running: Mutex<BTreeMap<u64, Arc<Progress>>>,
     began: AtomicU64,
 }
@@ -53,13 +53,13 @@ pub struct StatusCopy {
     seconds: u64,
 }
 
-impl Copies {
+impl Replicas {
     /// Lists a new copy; 503 if there are too many.
     pub(super) fn begin(self: &Arc<Self>, from: &[Name], to: &[Name]) -> Result<Listed, ApiError> {
         let mut running = self.running.lock();
-        if running.len() >= COPIES_MAX {
+        if running.len() >= REPLICAS_MAX {
             return Err(ApiError::unavailable(format!(
-                "this node makes {COPIES_MAX} copies already"
+                "this node makes {REPLICAS_MAX} copies already"
             )));
         }
         let progress = Arc::new(Progress {
@@ -98,7 +98,7 @@ impl Copies {
 
 /// Keeps a copy in the list until it is dropped.
 pub(super) struct Listed {
-    copies: Arc<Copies>,
+    copies: Arc<Replicas>,
     number: u64,
     progress: Arc<Progress>,
 }

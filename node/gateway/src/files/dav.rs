@@ -109,7 +109,7 @@ pub(super) async fn serve(
 }
 
 impl Call {
-    async fn answer(self, place: place::Place, request: Request) -> Result<Response, ApiError> {
+    async fn answer(self, place: place::Resource, request: Request) -> Result<Response, ApiError> {
         match request.method().as_str() {
             "GET" | "HEAD" => match &place.found {
                 Some(found) if found.kind == FileKind::Directory => {
@@ -153,7 +153,7 @@ impl Call {
         }
     }
 
-    async fn put(self, place: place::Place, request: Request) -> Result<Response, ApiError> {
+    async fn put(self, place: place::Resource, request: Request) -> Result<Response, ApiError> {
         let guard = self.guard(&place).await?;
         let path = FilePath::from_names(place.names).ok_or_else(|| locate::is_directory(&[]))?;
         let mtime = self.client_mtime();

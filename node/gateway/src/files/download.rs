@@ -15,7 +15,7 @@ use quorumfs_fs::OpenFlags;
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
 
 use super::access::{Access, OpenFile, verdict};
-use super::conditional::{self, Verdict};
+use super::conditional::{self, PreconditionResult};
 use super::content::Content;
 use super::error::{ApiError, ErrorBody};
 use super::locate;
@@ -82,9 +82,9 @@ pub(super) async fn download_from(
             continue;
         };
         let selected = match conditional::evaluate(&headers, &attributes) {
-            Verdict::Serve(selected) => selected,
-            Verdict::NotModified => return Ok(empty(StatusCode::NOT_MODIFIED, &attributes)),
-            Verdict::PreconditionFailed => return Err(precondition_failed(&attributes)),
+            PreconditionResult::Serve(selected) => selected,
+            PreconditionResult::NotModified => return Ok(empty(StatusCode::NOT_MODIFIED, &attributes)),
+            PreconditionResult::PreconditionFailed => return Err(precondition_failed(&attributes)),
         };
         let size = attributes.size;
         let (status, start, end) = match selected {

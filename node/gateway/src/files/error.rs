@@ -120,7 +120,7 @@ impl IntoResponse for ApiError {
 pub enum CallError {
     /// The cluster refused it.
     #[error("{0}")]
-    Verdict(FsError),
+    PreconditionResult(FsError),
     /// There was no decision in time; with the reason.
     #[error("{0}")]
     Unavailable(String),
@@ -129,7 +129,7 @@ pub enum CallError {
 impl From<CallError> for ApiError {
     fn from(error: CallError) -> ApiError {
         match error {
-            CallError::Verdict(verdict) => verdict.into(),
+            CallError::PreconditionResult(verdict) => verdict.into(),
             CallError::Unavailable(reason) => ApiError::unavailable(reason),
         }
     }

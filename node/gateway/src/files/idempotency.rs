@@ -15,7 +15,7 @@ use super::error::ApiError;
 pub(super) const KEY_BYTES_MAX: usize = 255;
 
 /// Most cached responses, a few MiB with usual paths; the oldest is dropped first.
-const ANSWERS_MAX: usize = 10_000;
+const REPLIES_MAX: usize = 10_000;
 
 /// The path and size of an upload. A key identifies one upload, so a repetition must have the same.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,30 +28,30 @@ pub(super) struct Subject {
 
 /// The cached responses of a node.
 #[derive(Debug)]
-pub(super) struct IdempotencyCache<Answer>(Mutex<State<Answer>>);
+pub(super) struct IdempotencyCache<Reply>(Mutex<State<Reply>>);
 
 #[derive(Debug)]
-struct State<Answer> {
-    known: HashMap<String, (Subject, Option<Answer>)>,
+struct State<Reply> {
+    known: HashMap<String, (Subject, Option<Reply>)>,
     /// Keys with a response, oldest first.
     answered: VecDeque<String>,
     answers_max: usize,
 }
 
 /// The state of a key.
-pub(super) enum Lookup<Answer> {
+pub(super) enum Lookup<Reply> {
     /// The key is new: the caller performs the upload and reports its result.
-    New(PendingUpload<Answer>),
+    New(PendingUpload<Reply>),
     /// The response to the first upload.
-    Done(Answer),
+    Done(Reply),
 }
 
-impl<Answer: Clone> IdempotencyCache<Answer> {
-    pub(super) fn new() -> IdempotencyCache<Answer> {
-        IdempotencyCache::with_capacity(ANSWERS_MAX)
+impl<Reply: Clone> IdempotencyCache<Reply> {
+    pub(super) fn new() -> IdempotencyCache<Reply> {
+        IdempotencyCache::with_capacity(REPLIES_MAX)
     }
 
-    fn with_capacity(answers_max: usize) -> IdempotencyCache<Answer> {
+    fn with_capacity(answers_max: usize) -> IdempotencyCache<Reply> {
         IdempotencyCache(Mutex::new(State {
             known: HashMap::new(),
             answered: VecDeque::new(),
@@ -64,10 +64,10 @@ impl<Answer: Clone> IdempotencyCache<Answer> {
     /// # Errors
     /// 422 if the key belongs to another path or size, 409 if the first upload is in progress.
     pub(super) fn begin(
-        self: &Arc<IdempotencyCache<Answer>>,
+        self: &Arc<IdempotencyCache<Reply>>,
         key: &str,
         subject: Subject,
-    ) -> Result<Lookup<Answer>, ApiError> {
+    ) -> Result<Lookup<Reply>, ApiError> {
         let mut memory = self.0.lock();
         match memory.known.get(key) {
             None => {
@@ -95,14 +95,14 @@ impl<Answer: Clone> IdempotencyCache<Answer> {
 
 /// The first upload of a key. Dropping it without a response, because the upload failed, frees the key.
 #[derive(Debug)]
-pub(super) struct PendingUpload<Answer> {
-    memory: Arc<IdempotencyCache<Answer>>,
+pub(super) struct PendingUpload<Reply> {
+    memory: Arc<IdempotencyCache<Reply>>,
     key: String,
 }
 
-impl<Answer> PendingUpload<Answer> {
+impl<Reply> PendingUpload<Reply> {
     /// Stores the response of a successful upload.
-    pub(super) fn complete(self, answer: Answer) {
+    pub(super) fn complete(self, answer: Reply) {
         let mut memory = self.memory.0.lock();
         if let Some((_, slot)) = memory.known.get_mut(&self.key) {
             *slot = Some(answer);
@@ -116,7 +116,7 @@ impl<Answer> PendingUpload<Answer> {
     }
 }
 
-impl<Answer> Drop for PendingUpload<Answer> {
+impl<Reply> Drop for PendingUpload<Reply> {
     fn drop(&mut self) {
         let mut memory = self.memory.0.lock();
         if matches!(memory.known.get(&self.key), Some((_, None))) {

@@ -86,7 +86,7 @@ use tower_http::catch_panic::CatchPanicLayer;
 use utoipa::ToSchema;
 
 use access::Access;
-use copying::Copies;
+use copying::Replicas;
 pub use copying::StatusCopy;
 use error::{ApiError, ErrorBody};
 use idempotency::IdempotencyCache;
@@ -237,7 +237,7 @@ struct Service {
     small_downloads: Arc<RequestLimiter>,
     lists: Arc<RequestLimiter>,
     archives: Arc<RequestLimiter>,
-    copies: Arc<Copies>,
+    copies: Arc<Replicas>,
 }
 
 impl Service {

@@ -2,9 +2,9 @@
 //!
 //! This crate knows neither files nor HTTP servers: it turns text into values and back. `node/gateway` decides what they mean.
 
-pub mod answers;
 pub mod bodies;
 pub mod conditions;
 pub mod headers;
 mod limits;
+pub mod responses;
 pub mod xml;

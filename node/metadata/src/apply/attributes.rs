@@ -111,7 +111,7 @@ impl Transaction<'_> {
             if count >= XATTRS_MAX && self.bounded_work() {
                 return Err(FsError::NoSpace.into());
             }
-            self.require_room_for(inode, count, name)?;
+            self.require_space_for(inode, count, name)?;
         }
         self.writer.put::<Xattrs>(&key, value);
         let attributes = self.change(inode)?;
@@ -153,7 +153,7 @@ impl Transaction<'_> {
     }
 
     /// Fails with [`FsError::NoSpace`] if listxattr(2) could no longer return all names.
-    fn require_room_for(&self, inode: InodeNumber, count: u32, name: &XattrName) -> Result<(), Failure> {
+    fn require_space_for(&self, inode: InodeNumber, count: u32, name: &XattrName) -> Result<(), Failure> {
         // This many attributes fit, whatever their names.
         if (count as usize + 1) * (XATTR_NAME_BYTES_MAX + 1) <= XATTR_LIST_BYTES_MAX {
             return Ok(());

@@ -9,7 +9,7 @@ use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp};
 use quorumfs_rules::attributes::valid_time;
 
-use super::super::command::Crowded;
+use super::super::command::TooFragmented;
 use super::super::fault::Failure;
 use super::super::limits::{CUTS_MAX, level};
 use super::super::overlay::{Direction, KeyRange};
@@ -82,7 +82,7 @@ impl Transaction<'_> {
         }
         let cuts = self.inode(inode)?.cuts.len();
         if cuts >= CUTS_MAX && self.bounded_work() {
-            return Err(self.crowded(Crowded {
+            return Err(self.crowded(TooFragmented {
                 inode,
                 from: size,
                 to: size,
@@ -199,7 +199,7 @@ impl Transaction<'_> {
         self.cut_extent_across(inode, from, to)?;
         let (removed, next) = self.remove_extents(inode, from, to, self.replaced_left)?;
         if next.is_some() {
-            return Err(self.crowded(Crowded { inode, from, to }));
+            return Err(self.crowded(TooFragmented { inode, from, to }));
         }
         self.replaced_left -= removed;
         Ok(())

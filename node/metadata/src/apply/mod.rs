@@ -9,7 +9,7 @@ mod acl;
 mod attributes;
 mod conditions;
 mod content;
-mod held_back;
+mod deferred;
 mod locks;
 mod orphans;
 mod path_locks;
@@ -32,7 +32,7 @@ use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{Durability, FsError, Outcome, RequestId};
 
-use super::command::{Applied, ApplyResult, Crowded, Effects, LogBody, LogCommand};
+use super::command::{Applied, ApplyResult, Effects, LogBody, LogCommand, TooFragmented};
 use super::fault::{Failure, StorageFault};
 use super::limits::{check_feature_level, level};
 use super::tables::{DefaultDurability, LaneRecord, Lanes, OpenUntilToken, Replicas, Sessions, WriteBack};
@@ -47,8 +47,8 @@ pub(super) use writer::RowWriter;
 enum Decision {
     /// The mutation is decided, finally.
     Made(Result<Outcome, FsError>, Effects),
-    /// The mutation is not decided: [`ApplyResult::Crowded`].
-    Crowded(Crowded),
+    /// The mutation is not decided: [`ApplyResult::TooFragmented`].
+    TooFragmented(TooFragmented),
 }
 
 impl RowWriter {
@@ -84,7 +84,7 @@ impl RowWriter {
                     Err(verdict) => {
                         writer.roll_back(mark);
                         if let Some(crowded) = writer.crowded.take() {
-                            return Ok(Decision::Crowded(crowded));
+                            return Ok(Decision::TooFragmented(crowded));
                         }
                         (Err(verdict), Effects::default())
                     }
@@ -175,7 +175,7 @@ impl RowWriter {
             } => self
                 .open_content_session(now, *session, description, key)
                 .map(without_effects),
-            LogBody::AnswerUnlinked { answers } => {
+            LogBody::UnlinkedReplies { answers } => {
                 self.answer_unlinked(answers)?;
                 Ok(without_effects(ApplyResult::Done))
             }
@@ -245,7 +245,7 @@ impl RowWriter {
         self.forget_silence(request.session);
         let (outcome, effects) = match run(self, low_water)? {
             Decision::Made(outcome, effects) => (outcome, effects),
-            Decision::Crowded(place) => return Ok(without_effects(ApplyResult::Crowded(place))),
+            Decision::TooFragmented(place) => return Ok(without_effects(ApplyResult::TooFragmented(place))),
         };
         let result = ApplyResult::Outcome(outcome);
         let record = LaneRecord {

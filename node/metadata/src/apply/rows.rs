@@ -2,7 +2,7 @@
 
 use quorumfs_proto::command::{NewInode, NewKind, Privileges, Target};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp};
-use quorumfs_rules::{Books, Entry, Rows};
+use quorumfs_rules::{Accounting, Entry, Rows};
 
 use super::super::fault::{Failure, StorageFault};
 use super::super::tables::{DirentKey, Dirents, Symlinks};
@@ -48,24 +48,24 @@ impl Rows for Transaction<'_> {
         self.make_inode(new, Some(directory))
     }
 
-    fn keep_books(&mut self, books: Books<'_>) -> Result<(), Failure> {
-        match books {
-            Books::NewName(name) => Ok(self.require_unreserved(name)?),
-            Books::LinkedDirectory(inode) => self.require_apart(inode),
-            Books::FirstName(inode) => self.end_orphanhood(inode),
-            Books::LastName(inode, held) => self.make_orphan(inode, held),
-            Books::CountsIn {
+    fn account(&mut self, accounting: Accounting<'_>) -> Result<(), Failure> {
+        match accounting {
+            Accounting::NewName(name) => Ok(self.require_unreserved(name)?),
+            Accounting::LinkedDirectory(inode) => self.require_detached(inode),
+            Accounting::FirstName(inode) => self.end_orphanhood(inode),
+            Accounting::LastName(inode, held) => self.make_orphan(inode, held),
+            Accounting::CountsIn {
                 inode,
                 directory,
                 names_left,
             } => self.count_in(inode, directory, names_left),
-            Books::Moves { directory, into } => self.require_no_cycle(directory, into),
-            Books::Resized(inode, size) => {
+            Accounting::Moves { directory, into } => self.require_no_cycle(directory, into),
+            Accounting::Resized(inode, size) => {
                 self.truncate(inode, size)?;
                 self.lose_privileges(inode, Privileges::Keep)
             }
-            Books::LosesCapability(inode) => self.drop_capability(inode),
-            Books::NewMode(inode) => self.follow_mode(inode),
+            Accounting::LosesCapability(inode) => self.drop_capability(inode),
+            Accounting::NewMode(inode) => self.follow_mode(inode),
         }
     }
 }
@@ -82,12 +82,12 @@ impl Transaction<'_> {
             Some(directory) => Some(self.inode(directory)?.attributes.clone()),
             None => None,
         };
-        let inode = match self.held_back {
-            Some(held_back) => held_back.inode,
+        let inode = match self.deferred {
+            Some(deferred) => deferred.inode,
             None => self.take_numbers(1)?,
         };
         let attributes = new.attributes(inode, directory.as_ref(), now);
-        match self.held_back.is_none() || self.is_reserved(inode)? {
+        match self.deferred.is_none() || self.is_reserved(inode)? {
             true => self.add_record(attributes),
             false => self.adopt_unnamed(attributes)?,
         }

@@ -16,12 +16,12 @@ use quorumfs_proto::{
     Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, SessionId, Timestamp,
 };
 
-use super::super::command::{Crowded, Effects, InlineChunk};
+use super::super::command::{Effects, InlineChunk, TooFragmented};
 use super::super::fault::{Failure, StorageFault};
 use super::super::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use super::super::quotas::Counted;
 use super::super::tables::{
-    ChunkRecord, Chunks, DefaultDurability, ExtentRecord, InodeRecord, Inodes, SetAside,
+    ChunkRecord, Chunks, DefaultDurability, ExtentRecord, InodeRecord, Inodes, Quarantine,
 };
 use super::writer::RowWriter;
 
@@ -85,9 +85,9 @@ enum LoadedState {
     Gone,
 }
 
-/// What [`Operation::HeldBack`] states about the next operation.
+/// What [`Operation::Deferred`] states about the next operation.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HeldBack {
+pub(super) struct Deferred {
     pub(super) at: Timestamp,
     pub(super) inode: InodeNumber,
     pub(super) other: Option<InodeNumber>,
@@ -109,7 +109,7 @@ pub(super) struct Transaction<'w> {
     fresh: BTreeMap<ChunkId, &'w NewChunk>,
     results: Vec<OperationResult>,
     /// What the last operation states about the next one.
-    pub(super) held_back: Option<HeldBack>,
+    pub(super) deferred: Option<Deferred>,
     /// Whether programs have seen the effect of an operation before: it is too late for a refusal.
     pub(super) was_shown: bool,
     /// Whether the command's growth was granted with write leases, so that quotas do not reject it.
@@ -162,8 +162,8 @@ impl<'w> Transaction<'w> {
                 transaction.record_write_leases(inodes, new_kinds)?;
                 continue;
             }
-            let result = match transaction.held_back.take() {
-                Some(held_back) => transaction.operate_held_back(operation, held_back)?,
+            let result = match transaction.deferred.take() {
+                Some(deferred) => transaction.operate_deferred(operation, deferred)?,
                 None => transaction.operate(operation)?,
             };
             transaction.results.push(result);
@@ -190,7 +190,7 @@ impl<'w> Transaction<'w> {
             set_aside_change: 0,
             fresh: BTreeMap::new(),
             results: Vec::new(),
-            held_back: None,
+            deferred: None,
             was_shown: false,
             is_within_allowance: false,
             tenure: None,
@@ -205,8 +205,8 @@ impl<'w> Transaction<'w> {
         self.writer.summary.feature_level >= level::BOUNDED_WORK
     }
 
-    /// Ends a mutation that would replace too many extents: see [`super::super::command::ApplyResult::Crowded`].
-    pub(super) fn crowded(&mut self, place: Crowded) -> Failure {
+    /// Ends a mutation that would replace too many extents: see [`super::super::command::ApplyResult::TooFragmented`].
+    pub(super) fn crowded(&mut self, place: TooFragmented) -> Failure {
         self.writer.crowded = Some(place);
         // This verdict is not returned to a client.
         FsError::TooBig.into()
@@ -243,7 +243,7 @@ impl<'w> Transaction<'w> {
             let before = self.writer.summary.set_aside_bytes;
             let bytes = before.saturating_add_signed(self.set_aside_change);
             self.writer.summary.set_aside_bytes = bytes;
-            self.writer.put::<SetAside>(&(), &bytes);
+            self.writer.put::<Quarantine>(&(), &bytes);
         }
         for saved in std::mem::take(&mut self.writer.saving.extents) {
             self.refer(&saved);
@@ -313,18 +313,18 @@ impl<'w> Transaction<'w> {
             Operation::RemoveXattr { inode, name } => self.remove_xattr(*inode, name),
             Operation::ReleaseUnlinked { inodes } => self.release_unlinked(inodes),
             Operation::Locks { inode, action } => self.change_locks(*inode, action),
-            Operation::HeldBack { at, inode, other } => self.begin_held_back(*at, *inode, *other),
-            Operation::HeldBackWrite {
+            Operation::Deferred { at, inode, other } => self.begin_deferred(*at, *inode, *other),
+            Operation::DeferredWriteV1 {
                 inode,
                 content_version,
             } => self.require_content_version(*inode, *content_version),
-            Operation::HeldBackPermissions {
+            Operation::DeferredPermissions {
                 at,
                 inode,
                 mode,
                 uid,
                 gid,
-            } => self.begin_held_back_permissions(*at, *inode, (*mode, *uid, *gid)),
+            } => self.begin_deferred_permissions(*at, *inode, (*mode, *uid, *gid)),
             Operation::DeferredRemoval {
                 at,
                 inode,
@@ -335,7 +335,7 @@ impl<'w> Transaction<'w> {
                 if self.is_late(*tenure)? {
                     seen.iter().try_for_each(|seen| self.require_unchanged(seen))?;
                 }
-                self.begin_held_back(*at, *inode, *other)
+                self.begin_deferred(*at, *inode, *other)
             }
             Operation::DeferredWrite {
                 inode,
@@ -368,7 +368,7 @@ impl<'w> Transaction<'w> {
             Operation::Accessed { files } => self.note_accesses(files),
             Operation::SetQuota { directory, limits } => self.set_quota(*directory, *limits),
             Operation::Remove { parent, name } => self.remove_tree(*parent, name),
-            Operation::CreateApart { parent, inode } => self.create_apart(*parent, inode),
+            Operation::CreateDetached { parent, inode } => self.create_detached(*parent, inode),
             Operation::Require(condition) => self.require(condition),
             Operation::LockPath { path, action } => self.change_path_locks(path, action),
             Operation::Snapshot(action) => self.writer.change_snapshots(self.now, action),

@@ -39,7 +39,7 @@ impl Transaction<'_> {
         Ok(last)
     }
 
-    pub(super) fn create_apart(
+    pub(super) fn create_detached(
         &mut self,
         parent: Target,
         new: &NewInode,
@@ -58,7 +58,7 @@ impl Transaction<'_> {
     ///
     /// # Errors
     /// [`FsError::NotPermitted`] for any other: directories have one name only.
-    pub(super) fn require_apart(&mut self, directory: InodeNumber) -> Result<(), Failure> {
+    pub(super) fn require_detached(&mut self, directory: InodeNumber) -> Result<(), Failure> {
         let record = self.writer.get::<Unlinked>(&directory)?;
         let is_apart = self.inode(directory)?.attributes.links > 0;
         match record.is_some_and(|record| is_apart && record.maker == self.session) {

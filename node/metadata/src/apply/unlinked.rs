@@ -3,7 +3,7 @@
 //! An unlinked inode stays as long as a session has it open. An unlink writes two rows, however many sessions there
 //! are: `unlinked`, with the log index at which the last name was removed, and an entry in the queue of inodes about
 //! which sessions are asked. Each session has a mark: the log index up to which it has answered. It answers for a range
-//! of the queue with one [`UnlinkedAnswer`], which lists the inodes it holds, and its mark advances. So a session that
+//! of the queue with one [`UnlinkedReply`], which lists the inodes it holds, and its mark advances. So a session that
 //! holds many inodes delays no other. The mark of a new session is the index of its opening, so it is not asked about
 //! inodes unlinked before.
 //!
@@ -18,7 +18,7 @@
 use quorumfs_proto::command::Held;
 use quorumfs_proto::{FsError, InodeNumber, SessionId, Timestamp};
 
-use super::super::command::{Effects, UnlinkedAnswer};
+use super::super::command::{Effects, UnlinkedReply};
 use super::super::fault::{Failure, StorageFault};
 use super::super::overlay::KeyRange;
 use super::super::tables::{
@@ -240,8 +240,8 @@ impl RowWriter {
         Ok(work_left)
     }
 
-    /// Applies [`super::LogBody::AnswerUnlinked`].
-    pub(super) fn answer_unlinked(&mut self, answers: &[UnlinkedAnswer]) -> Result<(), StorageFault> {
+    /// Applies [`super::LogBody::UnlinkedReplies`].
+    pub(super) fn answer_unlinked(&mut self, answers: &[UnlinkedReply]) -> Result<(), StorageFault> {
         for answer in answers {
             let session = answer.session;
             if !self.summary.living.contains_key(&session) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use super::saving::Saving;
-use crate::command::{Applied, ApplyResult, Crowded, Effects};
+use crate::command::{Applied, ApplyResult, Effects, TooFragmented};
 use crate::fault::StorageFault;
 use crate::overlay::{Cell, Direction, KeyRange, Layers};
 use crate::summary::Summary;
@@ -25,9 +25,9 @@ pub(crate) struct RowWriter {
     /// The index of the entry that is being applied.
     pub(crate) index: u64,
     /// All writes since the batch began, in order.
-    pub(crate) journal: Vec<Change>,
+    pub(crate) queue: Vec<Change>,
     /// Set by a mutation that stopped because it would replace too many extents.
-    pub(crate) crowded: Option<Crowded>,
+    pub(crate) crowded: Option<TooFragmented>,
     /// Sessions that must look at the locks on a file: theirs was granted or refused, or another session wants one.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
     /// What the present entry keeps for snapshots.
@@ -36,7 +36,7 @@ pub(crate) struct RowWriter {
 
 /// A moment of a [`RowWriter`] to which it can be rolled back.
 pub(in crate::apply) struct Mark {
-    journal_length: usize,
+    queue_length: usize,
     lock_news_length: usize,
     summary: Summary,
 }
@@ -47,7 +47,7 @@ impl RowWriter {
             layers,
             summary,
             index: 0,
-            journal: Vec::new(),
+            queue: Vec::new(),
             crowded: None,
             lock_news: Vec::new(),
             saving: Saving::default(),
@@ -96,7 +96,7 @@ impl RowWriter {
             self.put::<History>(&key, &before);
         }
         let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
-        self.journal.push(Change { table, key, previous });
+        self.queue.push(Change { table, key, previous });
     }
 
     /// Sets the times of the root directory. It is created before a time is known, and gets its times as soon as all
@@ -120,7 +120,7 @@ impl RowWriter {
 
     pub(in crate::apply) fn mark(&self) -> Mark {
         Mark {
-            journal_length: self.journal.len(),
+            queue_length: self.queue.len(),
             lock_news_length: self.lock_news.len(),
             summary: self.summary.clone(),
         }
@@ -128,7 +128,7 @@ impl RowWriter {
 
     pub(in crate::apply) fn roll_back(&mut self, mark: Mark) {
         let active = Arc::make_mut(&mut self.layers.active);
-        for change in self.journal.drain(mark.journal_length..).rev() {
+        for change in self.queue.drain(mark.queue_length..).rev() {
             active.restore(change.table, change.key, change.previous);
         }
         self.lock_news.truncate(mark.lock_news_length);

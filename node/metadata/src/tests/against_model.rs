@@ -202,7 +202,7 @@ fn step(history: &mut History, batch: &mut Batch<'_>, store: &MetadataStore, eve
         Event::Reclaim(work_max) if history.model.asks => {
             history.apply(batch, LogBody::Reclaim { work_max });
         }
-        Event::Answer(session, max, mask) => answer(history, batch, store, session, (max, mask)),
+        Event::Reply(session, max, mask) => answer(history, batch, store, session, (max, mask)),
         Event::Reclaim(extents_max) => {
             // The leader sees published state; by now it may be outdated.
             for inode in store.view().unwrap().reclaimable(2).unwrap() {
@@ -235,7 +235,7 @@ fn answer(
     };
     let holds = |at: usize| mask & (1 << (at % 32)) != 0;
     let numbered = page.inodes.iter().copied().enumerate();
-    let answer = UnlinkedAnswer {
+    let answer = UnlinkedReply {
         session,
         from: page.from,
         through: page.through,
@@ -248,7 +248,7 @@ fn answer(
     let is_due = history.marks.get(&session) == Some(&page.from);
     // It may arrive twice.
     let answers = vec![answer.clone(), answer];
-    history.apply(batch, LogBody::AnswerUnlinked { answers });
+    history.apply(batch, LogBody::UnlinkedReplies { answers });
     if is_due {
         history.marks.insert(session, page.through);
         for (at, inode) in numbered {

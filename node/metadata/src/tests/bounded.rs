@@ -54,12 +54,12 @@ fn a_write_over_many_extents_is_not_done_and_not_remembered_until_there_is_room(
     let before = dump(&node.view());
     let write = || write_chunks(Target::Inode(file), 1, 1000, &[5], 30);
     let crowded = node.result_of(write());
-    let place = Crowded {
+    let place = TooFragmented {
         inode: file,
         from: 5,
         to: 35,
     };
-    assert_eq!(crowded, ApplyResult::Crowded(place));
+    assert_eq!(crowded, ApplyResult::TooFragmented(place));
     let unchanged =
         |rows: Vec<(u8, Vec<u8>, Vec<u8>)>| -> Vec<_> { rows.into_iter().filter(|row| row.0 != 0).collect() };
     assert_eq!(
@@ -127,7 +127,7 @@ fn a_file_that_is_cut_again_and_again_waits_for_its_steps() {
         );
         node.operate(longer).unwrap();
         match node.result_of(Command::single(truncate(file, size))) {
-            ApplyResult::Crowded(place) => {
+            ApplyResult::TooFragmented(place) => {
                 crowded = Some(place);
                 break;
             }
@@ -163,7 +163,7 @@ fn each_step_of_freeing_an_unlinked_file_begins_where_the_last_one_ended() {
     let steps = reclaim_steps(&mut node, file);
     assert!((13..=18).contains(&steps), "{steps} steps");
     let gone = node.view().attributes(file);
-    assert!(matches!(gone, Err(Failure::Verdict(FsError::Stale))));
+    assert!(matches!(gone, Err(Failure::Rejected(FsError::Stale))));
     assert_eq!(node.view().chunks_after(None, 10).unwrap(), []);
 }
 

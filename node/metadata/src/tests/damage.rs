@@ -9,7 +9,7 @@ use quorumfs_proto::command::NewKind;
 use quorumfs_proto::{InodeNumber, Name, SessionId};
 
 use super::support::{Node, create, name};
-use crate::database::{DamageSignal, Database};
+use crate::database::{CorruptionSignal, Database};
 use crate::tables::Table;
 use crate::{Failure, LogBody, MetadataOptions, MetadataStore, StorageFault};
 
@@ -74,18 +74,18 @@ fn damage_is_told_whoever_meets_it_and_never_answered() {
         let store = match open(&path) {
             Ok(store) => store,
             Err(fault) => {
-                assert!(fault.is_damage(), "byte {at}: {fault}");
+                assert!(fault.is_corruption(), "byte {at}: {fault}");
                 at_open += 1;
                 continue;
             }
         };
         let told = Arc::new(Mutex::new(Vec::new()));
         let hears = told.clone();
-        store.on_damage(move |fault| hears.lock().push(fault));
+        store.on_corruption(move |fault| hears.lock().push(fault));
         let view = store.view().unwrap();
         let looked_up = |file: u64| match view.lookup(InodeNumber::ROOT, &name_of(file)) {
             Ok(_) => None,
-            Err(Failure::Verdict(verdict)) => panic!("byte {at}: file {file}: {verdict}"),
+            Err(Failure::Rejected(verdict)) => panic!("byte {at}: file {file}: {verdict}"),
             Err(Failure::Fault(fault)) => Some(fault),
         };
         let read = (1..=FILES).find_map(looked_up);
@@ -95,7 +95,7 @@ fn damage_is_told_whoever_meets_it_and_never_answered() {
         }
         if read.is_some() || checked.is_err() {
             assert_eq!(told.lock().len(), 1, "byte {at}");
-            assert!(told.lock()[0].is_damage());
+            assert!(told.lock()[0].is_corruption());
             later += 1;
         }
     }
@@ -143,20 +143,20 @@ fn a_database_of_an_earlier_version_is_taken_over_if_it_is_in_order() {
     places.iter().for_each(|at| bytes[*at] ^= 1);
     std::fs::write(&damaged, bytes).unwrap();
     let refused = open(&damaged).err().unwrap();
-    assert!(refused.is_damage(), "{refused}");
+    assert!(refused.is_corruption(), "{refused}");
 }
 
 #[test]
 fn a_panic_inside_the_database_is_damage() {
     let folder = tempfile::tempdir().unwrap();
-    let signal = DamageSignal::default();
+    let signal = CorruptionSignal::default();
     let database = Database::create(&folder.path().join("metadata.redb"), 1 << 20, signal.clone()).unwrap();
     let told = Arc::new(Mutex::new(Vec::new()));
     let hears = told.clone();
     for _ in 0..2 {
         let panicked: Result<(), StorageFault> =
             database.guarded(|| panic!("range end index 5000 out of range for slice of length 4096"));
-        assert!(panicked.unwrap_err().is_damage());
+        assert!(panicked.unwrap_err().is_corruption());
     }
     // A hook that is set later is called too.
     signal.listen(move |fault| hears.lock().push(fault.to_string()));
@@ -181,7 +181,7 @@ fn damage_of_a_snapshot_that_is_being_received_does_not_cost_the_state() {
     );
     let told = Arc::new(Mutex::new(Vec::new()));
     let hears = told.clone();
-    store.on_damage(move |fault| hears.lock().push(fault.to_string()));
+    store.on_corruption(move |fault| hears.lock().push(fault.to_string()));
     let receive = || {
         let before: Vec<_> = std::fs::read_dir(folder.path())
             .unwrap()

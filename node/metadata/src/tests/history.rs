@@ -283,7 +283,7 @@ impl History {
             *self.sequences.get_mut(&session).unwrap() -= 1;
             return;
         }
-        if let ApplyResult::Crowded(place) = applied.result {
+        if let ApplyResult::TooFragmented(place) = applied.result {
             assert!(self.model.writes_drop_capabilities, "only from its level on");
             assert!(self.model.inodes.contains_key(&place.inode));
             // Nothing was done, and the lane waits for the same.

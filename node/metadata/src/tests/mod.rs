@@ -10,7 +10,7 @@
 //! - `bounded` checks the bounds of the work of a command.
 //! - `rewriting` checks the combining of small extents.
 //! - `locks` checks locks on files.
-//! - `held_back` checks changes that a session has shown before.
+//! - `deferred` checks changes that a session has shown before.
 //! - `quotas` checks quotas.
 //! - `tokens` checks the tokens of the REST interface.
 //! - `snapshots` checks earlier states, and their history.
@@ -22,11 +22,11 @@ mod bounded;
 mod changes;
 mod conditions;
 mod damage;
+mod deferred;
 mod ended;
 mod events;
 mod freeing;
 mod full_disk;
-mod held_back;
 mod history;
 mod levels;
 mod listing;

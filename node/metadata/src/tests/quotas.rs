@@ -303,14 +303,14 @@ fn what_programs_have_seen_is_not_refused_for_its_number() {
         inode: new_inode(NewKind::File),
     });
     node.operate(set_quota(home, limits(None, Some(0)))).unwrap();
-    let held_back = Operation::HeldBack {
+    let deferred = Operation::Deferred {
         at: Timestamp::default(),
         inode: unnamed,
         other: None,
     };
     let command = Command {
         chunks: Vec::new(),
-        operations: vec![held_back, create(home, "a", NewKind::File)],
+        operations: vec![deferred, create(home, "a", NewKind::File)],
     };
     node.call(1, command).0.unwrap();
     assert_eq!(used(&node, home).inodes, 1);

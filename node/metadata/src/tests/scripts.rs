@@ -74,7 +74,7 @@ fn answer(script: &str) -> Result<String, String> {
         last: None,
     };
     let mut answered = String::new();
-    for (number, line) in (1..).zip(script.lines()).filter(|(_, line)| !is_answer(line)) {
+    for (number, line) in (1..).zip(script.lines()).filter(|(_, line)| !is_reply(line)) {
         writeln!(answered, "{line}").unwrap();
         let answers = match line.strip_prefix("$ ") {
             Some(line) => run.line(line),
@@ -89,7 +89,7 @@ fn answer(script: &str) -> Result<String, String> {
 }
 
 /// An indented command is a mistake, which a rewrite must not drop.
-fn is_answer(line: &str) -> bool {
+fn is_reply(line: &str) -> bool {
     line.starts_with("  ") && !line.trim_start().starts_with('$')
 }
 

@@ -213,7 +213,7 @@ proptest! {
                     let (text, root, was) = taken.remove(step.1 % taken.len());
                     assert_eq!(picture(&node.view(), root), was);
                     node.delete_snapshot(&text);
-                    assert!(matches!(node.view().attributes(root), Err(Failure::Verdict(FsError::Stale))));
+                    assert!(matches!(node.view().attributes(root), Err(Failure::Rejected(FsError::Stale))));
                 }
                 20 => node.free_all(),
                 // What the leader has found is applied after further changes.
@@ -354,7 +354,7 @@ fn versions_follow_a_renamed_directory_and_stay_inside_the_permitted_one() {
     node.operate(rename((ROOT, "other"), (ROOT, "home"))).unwrap();
     for (directory, depth_min, expected) in [("home", 0, secret), ("home", 1, own), ("former", 0, secret)] {
         let path = vec![name(directory), name("letter")];
-        let Ok(Answer::Versions(found)) = node
+        let Ok(Reply::Versions(found)) = node
             .view()
             .answer(&Query::Past(PastQuery::Versions { path, depth_min }))
         else {

@@ -24,7 +24,7 @@ fn the_store_and_its_views_are_shared_between_threads() {
     fn sent<T: Send>() {}
     shared::<MetadataStore>();
     shared::<View>();
-    shared::<Snapshot>();
+    shared::<RaftSnapshot>();
     sent::<Batch<'_>>();
     sent::<Installation>();
 }

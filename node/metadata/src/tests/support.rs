@@ -86,13 +86,13 @@ impl Node {
     pub fn answer_all(&mut self, session: u64, held: &[InodeNumber]) -> usize {
         let page = self.view().unlinked_page(SessionId(session), usize::MAX).unwrap();
         let Some(page) = page else { return 0 };
-        let answer = UnlinkedAnswer {
+        let answer = UnlinkedReply {
             session: SessionId(session),
             from: page.from,
             through: page.through,
             held: held.to_vec(),
         };
-        self.apply(LogBody::AnswerUnlinked {
+        self.apply(LogBody::UnlinkedReplies {
             answers: vec![answer],
         });
         page.inodes.len()
@@ -322,7 +322,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<SnapshotState>(view, b"snapshots", &mut rows);
     dump_table::<QuotaCount>(view, b"quota_count", &mut rows);
     dump_table::<crate::tables::DefaultDurability>(view, b"durability", &mut rows);
-    dump_table::<SetAside>(view, b"set_aside", &mut rows);
+    dump_table::<Quarantine>(view, b"set_aside", &mut rows);
     dump_table::<OpenUntilToken>(view, b"open_until_token", &mut rows);
     rows
 }

@@ -18,7 +18,7 @@ fn remove(parent: InodeNumber, text: &str) -> Operation {
 }
 
 fn apart(parent: InodeNumber) -> Operation {
-    Operation::CreateApart {
+    Operation::CreateDetached {
         parent: Target::Inode(parent),
         inode: new_inode(NewKind::Directory),
     }

@@ -141,8 +141,8 @@ fn an_answer_counts_once_and_only_for_what_was_asked() {
     let mut node = Node::at_newest_level(1);
     let first = unlinked_file(&mut node, "first", 1);
     let page = node.view().unlinked_page(SessionId(1), 10).unwrap().unwrap();
-    let answer = |held: &[InodeNumber]| LogBody::AnswerUnlinked {
-        answers: vec![UnlinkedAnswer {
+    let answer = |held: &[InodeNumber]| LogBody::UnlinkedReplies {
+        answers: vec![UnlinkedReply {
             session: SessionId(1),
             from: page.from,
             through: page.through,

@@ -4,16 +4,16 @@
 
 use std::time::{Duration, Instant};
 
-use quorumfs_metadata::{Failure, SessionKey, UnlinkedAnswer, level};
+use quorumfs_metadata::{Failure, SessionKey, UnlinkedReply, level};
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, Timestamp, codec};
 use quorumfs_wire as wire;
 use tracing::error;
 
-use quorumfs_node_core::call_stream::{CallStream, Standing};
+use quorumfs_node_core::call_stream::{CallStream, SessionAuth};
 use quorumfs_node_core::leader::calls::Granted;
 use quorumfs_node_core::leader::leases::LeaseCall;
-use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::metrics::CountedCommand;
 use quorumfs_node_core::observe::metrics::kinds::{OperationKind, Origin};
 
@@ -71,7 +71,7 @@ impl From<ClientResponse> for CallResult {
 fn clock_ns(node: &Node, reply: &ClientResponse) -> i64 {
     let time = match reply {
         ClientResponse::Refused(_) => None,
-        ClientResponse::Outcome(_) | ClientResponse::Answer(_) | ClientResponse::Session(_) => {
+        ClientResponse::Outcome(_) | ClientResponse::Reply(_) | ClientResponse::Session(_) => {
             node.parts().and_then(|parts| parts.write_path.time())
         }
     };
@@ -102,7 +102,7 @@ async fn execute_measured(
         ClientRequest::OpenSession { session, .. }
         | ClientRequest::OpenSessionWithKey { session, .. }
         | ClientRequest::KeepAlive { session }
-        | ClientRequest::AnswerUnlinked { session, .. }
+        | ClientRequest::UnlinkedReplies { session, .. }
         | ClientRequest::CloseSession { session }
         | ClientRequest::CloseSessionWithKey { session, .. }
         | ClientRequest::ReturnLeases { session, .. }
@@ -189,20 +189,20 @@ async fn execute(
         ClientRequest::Query(query) => {
             let session = SessionId(request.session);
             let found = match session.0 {
-                0 => Standing::Unknown,
+                0 => SessionAuth::Unknown,
                 _ => standing(parts, stream, session).await,
             };
             match found {
-                Standing::Proven => {
+                SessionAuth::Proven => {
                     let call = begin_lease_call(node, parts, stream, session, request).await?;
                     Ok(parts.calls.query(session, &query, call, request).await?.into())
                 }
-                Standing::Unknown => {
+                SessionAuth::Unknown => {
                     enter_term(node, parts).await?;
                     let answered = parts.calls.query(SessionId(0), &query, None, request);
                     Ok(answered.await?.into())
                 }
-                Standing::Refused(refusal) => Err(refusal),
+                SessionAuth::Refused(refusal) => Err(refusal),
             }
         }
         ClientRequest::RenewLeases { session } => {
@@ -251,7 +251,7 @@ async fn execute(
             begin_lease_call(node, parts, stream, session, request).await?;
             keep_alive(parts, stream, session, request, 1).await
         }
-        ClientRequest::AnswerUnlinked {
+        ClientRequest::UnlinkedReplies {
             session,
             from,
             through,
@@ -262,7 +262,7 @@ async fn execute(
                 let reason = String::from("the answer has more inodes than the question");
                 return Err(Refusal::Invalid { reason });
             }
-            let answer = UnlinkedAnswer {
+            let answer = UnlinkedReply {
                 session,
                 from,
                 through,
@@ -276,26 +276,26 @@ async fn execute(
 }
 
 /// Refuses a call that may not act for `session`.
-async fn check_session(parts: &Parts, stream: &CallStream, session: SessionId) -> Result<(), Refusal> {
+async fn check_session(parts: &Components, stream: &CallStream, session: SessionId) -> Result<(), Refusal> {
     match standing(parts, stream, session).await {
-        Standing::Proven => Ok(()),
-        Standing::Unknown => Err(Refusal::UnknownSession),
-        Standing::Refused(refusal) => Err(refusal),
+        SessionAuth::Proven => Ok(()),
+        SessionAuth::Unknown => Err(Refusal::UnknownSession),
+        SessionAuth::Refused(refusal) => Err(refusal),
     }
 }
 
 /// Returns whether calls of a stream may act for `session`.
-async fn standing(parts: &Parts, stream: &CallStream, session: SessionId) -> Standing {
+async fn standing(parts: &Components, stream: &CallStream, session: SessionId) -> SessionAuth {
     let mut standing = stream.standing(&parts.metadata, session);
-    if matches!(standing, Ok(Standing::Unknown)) {
+    if matches!(standing, Ok(SessionAuth::Unknown)) {
         // A new leader may not have applied the opening of the session yet. A former leader must not report it as
         // unknown, because the client would then give up everything it holds.
         if let Err(refusal) = parts.read_path.barrier().await {
-            return Standing::Refused(refusal);
+            return SessionAuth::Refused(refusal);
         }
         standing = stream.standing(&parts.metadata, session);
     }
-    standing.unwrap_or_else(|fault| Standing::Refused(unreadable(&fault)))
+    standing.unwrap_or_else(|fault| SessionAuth::Refused(unreadable(&fault)))
 }
 
 fn unreadable(fault: &Failure) -> Refusal {
@@ -308,7 +308,7 @@ fn unreadable(fault: &Failure) -> Refusal {
 ///
 /// # Errors
 /// [`Refusal`] if this node cannot be confirmed as leader.
-async fn enter_term(node: &Node, parts: &Parts) -> Result<(), Refusal> {
+async fn enter_term(node: &Node, parts: &Components) -> Result<(), Refusal> {
     let term = parts.consensus.term();
     if parts.leases.has_entered(term) {
         return Ok(());
@@ -330,7 +330,7 @@ async fn enter_term(node: &Node, parts: &Parts) -> Result<(), Refusal> {
 /// [`Refusal`] if this node cannot be confirmed as leader.
 async fn begin_lease_call(
     node: &Node,
-    parts: &Parts,
+    parts: &Components,
     stream: &CallStream,
     session: SessionId,
     request: &wire::CallRequest,
@@ -349,7 +349,7 @@ async fn begin_lease_call(
 
 async fn open_session(
     node: &Node,
-    parts: &Parts,
+    parts: &Components,
     stream: &CallStream,
     session: SessionId,
     description: String,
@@ -378,7 +378,7 @@ async fn open_session(
 
 /// Records a keep-alive. Returns the state of the session, and a question if it has at least `asked_min` inodes.
 async fn keep_alive(
-    parts: &Parts,
+    parts: &Components,
     stream: &CallStream,
     session: SessionId,
     request: &wire::CallRequest,
@@ -398,7 +398,7 @@ async fn keep_alive(
 
 /// Returns the state of a live session and a question to it; `None` if it has ended.
 fn session_state(
-    parts: &Parts,
+    parts: &Components,
     session: SessionId,
     answers_unlinked: bool,
 ) -> Result<Option<(SessionState, Option<wire::UnlinkedQuestion>)>, Failure> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorumfs_node_core::call_stream::Notice;
-use quorumfs_node_core::node::{NodeHandle, Parts};
+use quorumfs_node_core::node::{Components, NodeHandle};
 use quorumfs_wire::ClusterView;
 use tokio::sync::mpsc::WeakSender;
 
@@ -30,7 +30,7 @@ pub(super) async fn publish(node: NodeHandle, allows_stand_ins: bool, notices: W
     }
 }
 
-fn view_of(parts: &Parts, allows_stand_ins: bool) -> ClusterView {
+fn view_of(parts: &Components, allows_stand_ins: bool) -> ClusterView {
     let placement = parts.placement.snapshot();
     let voters = placement.newest().into_iter().flat_map(|layout| layout.voters());
     // Where every node holds everything, each link carries each byte once whoever is the head.

@@ -16,7 +16,7 @@ use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Chunk, InodeNumber, SessionId, codec};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::{AnswerStream, answer_calls, answer_calls_with_reports, wants_notices};
+use quorumfs_wire::calls::{ReplyStream, answer_calls, answer_calls_with_reports, wants_notices};
 use quorumfs_wire::file_system_server::FileSystem;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -25,7 +25,7 @@ use super::calls::{self, origin_of};
 use super::cluster_view;
 use super::transfer_budget::{PutBudget, TransferBudget};
 use quorumfs_node_core::call_stream::{CallStream, Notice};
-use quorumfs_node_core::incoming::{connection_of, reports_for};
+use quorumfs_node_core::connection_info::{connection_of, reports_for};
 use quorumfs_node_core::leader::write::PutError;
 use quorumfs_node_core::node::{Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::kinds::OperationKind;
@@ -60,7 +60,7 @@ impl FileSystemService {
     fn answer_stream(
         &self,
         request: Request<Streaming<wire::CallRequest>>,
-    ) -> AnswerStream<wire::CallResponse> {
+    ) -> ReplyStream<wire::CallResponse> {
         let node = self.node.clone();
         let extensions = request.extensions();
         let (stream, notices) = CallStream::new(connection_of(extensions));
@@ -112,7 +112,7 @@ impl FileSystemService {
     fn store_stream(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> AnswerStream<wire::PutChunkResponse> {
+    ) -> ReplyStream<wire::PutChunkResponse> {
         let peers = self.node.parts().map(|parts| &parts.read_path.peers);
         let (pushes, inbound) = peers
             .map(|peers| (peers.push_progress(), peers.inbound.clone()))
@@ -151,10 +151,7 @@ impl FileSystemService {
         ))
     }
 
-    fn read_stream(
-        &self,
-        requests: Streaming<wire::GetChunkRequest>,
-    ) -> AnswerStream<wire::GetChunkResponse> {
+    fn read_stream(&self, requests: Streaming<wire::GetChunkRequest>) -> ReplyStream<wire::GetChunkResponse> {
         let node = self.node.clone();
         let answer = move |request: wire::GetChunkRequest| {
             let node = node.clone();
@@ -189,28 +186,28 @@ fn get_bytes(request: &wire::GetChunkRequest) -> u32 {
 
 #[tonic::async_trait]
 impl FileSystem for FileSystemService {
-    type CallsStream = AnswerStream<wire::CallResponse>;
-    type PutChunksStream = AnswerStream<wire::PutChunkResponse>;
-    type GetChunksStream = AnswerStream<wire::GetChunkResponse>;
+    type CallsStream = ReplyStream<wire::CallResponse>;
+    type PutChunksStream = ReplyStream<wire::PutChunkResponse>;
+    type GetChunksStream = ReplyStream<wire::GetChunkResponse>;
 
     async fn calls(
         &self,
         request: Request<Streaming<wire::CallRequest>>,
-    ) -> Result<Response<AnswerStream<wire::CallResponse>>, Status> {
+    ) -> Result<Response<ReplyStream<wire::CallResponse>>, Status> {
         Ok(Response::new(self.answer_stream(request)))
     }
 
     async fn put_chunks(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> Result<Response<AnswerStream<wire::PutChunkResponse>>, Status> {
+    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
         Ok(Response::new(self.store_stream(request)))
     }
 
     async fn get_chunks(
         &self,
         request: Request<Streaming<wire::GetChunkRequest>>,
-    ) -> Result<Response<AnswerStream<wire::GetChunkResponse>>, Status> {
+    ) -> Result<Response<ReplyStream<wire::GetChunkResponse>>, Status> {
         Ok(Response::new(self.read_stream(request.into_inner())))
     }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorumfs_proto::{ClientResponse, ClusterId, FsError, Member, NodeId, Refusal, codec};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::AnswerStream;
+use quorumfs_wire::calls::ReplyStream;
 use quorumfs_wire::peer_server::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -21,7 +21,7 @@ use quorumfs_node_core::integrity::completeness::{Asked, LACKING_CHUNKS_MAX, com
 use quorumfs_node_core::leader::leadership::Transfer;
 use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal};
 use quorumfs_node_core::membership::identity::Membership;
-use quorumfs_node_core::node::{Node, NodeHandle, Parts};
+use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::links::slow_links;
 use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
 
@@ -41,7 +41,7 @@ impl PeerService {
     }
 
     /// Returns the parts of the node for a request to this cluster and node.
-    fn admit<T>(&self, request: &Request<T>) -> Result<&Parts, Status> {
+    fn admit<T>(&self, request: &Request<T>) -> Result<&Components, Status> {
         let parts = self.node.parts().ok_or_else(|| Status::unavailable(NOT_READY))?;
         self.check_recipient(request, parts.cluster)?;
         Ok(parts)
@@ -104,7 +104,7 @@ fn other_leader(response: ClientResponse) -> Result<Option<String>, Status> {
         ClientResponse::Outcome(Err(FsError::NoSpace)) => {
             Err(Status::failed_precondition("there are too many of them already"))
         }
-        ClientResponse::Outcome(_) | ClientResponse::Session(_) | ClientResponse::Answer(_) => Ok(None),
+        ClientResponse::Outcome(_) | ClientResponse::Session(_) | ClientResponse::Reply(_) => Ok(None),
     }
 }
 
@@ -120,10 +120,10 @@ fn leader_or_status(error: ChangeError) -> Result<String, Status> {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type AppendEntriesStream = AnswerStream<wire::RaftMessage>;
-    type PushChunksStream = AnswerStream<wire::PutChunkResponse>;
-    type AwaitChunksStream = AnswerStream<wire::PutChunkResponse>;
-    type FetchChunksStream = AnswerStream<wire::GetChunkResponse>;
+    type AppendEntriesStream = ReplyStream<wire::RaftMessage>;
+    type PushChunksStream = ReplyStream<wire::PutChunkResponse>;
+    type AwaitChunksStream = ReplyStream<wire::PutChunkResponse>;
+    type FetchChunksStream = ReplyStream<wire::GetChunkResponse>;
 
     async fn hello(
         &self,
@@ -382,7 +382,7 @@ impl Peer for PeerService {
     async fn append_entries(
         &self,
         request: Request<Streaming<wire::RaftMessage>>,
-    ) -> Result<Response<AnswerStream<wire::RaftMessage>>, Status> {
+    ) -> Result<Response<ReplyStream<wire::RaftMessage>>, Status> {
         let consensus = self.admit_to_consensus(&request)?;
         Ok(consensus.append_stream(request.into_inner()))
     }
@@ -425,7 +425,7 @@ impl Peer for PeerService {
     async fn push_chunks(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> Result<Response<AnswerStream<wire::PutChunkResponse>>, Status> {
+    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
         let parts = self.admit(&request)?;
         Ok(Response::new(chunks::store(parts, request)))
     }
@@ -433,7 +433,7 @@ impl Peer for PeerService {
     async fn await_chunks(
         &self,
         request: Request<Streaming<wire::AwaitChunkRequest>>,
-    ) -> Result<Response<AnswerStream<wire::PutChunkResponse>>, Status> {
+    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
         let parts = self.admit(&request)?;
         Ok(Response::new(chunks::await_arrival(parts, request.into_inner())))
     }
@@ -441,7 +441,7 @@ impl Peer for PeerService {
     async fn fetch_chunks(
         &self,
         request: Request<Streaming<wire::GetChunkRequest>>,
-    ) -> Result<Response<AnswerStream<wire::GetChunkResponse>>, Status> {
+    ) -> Result<Response<ReplyStream<wire::GetChunkResponse>>, Status> {
         let parts = self.admit(&request)?;
         Ok(Response::new(chunks::read(parts, request.into_inner())))
     }
@@ -510,7 +510,7 @@ impl Peer for PeerService {
             available_bytes: room.available_bytes,
             has_room: room.has_room,
             available_bytes_of_all: parts.space.available_bytes_of_all(),
-            cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_room(),
+            cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
             applied_index: parts.metadata.position().index,
             feature_level: level::NEWEST,
             ..wire::NodeStatusResponse::default()

@@ -59,9 +59,9 @@ pub struct StreamBudget<Q> {
 
 /// Admits a request when its bytes fit; they count until the answer has been sent.
 impl<Q: Sync + 'static> Admission<Q> for StreamBudget<Q> {
-    type Held = Option<OwnedSemaphorePermit>;
+    type Permit = Option<OwnedSemaphorePermit>;
 
-    async fn admit(&self, request: &Q) -> Self::Held {
+    async fn admit(&self, request: &Q) -> Self::Permit {
         tokio::select! {
             biased;
             // Neither semaphore is ever closed.
@@ -94,9 +94,9 @@ impl PutBudget {
 }
 
 impl Admission<PutChunkRequest> for PutBudget {
-    type Held = (Option<OutboxPlace>, Option<OwnedSemaphorePermit>);
+    type Permit = (Option<OutboxPlace>, Option<OwnedSemaphorePermit>);
 
-    async fn admit(&self, request: &PutChunkRequest) -> Self::Held {
+    async fn admit(&self, request: &PutChunkRequest) -> Self::Permit {
         (self.enter_outbox(request).await, self.bytes.admit(request).await)
     }
 }

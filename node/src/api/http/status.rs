@@ -7,9 +7,9 @@ use utoipa::ToSchema;
 use quorumfs_consensus::Role;
 use quorumfs_metadata::Failure;
 use quorumfs_node_core::leader::snapshots::SnapshotUse;
-use quorumfs_node_core::node::{Node, OPEN_WARNING, Parts};
+use quorumfs_node_core::node::{Components, Node, OPEN_WARNING};
 use quorumfs_node_core::observe::clock::ClockReport;
-use quorumfs_node_core::observe::judgement::Judgement;
+use quorumfs_node_core::observe::cluster_health::ClusterHealth;
 use quorumfs_node_gateway::files::StatusClient;
 use quorumfs_node_gateway::files::StatusCopy;
 use quorumfs_runtime::TaskReport;
@@ -116,7 +116,7 @@ pub struct StatusReport {
     /// All members, voters and learners.
     members: Vec<StatusNode>,
     /// How the cluster is.
-    judgement: Judgement,
+    judgement: ClusterHealth,
     /// Whether writes can be acknowledged now, as far as this node knows.
     writable: bool,
     /// Why not, or a warning for the administrator.
@@ -256,7 +256,7 @@ pub fn status(node: &Node) -> StatusReport {
     }
 }
 
-fn frees_directories(parts: &Parts) -> Result<bool, Failure> {
+fn frees_directories(parts: &Components) -> Result<bool, Failure> {
     parts.metadata.view()?.is_removing_tree()
 }
 

@@ -22,17 +22,17 @@ const ALLOWANCE_MIN: Allowance = Allowance {
 
 /// What a quota has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QuotaRoom {
+pub struct QuotaSpace {
     /// The directory with the quota.
     pub directory: InodeNumber,
     /// Bytes and inodes; `u64::MAX` where there is no limit.
     pub left: Allowance,
 }
 
-impl From<&Quota> for QuotaRoom {
-    fn from(quota: &Quota) -> QuotaRoom {
+impl From<&Quota> for QuotaSpace {
+    fn from(quota: &Quota) -> QuotaSpace {
         let left = |limit: Option<u64>, used| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
-        QuotaRoom {
+        QuotaSpace {
             directory: quota.directory,
             left: Allowance {
                 bytes: left(quota.limits.bytes, quota.used.bytes),
@@ -84,7 +84,7 @@ impl Reserves {
     }
 
     /// Gives `session` an allowance in each of `rooms`, which show the state at the index `as_of`, or in none of them.
-    pub(super) fn reserve(&mut self, session: SessionId, rooms: &[QuotaRoom], as_of: u64) -> bool {
+    pub(super) fn reserve(&mut self, session: SessionId, rooms: &[QuotaSpace], as_of: u64) -> bool {
         let mut new = Vec::new();
         for room in rooms {
             let reserve = self.quotas.get(&room.directory);
@@ -122,7 +122,7 @@ impl LeaseTable {
 
     /// Reserves the maximum allowance for `session` in `rooms`, the quotas above the write leases that it got from earlier leaders.
     /// Recalls the leases if a quota does not cover that. Must follow all calls of [`LeaseTable::inherit_writes`].
-    pub fn inherit_allowance(&mut self, session: SessionId, rooms: &[QuotaRoom], now: Time) {
+    pub fn inherit_allowance(&mut self, session: SessionId, rooms: &[QuotaSpace], now: Time) {
         if !self.has_write_leases(session) {
             return;
         }
@@ -164,7 +164,7 @@ impl LeaseTable {
     /// Recalls all write leases of the sessions whose allowances `rooms` no longer cover. Returns whether there are such sessions.
     pub fn recall_uncovered(
         &mut self,
-        rooms: &[QuotaRoom],
+        rooms: &[QuotaSpace],
         now: Time,
         recalls: &mut Vec<(SessionId, Recall)>,
     ) -> bool {

@@ -19,7 +19,7 @@ use quorumfs_proto::limits::WRITE_LEASES_MAX;
 use quorumfs_proto::{InodeNumber, SessionId};
 use smallvec::SmallVec;
 
-use super::{LeaseTable, OpenRecall, QuotaRoom, is_valid};
+use super::{LeaseTable, OpenRecall, QuotaSpace, is_valid};
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 
@@ -174,13 +174,13 @@ impl LeaseTable {
         session: SessionId,
         inode: InodeNumber,
         (as_of, recorded_at): (u64, Option<u64>),
-        (rooms, rooms_as_of): (&[QuotaRoom], u64),
+        (rooms, rooms_as_of): (&[QuotaSpace], u64),
         now: Time,
     ) -> bool {
         let is_recorded = self.writes.holder(inode) == Some(session)
             || recorded_at.is_some_and(|index| index > self.writes.trimmed_through);
         let may_grant = is_recorded
-            && !self.end_if_lapsed(session, now)
+            && !self.end_if_expired(session, now)
             && self.may_write_file(session, inode, now)
             && !self.is_leased_by_others(session, inode, now)
             && !self.pending.contains_key(&inode)

@@ -27,7 +27,7 @@ use self::material::{Material, Texts};
 pub use self::material::{install_crypto_provider, uris_of};
 
 /// Interval at which the files are compared with what is in use. No notification tells of all ways to replace a file.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Most time for a handshake: a peer that hangs, or was switched off after it had accepted, never answers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A certificate that ends within so many days is to be renewed.
@@ -96,7 +96,7 @@ impl Certificates {
     pub async fn follow_files(self: Arc<Self>) {
         let mut told: Option<(String, Instant)> = None;
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let own = self.clone();
             let problem = match crate::tasks::blocking(move || own.read_again()).await {
                 Ok(Err(error)) => Some(format!("{error:#}; the certificates of before stay in use")),

@@ -13,10 +13,10 @@ mod node_calls;
 mod reports;
 mod server;
 
-pub use multiplexer::{CallError, Limits, Multiplexer, OnSend, PendingCall, Resend, describe, next_answer};
+pub use multiplexer::{CallError, Limits, Multiplexer, OnSend, PendingCall, Resend, describe, next_reply};
 pub use node_calls::{NodeCalls, NodeLimits};
 pub use reports::{ProgressReport, Reports, wants_notices, with_notices};
-pub use server::{Admission, AnswerStream, answer_calls, answer_calls_with_reports};
+pub use server::{Admission, ReplyStream, answer_calls, answer_calls_with_reports};
 
 use crate::messages::{
     AwaitChunkRequest, CallRequest, CallResponse, GetChunkRequest, GetChunkResponse, PutChunkRequest,

@@ -77,7 +77,7 @@ pub fn describe(status: &Status) -> String {
 ///
 /// # Errors
 /// The error with which the stream ended.
-pub async fn next_answer<R>(
+pub async fn next_reply<R>(
     answers: &mut (impl Stream<Item = Result<R, Status>> + Unpin),
 ) -> Result<R, CallError> {
     match answers.next().await {
@@ -136,7 +136,7 @@ struct State<Q, A, H, S> {
     /// Queue to the current stream.
     outbound: Option<mpsc::Sender<Q>>,
     /// Time of the last answer on the current stream; before the first one, when the stream began.
-    last_answer: Instant,
+    last_reply: Instant,
     on_send: S,
     closed: bool,
 }
@@ -239,7 +239,7 @@ where
                 next_call_id: 1,
                 outstanding: BTreeMap::new(),
                 outbound: None,
-                last_answer: Instant::now(),
+                last_reply: Instant::now(),
                 on_send,
                 closed: false,
             }),
@@ -289,7 +289,7 @@ where
                 Ok(())
             }
         };
-        if self.has_no_room(&sent) {
+        if self.has_no_space(&sent) {
             drop(state);
             end([call], &CallError::QueueFull);
         } else {
@@ -319,10 +319,10 @@ where
             .extract_if(.., |_, call| {
                 call.begin_stream(now, self.resend_after());
                 let sent = call.send(&outbound, on_send, now);
-                self.has_no_room(&sent)
+                self.has_no_space(&sent)
             })
             .collect();
-        state.last_answer = now;
+        state.last_reply = now;
         state.outbound = Some(outbound).filter(|_| !state.closed);
         drop(state);
         end(rejected.into_iter().map(|(_, call)| call), &CallError::QueueFull);
@@ -331,7 +331,7 @@ where
 
     /// Notes that the node accepted the stream: silence is measured from now.
     pub fn opened(&self) {
-        self.state.lock().last_answer = Instant::now();
+        self.state.lock().last_reply = Instant::now();
     }
 
     /// Ends the stream. Calls that reached [`Limits::streams_max`] end as `error`. Returns when the oldest remaining
@@ -375,7 +375,7 @@ where
     /// Ends a call with its answer. An unknown `call_id` is ignored.
     pub fn answer(&self, call_id: u64, answer: A) {
         let mut state = self.state.lock();
-        state.last_answer = Instant::now();
+        state.last_reply = Instant::now();
         let call = state.outstanding.remove(&call_id);
         drop(state);
         if let Some(call) = call {
@@ -386,12 +386,12 @@ where
 
     /// Notes that an answer to a call arrived, without ending the call. Returns a copy of what the call holds, if it
     /// is outstanding.
-    pub fn note_answer(&self, call_id: u64) -> Option<H>
+    pub fn note_reply(&self, call_id: u64) -> Option<H>
     where
         H: Clone,
     {
         let mut state = self.state.lock();
-        state.last_answer = Instant::now();
+        state.last_reply = Instant::now();
         state.outstanding.get(&call_id).map(|call| call.held.clone())
     }
 
@@ -400,7 +400,7 @@ where
     pub fn note_progress(&self, pending_from: u64) {
         let mut state = self.state.lock();
         let now = Instant::now();
-        state.last_answer = now;
+        state.last_reply = now;
         let Some(resend) = self.limits.resend else {
             return;
         };
@@ -442,7 +442,7 @@ where
     pub fn silent_since(&self) -> Option<Instant> {
         let state = self.state.lock();
         let (_, oldest) = state.outstanding.first_key_value()?;
-        Some(oldest.waiting_since.max(state.last_answer))
+        Some(oldest.waiting_since.max(state.last_reply))
     }
 
     fn resend_after(&self) -> Duration {
@@ -451,7 +451,7 @@ where
 
     /// Whether a call must end because the queue is full. If the reader of the queue is gone, the call waits: the end
     /// of the stream is about to be noticed.
-    fn has_no_room(&self, sent: &Result<(), TrySendError<()>>) -> bool {
+    fn has_no_space(&self, sent: &Result<(), TrySendError<()>>) -> bool {
         matches!(sent, Err(TrySendError::Full(()))) && self.limits.resend.is_none()
     }
 }

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
 use super::Numbered;
-use super::multiplexer::{CallError, Limits, Multiplexer, next_answer};
+use super::multiplexer::{CallError, Limits, Multiplexer, next_reply};
 
 /// Bounds of [`NodeCalls`].
 #[derive(Clone, Copy, Debug)]
@@ -46,15 +46,15 @@ where
 {
     /// Creates the calls; `open` opens a stream for the given requests. Must be called in a tokio runtime, which runs
     /// the task that reads the answers. `arrivals` shows the bytes that the connection receives.
-    pub fn new<Open, Opening, Answers>(
+    pub fn new<Open, Opening, Replies>(
         limits: NodeLimits,
         arrivals: Activity,
         open: Open,
     ) -> NodeCalls<Q, R, H>
     where
         Open: Fn(ReceiverStream<Q>) -> Opening + Send + Sync + 'static,
-        Opening: Future<Output = Result<Response<Answers>, Status>> + Send,
-        Answers: Stream<Item = Result<R, Status>> + Send + Unpin,
+        Opening: Future<Output = Result<Response<Replies>, Status>> + Send,
+        Replies: Stream<Item = Result<R, Status>> + Send + Unpin,
     {
         let multiplexer = Limits {
             queue_max: limits.queue_max,
@@ -68,7 +68,7 @@ where
                 task_calls.calls_outstanding().await;
                 let opening = open(task_calls.attach());
                 let error = tokio::select! {
-                    error = deliver_answers(opening, &task_calls) => error,
+                    error = deliver_replies(opening, &task_calls) => error,
                     () = wait_for_silence(&task_calls, &task_arrivals, limits.silence_max) => CallError::Timeout(limits.silence_max),
                 };
                 tracing::debug!(reason = %error, "a stream of calls to a node ended");
@@ -108,7 +108,7 @@ impl<Q, R, H> Drop for NodeCalls<Q, R, H> {
 }
 
 /// Delivers answers until the stream ends; returns why it ended.
-async fn deliver_answers<Q, R, H>(
+async fn deliver_replies<Q, R, H>(
     opening: impl Future<Output = Result<Response<impl Stream<Item = Result<R, Status>> + Unpin>, Status>>,
     calls: &Multiplexer<Q, R, H>,
 ) -> CallError
@@ -121,7 +121,7 @@ where
         Err(status) => return CallError::from(&status),
     };
     loop {
-        match next_answer(&mut answers).await {
+        match next_reply(&mut answers).await {
             Ok(answer) => calls.answer(answer.call_id(), answer),
             Err(error) => return error,
         }

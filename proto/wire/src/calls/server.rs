@@ -25,20 +25,20 @@ use tonic::Status;
 use super::{Numbered, Reports};
 
 /// The type of the streams of answers that the services return.
-pub type AnswerStream<A> = Pin<Box<dyn Stream<Item = Result<A, Status>> + Send>>;
+pub type ReplyStream<A> = Pin<Box<dyn Stream<Item = Result<A, Status>> + Send>>;
 
 /// Admission control: decides when a request may be processed.
 pub trait Admission<Q>: Send + Sync + 'static {
     /// Held from the admission of a request until its answer has been sent.
-    type Held: Send + 'static;
+    type Permit: Send + 'static;
 
     /// Waits until `request` may be processed.
-    fn admit(&self, request: &Q) -> impl Future<Output = Self::Held> + Send;
+    fn admit(&self, request: &Q) -> impl Future<Output = Self::Permit> + Send;
 }
 
 /// Admits every request at once.
 impl<Q: Sync> Admission<Q> for () {
-    type Held = ();
+    type Permit = ();
 
     async fn admit(&self, _request: &Q) {}
 }
@@ -122,7 +122,7 @@ where
 fn admitted<Q, L: Admission<Q>>(
     requests: impl Stream<Item = Result<Q, Status>> + Unpin,
     admission: L,
-) -> impl Stream<Item = (Q, L::Held)> {
+) -> impl Stream<Item = (Q, L::Permit)> {
     stream::unfold((requests, admission), async |(mut requests, admission)| {
         let request = match requests.next().await? {
             Ok(request) => request,

@@ -41,7 +41,7 @@ enum Rule {
     /// None is left out.
     None,
     /// An answer waits until no other client may answer with an older state.
-    AnswersWait,
+    RepliesWait,
     /// A new leader waits for the leases of the earlier one.
     NewLeaderWaits,
     /// Only the newest state is leased.
@@ -49,7 +49,7 @@ enum Rule {
     /// A client does not keep an answer that a recall has overtaken.
     OvertakenIsNotKept,
     /// What a client keeps ends with its lease.
-    LeasesLapse,
+    LeaseExpiry,
     /// A client does not answer from what its own change in progress concerns: others may see the change already.
     OwnChangesCount,
     /// A quorum confirms the leader for each query of a client that holds no lease of it.
@@ -133,7 +133,7 @@ struct PendingChange {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Message {
-    Answer {
+    Reply {
         inode: usize,
         version: u64,
         as_of: u64,
@@ -152,7 +152,7 @@ enum Step {
     },
     Read(usize),
     Grant(usize),
-    Answer(usize),
+    Reply(usize),
     Change {
         client: usize,
         inode: usize,
@@ -187,10 +187,10 @@ impl State {
     }
 
     /// Whether `node` may answer `client` now.
-    fn may_answer(&mut self, without: Rule, node: usize, client: usize, inode: usize, as_of: u64) -> bool {
+    fn may_reply(&mut self, without: Rule, node: usize, client: usize, inode: usize, as_of: u64) -> bool {
         let (now, shown) = (self.now(), ShownInodes::These(vec![number(inode)]));
         let wait = self.nodes[node].must_wait(session(client), &shown, as_of, now);
-        wait.is_none() || without == Rule::AnswersWait
+        wait.is_none() || without == Rule::RepliesWait
     }
 
     fn show(&mut self, inode: usize, version: u64, least: u64) {
@@ -213,7 +213,7 @@ impl State {
                 }
                 self.returns.push((client, recall.number));
             }
-            Message::Answer {
+            Message::Reply {
                 inode,
                 version,
                 as_of,
@@ -248,7 +248,7 @@ impl State {
             }
             let held = client.lease.held(self.now()).map(|(_, number)| number);
             let kept =
-                client.kept[inode].filter(|(_, lease)| held == Some(*lease) || without == Rule::LeasesLapse);
+                client.kept[inode].filter(|(_, lease)| held == Some(*lease) || without == Rule::LeaseExpiry);
             kept.is_some_and(|(version, _)| version < self.shown[inode])
         };
         let clients = self.clients.iter().enumerate();
@@ -299,7 +299,7 @@ impl Model for Protocol {
                     steps.push(Step::Read(client))
                 }
                 Some(Stage::Read { .. }) => steps.push(Step::Grant(client)),
-                Some(Stage::Granted(_)) => steps.push(Step::Answer(client)),
+                Some(Stage::Granted(_)) => steps.push(Step::Reply(client)),
                 Some(Stage::Sent | Stage::Answered) | None => {}
             }
             if !at.stream.is_empty() {
@@ -328,7 +328,7 @@ impl Model for Protocol {
                 let Client { lease, node, .. } = &state.clients[client];
                 let may_skip =
                     lease.term(now) == *node as u64 + 1 || self.without == Rule::OthersAreConfirmed;
-                let unconfirmed_for = may_skip.then(|| lease.lapses_in(now));
+                let unconfirmed_for = may_skip.then(|| lease.expires_in(now));
                 state.clients[client].query = Some(Query {
                     inode,
                     sent_at: now,
@@ -351,7 +351,7 @@ impl Model for Protocol {
                 let Stage::Read { arrived, as_of } = query.stage else {
                     return None;
                 };
-                if !state.may_answer(self.without, node, client, query.inode, as_of) {
+                if !state.may_reply(self.without, node, client, query.inode, as_of) {
                     return None;
                 }
                 let newest = match self.without {
@@ -362,10 +362,10 @@ impl Model for Protocol {
                 let unconfirmed_for = query
                     .unconfirmed_for
                     .filter(|_| self.without != Rule::UnconfirmedDoesNotExtend);
-                let length = table.lease_with_answer(session(client), arrived, unconfirmed_for, now);
+                let length = table.lease_with_reply(session(client), arrived, unconfirmed_for, now);
                 let covers =
                     !length.is_zero() && table.grant(session(client), &[number(query.inode)], newest, now);
-                let answer = Message::Answer {
+                let answer = Message::Reply {
                     inode: query.inode,
                     version: state.version(query.inode, as_of),
                     as_of,
@@ -375,7 +375,7 @@ impl Model for Protocol {
                 };
                 state.clients[client].query.as_mut()?.stage = Stage::Granted(answer);
             }
-            Step::Answer(client) => {
+            Step::Reply(client) => {
                 let client = &mut state.clients[client];
                 if let Stage::Granted(answer) = client.query.as_ref()?.stage.clone() {
                     client.stream.push_back(answer);
@@ -405,7 +405,7 @@ impl Model for Protocol {
                 // After a change of leader the client asks the new one, which has the result.
                 let leader = state.leader;
                 if state.clients[client].node != leader
-                    || !state.may_answer(self.without, leader, client, inode, index)
+                    || !state.may_reply(self.without, leader, client, inode, index)
                 {
                     return None;
                 }
@@ -436,8 +436,8 @@ impl Model for Protocol {
                 reconnecting.stream.clear();
                 // The client sends it again, and does not keep the answer.
                 reconnecting.query = None;
-                let lapses_in = reconnecting.lease.lapses_in(now);
-                state.nodes[state.leader].report(session(client), lapses_in, now);
+                let expires_in = reconnecting.lease.expires_in(now);
+                state.nodes[state.leader].report(session(client), expires_in, now);
             }
             Step::Elect => {
                 (state.leader, state.deposed_at) = (1, state.log.len());
@@ -499,11 +499,11 @@ fn no_call_shows_an_older_state_than_an_earlier_one() {
 #[test]
 fn every_rule_is_needed() {
     for without in [
-        Rule::AnswersWait,
+        Rule::RepliesWait,
         Rule::NewLeaderWaits,
         Rule::NewestIsLeased,
         Rule::OvertakenIsNotKept,
-        Rule::LeasesLapse,
+        Rule::LeaseExpiry,
         Rule::OwnChangesCount,
         Rule::OthersAreConfirmed,
         Rule::UnconfirmedDoesNotExtend,

@@ -8,7 +8,7 @@
 
 use std::ffi::{c_int, c_void};
 
-use crate::world::{Answer, DESCRIPTOR_FIRST};
+use crate::world::{DESCRIPTOR_FIRST, Reply};
 
 /// Calls the C library's own function.
 macro_rules! real {
@@ -76,7 +76,7 @@ impl Returned for *mut c_void {
 
 fn answer<R: Returned>(
     mut call: crate::scheduler::Call,
-    work: impl FnOnce(&mut crate::scheduler::Call) -> Answer,
+    work: impl FnOnce(&mut crate::scheduler::Call) -> Reply,
 ) -> R {
     let answer = work(&mut call);
     drop(call);

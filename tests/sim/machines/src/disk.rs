@@ -64,7 +64,7 @@ pub struct Disk {
     inodes: Vec<Inode>,
     names: Names,
     /// The names before each change that is not flushed, by the number of the change.
-    journal: BTreeMap<u64, Names>,
+    queue: BTreeMap<u64, Names>,
     changes: u64,
 }
 
@@ -172,7 +172,7 @@ impl Disk {
             outages: 0,
             inodes: vec![root],
             names: Names::from([("/".into(), 0)]),
-            journal: BTreeMap::new(),
+            queue: BTreeMap::new(),
             changes: 0,
         }
     }
@@ -275,7 +275,7 @@ impl Disk {
 
     fn change_names(&mut self, change: impl FnOnce(&mut Names)) {
         self.changes += 1;
-        self.journal.insert(self.changes, self.names.clone());
+        self.queue.insert(self.changes, self.names.clone());
         self.names
             .values()
             .for_each(|inode| self.inodes[*inode as usize].has_name = false);
@@ -333,7 +333,7 @@ impl Disk {
 
     pub fn end_flush(&mut self, flush: Flush) {
         match flush {
-            Flush::Names { changes } => self.journal.retain(|change, _| *change > changes),
+            Flush::Names { changes } => self.queue.retain(|change, _| *change > changes),
             Flush::Content { inode, length, pages } => {
                 let inode = self.inode(inode);
                 inode.flushed_length = length;
@@ -348,18 +348,18 @@ impl Disk {
     }
 
     pub fn lose_power(&mut self, random: &mut impl Rng) {
-        let kept = random.random_range(0..=self.journal.len());
-        if let Some(earlier) = self.journal.values().nth(kept).cloned() {
+        let kept = random.random_range(0..=self.queue.len());
+        if let Some(earlier) = self.queue.values().nth(kept).cloned() {
             self.change_names(|names| *names = earlier);
         }
-        self.journal.clear();
+        self.queue.clear();
         self.inodes.iter_mut().for_each(|inode| inode.lose_power(random));
         self.outages += 1;
     }
 
     pub fn wipe(&mut self) {
         self.change_names(|names| names.retain(|path, _| path.parent().is_none()));
-        self.journal.clear();
+        self.queue.clear();
     }
 
     /// Flips a bit in a written page of a file at or below `below`; returns where.

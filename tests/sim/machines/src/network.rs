@@ -17,7 +17,7 @@ use std::time::Duration;
 use libc::{EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT, EPOLLRDHUP};
 use rand::RngExt as _;
 
-use crate::world::{Activity, Answer, Flight, Link, Object, Packet, Socket, Wire, World};
+use crate::world::{Activity, Flight, Link, Object, Packet, Reply, Socket, Wire, World};
 
 /// The first pause before a lost packet is sent again, as in Linux; it doubles so many times.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
@@ -110,14 +110,14 @@ impl World {
         self.open(host, Object::Socket(Socket::at(local)))
     }
 
-    pub fn socket(&mut self, descriptor: c_int) -> Answer<&mut Socket> {
+    pub fn socket(&mut self, descriptor: c_int) -> Reply<&mut Socket> {
         match self.object(descriptor)? {
             Object::Socket(socket) => Ok(socket),
             _ => Err(libc::ENOTSOCK),
         }
     }
 
-    pub fn connect(&mut self, descriptor: c_int, to: SocketAddrV4) -> Answer {
+    pub fn connect(&mut self, descriptor: c_int, to: SocketAddrV4) -> Reply {
         if !to.ip().is_loopback() && !(0..self.hosts.len()).any(|host| address_of(host) == *to.ip()) {
             return Err(libc::EHOSTUNREACH);
         }
@@ -126,7 +126,7 @@ impl World {
         Err(libc::EINPROGRESS)
     }
 
-    pub fn send(&mut self, descriptor: c_int, mut bytes: Vec<u8>) -> Answer {
+    pub fn send(&mut self, descriptor: c_int, mut bytes: Vec<u8>) -> Reply {
         let socket = self.socket(descriptor)?;
         if socket.error.is_some() {
             return Err(libc::EPIPE);
@@ -170,7 +170,7 @@ impl World {
         Some((bits_per_s as f64 / 8.0 * round_trip.as_secs_f64()) as usize)
     }
 
-    pub fn receive(&mut self, descriptor: c_int, buffer: &mut [u8]) -> Answer {
+    pub fn receive(&mut self, descriptor: c_int, buffer: &mut [u8]) -> Reply {
         let socket = self.socket(descriptor)?;
         if socket.received.is_empty() && !socket.is_at_end {
             return Err(socket.error.unwrap_or(libc::EAGAIN));
@@ -193,7 +193,7 @@ impl World {
     }
 
     /// Closes a descriptor of any kind; the other end of a connection is told.
-    pub fn close(&mut self, descriptor: c_int) -> Answer {
+    pub fn close(&mut self, descriptor: c_int) -> Reply {
         if let Ok(socket) = self.socket(descriptor) {
             let last = if socket.received.is_empty() {
                 Packet::End
@@ -216,7 +216,7 @@ impl World {
         Ok(0)
     }
 
-    pub fn send_packet(&mut self, from: c_int, packet: Packet) -> Answer {
+    pub fn send_packet(&mut self, from: c_int, packet: Packet) -> Reply {
         let socket = self.socket(from)?;
         let (remote, to) = (*socket.remote.ok_or(libc::ENOTCONN)?.ip(), socket.peer);
         let host = self.descriptors[&from].host;

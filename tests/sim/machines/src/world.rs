@@ -15,7 +15,7 @@ use crate::disk::Disk;
 use crate::turns::Turn;
 
 /// The result of a system call, or its error number.
-pub type Answer<T = usize> = Result<T, c_int>;
+pub type Reply<T = usize> = Result<T, c_int>;
 
 /// Simulated descriptors begin here, above all real ones. None is used twice.
 pub const DESCRIPTOR_FIRST: c_int = 1 << 30;
@@ -255,7 +255,7 @@ impl World {
         number
     }
 
-    pub fn object(&mut self, descriptor: c_int) -> Answer<&mut Object> {
+    pub fn object(&mut self, descriptor: c_int) -> Reply<&mut Object> {
         Ok(&mut self.descriptors.get_mut(&descriptor).ok_or(libc::EBADF)?.object)
     }
 

@@ -22,7 +22,7 @@ const LARGE_BYTES: usize = 1_320_000;
 
 /// How the value is kept.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Held {
+pub enum Storage {
     /// As the owner of a file.
     AsOwner,
     /// As content that is overwritten: close-to-open.
@@ -94,7 +94,7 @@ impl Calls {
 }
 
 pub struct Register {
-    held: Held,
+    held: Storage,
     length: usize,
     makes_snapshots: bool,
     has_large_files: bool,
@@ -102,7 +102,7 @@ pub struct Register {
 }
 
 impl Register {
-    pub fn new(held: Held, has_large_files: bool) -> Register {
+    pub fn new(held: Storage, has_large_files: bool) -> Register {
         Register {
             held,
             length: some_length(),
@@ -129,11 +129,11 @@ impl Register {
 
     async fn write(&self, mount: &Mount) -> Outcome<u32> {
         let (path, value) = (self.path(), unique());
-        let syncs = self.held == Held::InPlace && random_bool(0.3);
+        let syncs = self.held == Storage::InPlace && random_bool(0.3);
         self.calls.lock().begin_write(mount.number, value);
         match self.held {
-            Held::AsOwner => mount.chown(path, value).await?,
-            Held::InPlace => {
+            Storage::AsOwner => mount.chown(path, value).await?,
+            Storage::InPlace => {
                 let closed = mount
                     .with_file(path, libc::O_WRONLY, async |file| {
                         file.write(value, self.length).await?;
@@ -145,7 +145,7 @@ impl Register {
                 }
                 closed?
             }
-            Held::ByName => {
+            Storage::ByName => {
                 let new = format!("{path}.{value}");
                 let length = if self.has_large_files && random_bool(0.03) {
                     LARGE_BYTES
@@ -163,7 +163,7 @@ impl Register {
     }
 
     async fn read(&self, mount: &Mount, path: &str) -> Outcome<u32> {
-        if self.held == Held::AsOwner {
+        if self.held == Storage::AsOwner {
             return mount.stat(path, |file| file.uid).await;
         }
         let values = mount
@@ -201,14 +201,14 @@ impl Register {
 impl Program for Register {
     fn path(&self) -> &'static str {
         match self.held {
-            Held::AsOwner => "/owned",
-            Held::InPlace => "/overwritten",
-            Held::ByName => "/replaced",
+            Storage::AsOwner => "/owned",
+            Storage::InPlace => "/overwritten",
+            Storage::ByName => "/replaced",
         }
     }
 
     fn needs_session(&self) -> bool {
-        self.held == Held::ByName
+        self.held == Storage::ByName
     }
 
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {

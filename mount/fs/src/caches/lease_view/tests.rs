@@ -47,8 +47,8 @@ fn lookup(text: &'static str) -> Query {
 
 const STAT: Query = Query::Attributes { inode: FILE };
 
-fn found(ctime: i64) -> Result<Answer, FsError> {
-    Ok(Answer::Attributes(attributes(FILE, ctime)))
+fn found(ctime: i64) -> Result<Reply, FsError> {
+    Ok(Reply::Attributes(attributes(FILE, ctime)))
 }
 
 fn changed(inode: InodeNumber, names: &[&'static str]) -> [RecalledInode; 1] {
@@ -160,7 +160,7 @@ fn extents_are_kept_with_their_version() {
         extents_max: EXTENTS_OF_FILE_MAX,
     };
     let page = |version| {
-        Ok(Answer::Extents(ExtentsPage {
+        Ok(Reply::Extents(ExtentsPage {
             attributes: Attributes {
                 content_version: version,
                 ..attributes(FILE, version as i64)
@@ -171,7 +171,7 @@ fn extents_are_kept_with_their_version() {
     };
     view.keep(1, 10, &query, &page(1));
     assert_eq!(view.answer(1, &query), Some(page(1)));
-    let Ok(Answer::Extents(ExtentsPage { attributes, .. })) = page(2) else {
+    let Ok(Reply::Extents(ExtentsPage { attributes, .. })) = page(2) else {
         unreachable!()
     };
     view.changed(Some(1), 11, &[attributes]);
@@ -184,7 +184,7 @@ fn files_without_attributes_of_their_own_are_known_to_have_none() {
     let list = Query::ListXattrs { inode: FILE };
     assert_eq!(view.answer(1, &list), None);
     view.keep(1, 10, &STAT, &found(1));
-    assert_eq!(view.answer(1, &list), Some(Ok(Answer::XattrNames(Vec::new()))));
+    assert_eq!(view.answer(1, &list), Some(Ok(Reply::XattrNames(Vec::new()))));
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! Whole nodes in one process with real connections: elections, proposals, death and return, snapshots, members.
 
-mod aside;
 mod node;
 mod rates;
 mod slow;
+mod transfer;
 
 use crate::VoterSets;
 use std::collections::{BTreeMap, BTreeSet};

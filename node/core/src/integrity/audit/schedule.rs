@@ -26,7 +26,7 @@ pub enum Step {
 
 /// The situation of this node.
 #[derive(Clone, Copy, Debug)]
-pub struct Standing {
+pub struct AuditState {
     /// The term in which it leads, if it leads.
     pub leads_in: Option<u64>,
     /// The entry of the last audit that it took part in, and the duration on this node in milliseconds.
@@ -68,8 +68,8 @@ impl Schedule {
     }
 
     /// Returns the action that is due at `now`.
-    pub fn next(&mut self, standing: Standing, now: Instant) -> Option<Step> {
-        let Standing {
+    pub fn next(&mut self, standing: AuditState, now: Instant) -> Option<Step> {
+        let AuditState {
             leads_in,
             last,
             is_comparing,
@@ -118,8 +118,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
-    fn standing(leads_in: Option<u64>, last: Option<(u64, u64)>) -> Standing {
-        Standing {
+    fn standing(leads_in: Option<u64>, last: Option<(u64, u64)>) -> AuditState {
+        AuditState {
             leads_in,
             last,
             is_comparing: false,
@@ -131,7 +131,7 @@ mod tests {
         schedule: &mut Schedule,
         start: Instant,
         seconds: std::ops::Range<u64>,
-        of: Standing,
+        of: AuditState,
     ) -> Vec<(u64, Step)> {
         let at = |second| start + Duration::from_secs(second);
         let steps = seconds.filter_map(|second| Some((second, schedule.next(of, at(second))?)));
@@ -173,7 +173,7 @@ mod tests {
         );
         let mut schedule = Schedule::new(INTERVAL, start);
         assert_eq!(steps(&mut schedule, start, 0..50, follows), []);
-        let compares = Standing {
+        let compares = AuditState {
             is_comparing: true,
             ..follows
         };

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tracing::{debug, warn};
 
 use super::{LastError, Repair};
-use crate::pace::Pacer;
+use crate::rate::Pacer;
 use crate::wall_clock::unix_ms;
 use quorumfs_metadata::{Checked, StorageFault};
 

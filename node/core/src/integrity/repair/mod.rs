@@ -12,8 +12,8 @@
 //!
 //! This module does not know HTTP or the readers.
 
-pub mod coverage;
 mod metadata;
+pub mod scrub_pass;
 mod status;
 pub mod verify;
 
@@ -28,8 +28,8 @@ use quorumfs_proto::ChunkId;
 use tokio::sync::Notify;
 use tracing::{debug, error, info, warn};
 
-use self::coverage::Coverage;
-use crate::pace::Pacer;
+use self::scrub_pass::ScrubPass;
+use crate::rate::Pacer;
 use crate::replication::PeerChunks;
 use crate::replication::names::FileNameCache;
 use crate::replication::placement::Placement;
@@ -75,7 +75,7 @@ pub struct RepairOptions {
 }
 
 /// The parts of the node that repair uses.
-pub struct RepairParts {
+pub struct RepairComponents {
     /// Knows the members.
     pub consensus: Consensus,
     /// The chunks that should be held.
@@ -94,7 +94,7 @@ pub struct RepairParts {
 
 /// Repair on a node; see the module documentation.
 pub struct Repair {
-    parts: RepairParts,
+    parts: RepairComponents,
     options: RepairOptions,
     // Locked to change a few numbers; never during I/O.
     state: Mutex<RepairState>,
@@ -110,7 +110,7 @@ pub struct Repair {
 
 #[derive(Debug, Default)]
 struct RepairState {
-    coverage: Coverage,
+    coverage: ScrubPass,
     /// Bad copies without a replacement, and why they are bad.
     under_repair: BTreeMap<ChunkId, String>,
     found_corrupt: u64,
@@ -136,9 +136,9 @@ enum CopyCheck {
 
 impl Repair {
     /// Makes the repair; it reads nothing before [`Repair::start`].
-    pub fn new(parts: RepairParts, options: RepairOptions) -> Arc<Repair> {
+    pub fn new(parts: RepairComponents, options: RepairOptions) -> Arc<Repair> {
         let state = RepairState {
-            coverage: Coverage::load(&options.cursor_file),
+            coverage: ScrubPass::load(&options.cursor_file),
             ..RepairState::default()
         };
         Arc::new(Repair {
@@ -167,7 +167,7 @@ impl Repair {
     fn found_bad_blocking(&self, id: ChunkId, reason: &str) {
         let named = self.named(id).map(|record| record.sha256);
         match self.parts.content.quarantine(id, named) {
-            Ok(Quarantined::SetAside) => self.count_bad(id, reason),
+            Ok(Quarantined::Quarantine) => self.count_bad(id, reason),
             Ok(Quarantined::Healthy) => debug!(chunk = %id, reason, "a copy reported as bad is good"),
             Ok(Quarantined::NotHeld) => {}
             Err(error) => warn!(chunk = %id, %error, "cannot set a bad copy aside"),
@@ -237,7 +237,7 @@ impl Repair {
             let after = self.state.lock().coverage.cursor;
             let mut page = self.parts.content.ids_after(after, PAGE_CHUNKS);
             if page.is_empty() {
-                self.end_coverage();
+                self.end_scrub_pass();
                 return Ok(());
             }
             while !page.is_empty() {
@@ -337,7 +337,7 @@ impl Repair {
         view.chunk(id).ok()?
     }
 
-    fn end_coverage(&self) {
+    fn end_scrub_pass(&self) {
         let coverage = {
             let mut state = self.state.lock();
             state.coverage.complete(unix_ms());

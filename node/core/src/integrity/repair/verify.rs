@@ -11,7 +11,7 @@ use serde::Serialize;
 use tracing::debug;
 
 use super::{CopyCheck, Repair};
-use crate::replication::Verdict;
+use crate::replication::ReplicaCheck;
 use crate::replication::peers::VERIFY_IDS_MAX;
 use quorumfs_metadata::{Failure, StorageFault};
 use quorumfs_transport::Purpose;
@@ -32,7 +32,7 @@ const UP_TO_DATE_MS: u64 = 3_000;
 pub enum VerifyError {
     /// No file has this path.
     #[error("{0}")]
-    Verdict(FsError),
+    ReplicaCheck(FsError),
     /// The metadata cannot be read.
     #[error(transparent)]
     Fault(#[from] StorageFault),
@@ -44,7 +44,7 @@ pub enum VerifyError {
 impl From<Failure> for VerifyError {
     fn from(failure: Failure) -> VerifyError {
         match failure {
-            Failure::Verdict(verdict) => VerifyError::Verdict(verdict),
+            Failure::Rejected(verdict) => VerifyError::ReplicaCheck(verdict),
             Failure::Fault(fault) => VerifyError::Fault(fault),
         }
     }
@@ -82,7 +82,8 @@ pub enum CopyState {
 
 /// The result of a node for its copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct NodeVerdict {
+#[schema(as = NodeVerdict)]
+pub struct NodeResult {
     /// Slot of the node.
     pub slot: u16,
     /// Number of copies that were good when first read.
@@ -101,7 +102,8 @@ pub struct NodeVerdict {
 
 /// A node's copy of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct CopyVerdict {
+#[schema(as = CopyVerdict)]
+pub struct ReplicaResult {
     /// Slot of the node.
     pub slot: u16,
     /// The state of the copy when it was read.
@@ -122,12 +124,13 @@ pub struct ChunkVerdict {
     /// Its length in bytes.
     pub length: u32,
     /// The copies of all members.
-    pub copies: Vec<CopyVerdict>,
+    pub copies: Vec<ReplicaResult>,
 }
 
 /// The result of verifying a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct FileVerdict {
+#[schema(as = FileVerdict)]
+pub struct FileResult {
     /// The path, as in the request.
     pub file_path: String,
     /// The file's inode number.
@@ -139,7 +142,7 @@ pub struct FileVerdict {
     /// Offset up to which content was verified; less than `size` if the file has more chunks than one request takes.
     pub verified_to: u64,
     /// The result of each member.
-    pub nodes: Vec<NodeVerdict>,
+    pub nodes: Vec<NodeResult>,
     /// Each chunk and its copies, by offset in the file.
     pub chunks: Vec<ChunkVerdict>,
 }
@@ -163,7 +166,7 @@ impl Repair {
         path: Vec<Name>,
         shown: &str,
         from: u64,
-    ) -> Result<FileVerdict, VerifyError> {
+    ) -> Result<FileResult, VerifyError> {
         // A file that was just created must be found. Without a leader, this node's state must suffice.
         if let Err(reason) = self.come_up_to_date().await {
             debug!(reason, "verifying a file with the state of this node alone");
@@ -185,35 +188,35 @@ impl Repair {
             self.wait_for_repairs(member, awaited)
         }))
         .await;
-        Ok(file_verdict(shown, &wanted, &members, &said, &repaired, belongs))
+        Ok(file_result(shown, &wanted, &members, &said, &repaired, belongs))
     }
 
     /// Verifies this node's copies, and repairs bad ones. Blocking work runs on other threads.
-    pub async fn verify_own(self: &Arc<Self>, ids: Vec<ChunkId>) -> Vec<Verdict> {
+    pub async fn verify_own(self: &Arc<Self>, ids: Vec<ChunkId>) -> Vec<ReplicaCheck> {
         let count = ids.len();
         let repair = Arc::clone(self);
         let looked = quorumfs_runtime::blocking(move || {
             let look = |id: &ChunkId| match repair.check_copy(*id) {
-                CopyCheck::Healthy(_) => Verdict::Healthy,
+                CopyCheck::Healthy(_) => ReplicaCheck::Healthy,
                 CopyCheck::Missing => {
                     repair.parts.recovery.request_fetch(*id);
-                    Verdict::Missing
+                    ReplicaCheck::Missing
                 }
                 CopyCheck::Bad(reason) => {
                     repair.found_bad_blocking(*id, &reason);
-                    Verdict::Corrupt(reason)
+                    ReplicaCheck::Corrupt(reason)
                 }
-                CopyCheck::Unknown(reason) => Verdict::Unknown(reason),
+                CopyCheck::Unknown(reason) => ReplicaCheck::Unknown(reason),
             };
             ids.iter().map(look).collect()
         });
         looked
             .await
-            .unwrap_or_else(|panic| vec![Verdict::Unknown(panic.to_string()); count])
+            .unwrap_or_else(|panic| vec![ReplicaCheck::Unknown(panic.to_string()); count])
     }
 
     /// Asks `member` for the state of its copies of `ids`.
-    async fn ask(self: &Arc<Self>, member: &Member, ids: &[ChunkId]) -> Vec<Verdict> {
+    async fn ask(self: &Arc<Self>, member: &Member, ids: &[ChunkId]) -> Vec<ReplicaCheck> {
         let mut verdicts = Vec::with_capacity(ids.len());
         for page in ids.chunks(VERIFY_IDS_MAX) {
             if member.id == self.parts.consensus.id() {
@@ -224,7 +227,7 @@ impl Repair {
                 Ok(said) => verdicts.extend(said),
                 Err(error) => {
                     // The node would not answer for the rest either.
-                    verdicts.resize(ids.len(), Verdict::Unknown(error.to_string()));
+                    verdicts.resize(ids.len(), ReplicaCheck::Unknown(error.to_string()));
                     return verdicts;
                 }
             }
@@ -236,9 +239,10 @@ impl Repair {
     async fn wait_for_repairs(
         self: &Arc<Self>,
         member: &Member,
-        said: impl Iterator<Item = (&ChunkId, &Verdict)>,
+        said: impl Iterator<Item = (&ChunkId, &ReplicaCheck)>,
     ) -> BTreeMap<ChunkId, bool> {
-        let bad = |verdict: &Verdict| matches!(verdict, Verdict::Missing | Verdict::Corrupt(_));
+        let bad =
+            |verdict: &ReplicaCheck| matches!(verdict, ReplicaCheck::Missing | ReplicaCheck::Corrupt(_));
         let mut repaired: BTreeMap<ChunkId, bool> = said
             .filter(|(_, verdict)| bad(verdict))
             .map(|(id, _)| (*id, false))
@@ -336,17 +340,17 @@ impl Repair {
     }
 }
 
-fn file_verdict(
+fn file_result(
     shown: &str,
     wanted: &Wanted,
     members: &[Member],
-    said: &[Vec<Verdict>],
+    said: &[Vec<ReplicaCheck>],
     repaired: &[BTreeMap<ChunkId, bool>],
     belongs: impl Fn(ChunkId, NodeId) -> bool,
-) -> FileVerdict {
-    let mut nodes: Vec<NodeVerdict> = members
+) -> FileResult {
+    let mut nodes: Vec<NodeResult> = members
         .iter()
-        .map(|member| NodeVerdict {
+        .map(|member| NodeResult {
             slot: member.id.slot,
             healthy: 0,
             corrupt: 0,
@@ -365,11 +369,11 @@ fn file_verdict(
             let repaired = repaired.get(id).copied().unwrap_or(false);
             let belongs = belongs(*id, member.id);
             let (state, detail) = match &verdicts[at] {
-                Verdict::Healthy => (CopyState::Healthy, None),
-                Verdict::Missing if !belongs => (CopyState::Elsewhere, None),
-                Verdict::Missing => (CopyState::Missing, None),
-                Verdict::Corrupt(what) => (CopyState::Corrupt, Some(what.clone())),
-                Verdict::Unknown(why) => (CopyState::Unknown, Some(why.clone())),
+                ReplicaCheck::Healthy => (CopyState::Healthy, None),
+                ReplicaCheck::Missing if !belongs => (CopyState::Elsewhere, None),
+                ReplicaCheck::Missing => (CopyState::Missing, None),
+                ReplicaCheck::Corrupt(what) => (CopyState::Corrupt, Some(what.clone())),
+                ReplicaCheck::Unknown(why) => (CopyState::Unknown, Some(why.clone())),
             };
             match state {
                 CopyState::Healthy => node.healthy += 1,
@@ -387,7 +391,7 @@ fn file_verdict(
             not_healthy += u64::from(!matches!(state, CopyState::Healthy | CopyState::Elsewhere));
             not_repaired += u64::from(belongs && !is_good);
             good += u64::from(is_good);
-            copies.push(CopyVerdict {
+            copies.push(ReplicaResult {
                 slot: member.id.slot,
                 state,
                 detail,
@@ -408,7 +412,7 @@ fn file_verdict(
         (0, _, _) => FileState::Degraded,
         _ => FileState::Damaged,
     };
-    FileVerdict {
+    FileResult {
         file_path: shown.to_string(),
         inode: wanted.attributes.inode.0,
         size: wanted.attributes.size,
@@ -469,18 +473,18 @@ mod tests {
     fn a_file_is_as_good_as_its_worst_chunk() {
         let members = [member(1), member(2), member(3)];
         let wanted = wanted(2);
-        let (first, healthy) = (wanted.chunks[0].0, Verdict::Healthy);
-        let corrupt = Verdict::Corrupt("a block".into());
-        let unknown = Verdict::Unknown("down".into());
-        let judge = |second: [Verdict; 2], of_first: &Verdict, repaired: bool| {
-            let third = vec![Verdict::Missing, Verdict::Missing];
+        let (first, healthy) = (wanted.chunks[0].0, ReplicaCheck::Healthy);
+        let corrupt = ReplicaCheck::Corrupt("a block".into());
+        let unknown = ReplicaCheck::Unknown("down".into());
+        let judge = |second: [ReplicaCheck; 2], of_first: &ReplicaCheck, repaired: bool| {
+            let third = vec![ReplicaCheck::Missing, ReplicaCheck::Missing];
             let said = [vec![of_first.clone(), healthy.clone()], second.to_vec(), third];
             let repaired = [
                 BTreeMap::new(),
                 BTreeMap::from([(first, repaired)]),
                 BTreeMap::new(),
             ];
-            file_verdict("f", &wanted, &members, &said, &repaired, |_, node| node.slot < 3)
+            file_result("f", &wanted, &members, &said, &repaired, |_, node| node.slot < 3)
         };
         let fine = judge([healthy.clone(), healthy.clone()], &healthy, false);
         assert_eq!(
@@ -496,7 +500,7 @@ mod tests {
         let degraded = judge([unknown.clone(), unknown.clone()], &healthy, false);
         assert_eq!(degraded.state, FileState::Degraded);
         assert_eq!(degraded.nodes[1].error.as_deref(), Some("down"));
-        let damaged = judge([corrupt.clone(), healthy.clone()], &Verdict::Missing, false);
+        let damaged = judge([corrupt.clone(), healthy.clone()], &ReplicaCheck::Missing, false);
         assert_eq!(damaged.state, FileState::Damaged);
     }
 }

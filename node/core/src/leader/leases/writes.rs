@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorumfs_leases::Time;
 use quorumfs_leases::shown::ShownInodes;
-use quorumfs_leases::table::{ANY_DIRECTORY, LeaseTable, QuotaRoom};
+use quorumfs_leases::table::{ANY_DIRECTORY, LeaseTable, QuotaSpace};
 use quorumfs_leases::wanted::WantedWrites;
 use quorumfs_metadata::RecordedLeases;
 use quorumfs_proto::lease::Allowance;
@@ -31,7 +31,7 @@ pub enum Admission {
 #[derive(Debug, Default)]
 pub struct WriteOffer {
     /// The inodes, each with the index of the log entry that has just recorded it, and with its quotas, the innermost first.
-    pub inodes: Vec<(InodeNumber, Option<u64>, Vec<QuotaRoom>)>,
+    pub inodes: Vec<(InodeNumber, Option<u64>, Vec<QuotaSpace>)>,
     /// The index of the state from which the quotas were read.
     pub as_of: u64,
     /// See [`quorumfs_proto::lease::Tenure`].
@@ -231,12 +231,12 @@ impl Leases {
     }
 
     /// Recalls the write leases whose allowances `rooms` do not cover, and does not wait for them.
-    pub fn recall_uncovered(&self, rooms: &[QuotaRoom]) {
+    pub fn recall_uncovered(&self, rooms: &[QuotaSpace]) {
         self.state.lock().recall_uncovered(rooms, self.now());
     }
 
     /// Like [`Leases::recall_uncovered`]; returns when they have ended.
-    pub async fn wait_until_covered(&self, rooms: &[QuotaRoom]) {
+    pub async fn wait_until_covered(&self, rooms: &[QuotaSpace]) {
         self.wait(|state| state.recall_uncovered(rooms, self.now())).await;
     }
 
@@ -319,7 +319,7 @@ impl State {
         until
     }
 
-    fn recall_uncovered(&mut self, rooms: &[QuotaRoom], now: Time) -> Option<Time> {
+    fn recall_uncovered(&mut self, rooms: &[QuotaSpace], now: Time) -> Option<Time> {
         let mut recalls = Vec::new();
         let must_wait = self.table.recall_uncovered(rooms, now, &mut recalls);
         self.send_all(recalls);

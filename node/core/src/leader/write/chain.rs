@@ -368,7 +368,7 @@ impl Replica {
                 drop(turn);
                 match begun {
                     Err(full @ PushError::QueueFull { .. }) => tokio::select! {
-                        next = peers.wait_for_room(&self.member, &self.of.chunk) => turn = next,
+                        next = peers.wait_for_space(&self.member, &self.of.chunk) => turn = next,
                         () = self.of.events.closed() => return Err(full),
                     },
                     begun => return begun?.await,

@@ -15,14 +15,14 @@ const HOLDERS_REMEMBERED_MAX: usize = 64 << 10;
 const HOLDERS_AGE_MS_MAX: u64 = 30_000;
 
 /// The holders of a chunk.
-struct Held {
+struct ChunkHolders {
     term: u64,
     /// Time of the first confirmation.
     since: Instant,
     nodes: BTreeSet<NodeId>,
 }
 
-impl Held {
+impl ChunkHolders {
     fn counts(&self, term: u64, now: Instant) -> bool {
         let age = now.saturating_duration_since(self.since);
         self.term == term && age <= Duration::from_millis(HOLDERS_AGE_MS_MAX)
@@ -34,7 +34,7 @@ impl Held {
 /// not valid for long: a node can lose chunks.
 #[derive(Default)]
 pub(super) struct Holders {
-    by_chunk: HashMap<ChunkId, Held>,
+    by_chunk: HashMap<ChunkId, ChunkHolders>,
     /// The chunks in the order in which they were remembered; may contain chunks that were forgotten since.
     order: VecDeque<ChunkId>,
 }
@@ -44,9 +44,9 @@ impl Holders {
         let since = Instant::now();
         match self.by_chunk.get_mut(&id) {
             Some(known) if known.counts(term, since) => known.nodes.extend(nodes),
-            Some(known) => *known = Held { term, since, nodes },
+            Some(known) => *known = ChunkHolders { term, since, nodes },
             None => {
-                self.by_chunk.insert(id, Held { term, since, nodes });
+                self.by_chunk.insert(id, ChunkHolders { term, since, nodes });
                 self.order.push_back(id);
             }
         }

@@ -18,13 +18,13 @@ use quorumfs_proto::{Member, NodeId};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use super::{ChangeError, LOOK_INTERVAL_MS, MembershipChanges, SLOT_KEPT, slots_of};
+use super::{ChangeError, MembershipChanges, POLL_INTERVAL_MS, SLOT_KEPT, slots_of};
 
 /// Longest wait of a request for a removal.
 const REMOVAL_WAIT_MS: u64 = 30_000;
 /// Interval at which the remaining nodes are asked while no request waits: they examine everything they should hold.
 /// Much shorter than the time after which they forget what to prepare for.
-const UNWATCHED_LOOK_INTERVAL_MS: u64 = 10_000;
+const UNWATCHED_POLL_INTERVAL_MS: u64 = 10_000;
 
 /// How slots without a member are treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,7 +121,7 @@ impl MembershipChanges {
     /// Removes members as requested, while this node leads; never returns.
     pub(super) async fn run_removals(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             if !self.consensus.is_leader() {
                 // A leader that no quorum answers for a moment goes on after it.
                 if !self.consensus.claims_to_lead() {
@@ -355,7 +355,7 @@ impl MembershipChanges {
                     Ok(()) => return,
                     Err(error) => reason = error.to_string(),
                 }
-                tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+                tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             }
         };
         match tokio::time::timeout_at(deadline, settle).await {
@@ -369,9 +369,9 @@ impl Aim {
     fn is_due(&self) -> bool {
         let watched = self.stage.receiver_count() > 0;
         let pause_ms = if watched {
-            LOOK_INTERVAL_MS
+            POLL_INTERVAL_MS
         } else {
-            UNWATCHED_LOOK_INTERVAL_MS
+            UNWATCHED_POLL_INTERVAL_MS
         };
         self.looked
             .is_none_or(|looked| looked.elapsed() >= Duration::from_millis(pause_ms))

@@ -5,9 +5,9 @@ use super::*;
 #[test]
 fn a_folder_keeps_its_identity_and_refuses_another_slot() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataFolder::open(dir.path(), 2).unwrap();
+    let folder = DataDirectory::open(dir.path(), 2).unwrap();
     assert!(matches!(
-        DataFolder::open(dir.path(), 2),
+        DataDirectory::open(dir.path(), 2),
         Err(IdentityError::InUse(_))
     ));
     let id = folder.id();
@@ -24,11 +24,11 @@ fn a_folder_keeps_its_identity_and_refuses_another_slot() {
     };
     folder.bind(membership.clone()).unwrap();
     drop(folder);
-    let again = DataFolder::open(dir.path(), 2).unwrap();
+    let again = DataDirectory::open(dir.path(), 2).unwrap();
     assert_eq!((again.id(), again.membership()), (id, Some(membership)));
     drop(again);
     assert!(matches!(
-        DataFolder::open(dir.path(), 1),
+        DataDirectory::open(dir.path(), 1),
         Err(IdentityError::OtherSlot {
             found: 2,
             wanted: 1,
@@ -40,22 +40,25 @@ fn a_folder_keeps_its_identity_and_refuses_another_slot() {
 #[test]
 fn what_a_majority_contradicts_is_known_after_a_restart_until_the_node_is_made_anew() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataFolder::open(dir.path(), 1).unwrap();
+    let folder = DataDirectory::open(dir.path(), 1).unwrap();
     assert_eq!(folder.contradicted_at(), None);
     folder.note_contradicted(17).unwrap();
     drop(folder);
-    let folder = DataFolder::open(dir.path(), 1).unwrap();
+    let folder = DataDirectory::open(dir.path(), 1).unwrap();
     assert_eq!(folder.contradicted_at(), Some(17));
     folder.renounce(&[]).unwrap();
     assert_eq!(folder.contradicted_at(), None);
     drop(folder);
-    assert_eq!(DataFolder::open(dir.path(), 1).unwrap().contradicted_at(), None);
+    assert_eq!(
+        DataDirectory::open(dir.path(), 1).unwrap().contradicted_at(),
+        None
+    );
 }
 
 #[test]
 fn who_renounces_is_another_and_keeps_what_is_not_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataFolder::open(dir.path(), 1).unwrap();
+    let folder = DataDirectory::open(dir.path(), 1).unwrap();
     assert!(folder.is_fresh());
     let first = folder.id();
     folder
@@ -76,7 +79,7 @@ fn who_renounces_is_another_and_keeps_what_is_not_lost() {
     assert_ne!(written.id, first);
     assert!(written.leaves_behind.is_some());
     assert!(dir.path().join("wal").exists());
-    let reborn = DataFolder::open(dir.path(), 1).unwrap();
+    let reborn = DataDirectory::open(dir.path(), 1).unwrap();
     assert_ne!(reborn.id(), first);
     assert_eq!(reborn.membership(), None);
     assert!(!reborn.took_part());
@@ -90,7 +93,7 @@ fn who_renounces_is_another_and_keeps_what_is_not_lost() {
     reborn.note_took_part().unwrap();
     std::fs::create_dir(dir.path().join("wal")).unwrap();
     drop(reborn);
-    let again = DataFolder::open(dir.path(), 1).unwrap();
+    let again = DataDirectory::open(dir.path(), 1).unwrap();
     assert_eq!((again.id(), again.took_part()), (second, true));
     assert!(dir.path().join("wal").exists());
 }
@@ -98,21 +101,21 @@ fn who_renounces_is_another_and_keeps_what_is_not_lost() {
 #[test]
 fn a_wiped_folder_is_a_new_incarnation_and_a_foreign_one_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let first = DataFolder::open(dir.path(), 1).unwrap().id();
+    let first = DataDirectory::open(dir.path(), 1).unwrap().id();
     std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
     assert_ne!(
-        DataFolder::open(dir.path(), 1).unwrap().id().incarnation,
+        DataDirectory::open(dir.path(), 1).unwrap().id().incarnation,
         first.incarnation
     );
     std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
     std::fs::write(dir.path().join("holiday.jpg"), b"x").unwrap();
     assert!(matches!(
-        DataFolder::open(dir.path(), 1),
+        DataDirectory::open(dir.path(), 1),
         Err(IdentityError::NoIdentity(_))
     ));
     let strange = tempfile::tempdir().unwrap();
     std::fs::write(strange.path().join("holiday.jpg"), b"x").unwrap();
-    assert!(DataFolder::open(strange.path(), 1).is_err());
+    assert!(DataDirectory::open(strange.path(), 1).is_err());
     let left = std::fs::read_dir(strange.path()).unwrap();
     assert_eq!(
         left.count(),

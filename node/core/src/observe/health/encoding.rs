@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorumfs_proto::NodeId;
 use quorumfs_wire as wire;
 
-use super::judgement::HealthState;
 use super::merged::{AgedView, Belief, View};
+use super::peer_health::HealthState;
 use crate::observe::clock::{ClockBelief, ClockState, whole_ms};
 
 /// Most views in one message, the sender's own first: keeps a probe far below the largest message even in the largest

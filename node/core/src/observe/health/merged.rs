@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quorumfs_proto::NodeId;
 
-use super::judgement::HealthState;
+use super::peer_health::HealthState;
 use crate::observe::clock::ClockBelief;
 
 /// The belief of a node about one other.
@@ -50,7 +50,7 @@ pub struct AgedView {
 
 /// A node in the eyes of the nodes whose view is fresh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct ObservedHealth {
     /// Nodes that reach it.
     pub reached_by: Vec<NodeId>,
     /// Nodes that do not reach it.
@@ -114,8 +114,8 @@ impl Merged {
     }
 
     /// Returns which nodes reach `subject` and which do not.
-    pub fn standing(&self, subject: NodeId) -> Standing {
-        let mut standing = Standing::default();
+    pub fn standing(&self, subject: NodeId) -> ObservedHealth {
+        let mut standing = ObservedHealth::default();
         for observer in self.members.iter().filter(|member| **member != subject) {
             match self.reach(*observer, subject) {
                 Some(Reach::Yes { .. }) => standing.reached_by.push(*observer),
@@ -329,7 +329,7 @@ mod tests {
     #[test]
     fn what_is_not_decided_says_nothing() {
         let early = merged(&[(1, 0, &[(2, '?', 1), (3, '-', 30)]), (2, 0, &[(1, '-', 1)])]);
-        assert_eq!(early.standing(node(2)), Standing::default());
+        assert_eq!(early.standing(node(2)), ObservedHealth::default());
         assert!(early.partitions().is_empty());
     }
 }

@@ -6,13 +6,13 @@ use quorumfs_proto::NodeId;
 use serde::Serialize;
 
 use super::HealthMonitor;
-use super::judgement::HealthState;
 use super::merged::{AgedView, Belief, Merged};
+use super::peer_health::HealthState;
 use crate::observe::clock::{ClockBelief, ClockReport, ClockState, whole_ms};
 use crate::wall_clock::unix_ms_ago;
 
 /// Distance from the median of all members' clocks above which a clock is a problem, whatever NTP says.
-const CLOCK_APART_MAX: Duration = Duration::from_secs(1);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 
 /// The answer of `GET /health/status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -310,7 +310,7 @@ fn clocks_apart(clocks: &[(NodeId, SystemTime)]) -> Vec<String> {
             Ok(ahead) => (ahead, "ahead of"),
             Err(behind) => (behind.duration(), "behind"),
         };
-        (apart > CLOCK_APART_MAX).then(|| {
+        (apart > CLOCK_SKEW_MAX).then(|| {
             format!(
                 "the clock of node {} is {} {side} the median of the nodes' clocks",
                 node.slot,

@@ -8,11 +8,11 @@
 
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
-use quorumfs_measure::Snapshot;
+use quorumfs_measure::HistogramSnapshot;
 
 use super::links::LinkRow;
-use super::report::{HttpRow, MetricsReport, OperationRow, ReplicationReport, Standing};
-use crate::observe::judgement::ClusterState;
+use super::report::{ClusterIndicators, HttpRow, MetricsReport, OperationRow, ReplicationReport};
+use crate::observe::cluster_health::ClusterState;
 
 const NANOS_PER_SECOND: f64 = 1e9;
 
@@ -92,7 +92,7 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     Ok(text)
 }
 
-impl Standing {
+impl ClusterIndicators {
     fn add_to(self, families: &mut Families) {
         table! { families.add_gauge:
             "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(self.state != ClusterState::Stopped),
@@ -158,7 +158,7 @@ impl Families {
     }
 
     /// A histogram of durations without labels.
-    fn add_durations(&mut self, name: &str, help: &str, snapshot: &Snapshot) {
+    fn add_durations(&mut self, name: &str, help: &str, snapshot: &HistogramSnapshot) {
         self.add_histogram(name, help, vec![duration(&[], snapshot)]);
     }
 }
@@ -191,11 +191,11 @@ fn gauge(labels: Labels<'_>, value: f64) -> Metric {
     metric
 }
 
-fn duration(labels: Labels<'_>, snapshot: &Snapshot) -> Metric {
+fn duration(labels: Labels<'_>, snapshot: &HistogramSnapshot) -> Metric {
     histogram(labels, snapshot, &BOUNDS_NS, NANOS_PER_SECOND)
 }
 
-fn histogram(labels: Labels<'_>, snapshot: &Snapshot, bounds: &[u64], unit: f64) -> Metric {
+fn histogram(labels: Labels<'_>, snapshot: &HistogramSnapshot, bounds: &[u64], unit: f64) -> Metric {
     let buckets = bounds.iter().map(|bound| {
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(*bound as f64 / unit);

@@ -173,13 +173,13 @@ impl OperationKind {
             Operation::Accessed { .. } => OperationKind::Accessed,
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::Remove { .. } => OperationKind::Delete,
-            Operation::CreateApart { .. } => OperationKind::Mkdir,
+            Operation::CreateDetached { .. } => OperationKind::Mkdir,
             Operation::SetDurability(_) | Operation::SetWriteBack { .. } => OperationKind::Setting,
             Operation::Snapshot(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,
-            Operation::HeldBack { .. }
-            | Operation::HeldBackWrite { .. }
-            | Operation::HeldBackPermissions { .. }
+            Operation::Deferred { .. }
+            | Operation::DeferredWriteV1 { .. }
+            | Operation::DeferredPermissions { .. }
             | Operation::DeferredRemoval { .. }
             | Operation::DeferredWrite { .. }
             | Operation::RecordWriteLeases { .. }

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use quorumfs_measure::{CallCounter, Ending, Snapshot};
+use quorumfs_measure::{CallCounter, Ending, HistogramSnapshot};
 use quorumfs_proto::{ClientResponse, Command, SessionId};
 
 use kinds::{Endpoint, OperationKind, Origin, RefusalKind};
@@ -55,7 +55,7 @@ pub struct Metrics {
     origins: RwLock<HashMap<SessionId, Origin>>,
     window: Mutex<Window<Vec<window::Totals>>>,
     /// Samples of [`Metrics::commits`].
-    commit_window: Mutex<Window<Snapshot>>,
+    commit_window: Mutex<Window<HistogramSnapshot>>,
 }
 
 /// HTTP requests of one endpoint.
@@ -126,7 +126,7 @@ impl Metrics {
     /// Records the reply to a query.
     pub fn query(&self, origin: Origin, kind: OperationKind, reply: &ClientResponse, duration: Duration) {
         match reply {
-            ClientResponse::Answer(answer) => {
+            ClientResponse::Reply(answer) => {
                 self.operation(origin, kind)
                     .record(Ending::of(answer), 0, duration);
             }
@@ -234,7 +234,7 @@ impl Metrics {
     }
 
     /// Returns the durations of the commands of the last seconds.
-    fn commits_lately(&self) -> Snapshot {
+    fn commits_lately(&self) -> HistogramSnapshot {
         self.commit_window
             .lock()
             .lately(&self.commits.snapshot().durations)

@@ -23,9 +23,9 @@ pub struct Replication {
     /// Time until all nodes that should hold a chunk had it, in nanoseconds; only chunks that all of them took.
     pub to_all: Distribution,
     /// Copies made on this node.
-    pub own_copies: CallCounter,
+    pub own_replicas: CallCounter,
     /// Copies made on other nodes, from the first byte to their answer that the chunk is on disk.
-    pub peer_copies: CallCounter,
+    pub peer_replicas: CallCounter,
     /// Bytes of content inside commands (they are in every node's log, then in its content store).
     pub inline_bytes: AtomicU64,
 }
@@ -58,8 +58,8 @@ impl ReplicationSpan {
     pub fn copied(&self, place: CopyPlace, ending: Ending) {
         let took = self.began.elapsed();
         let copies = match place {
-            CopyPlace::Own => &self.replication.own_copies,
-            CopyPlace::Peer => &self.replication.peer_copies,
+            CopyPlace::Own => &self.replication.own_replicas,
+            CopyPlace::Peer => &self.replication.peer_replicas,
         };
         copies.record(ending, self.bytes, took);
         if ending == Ending::Failed {
@@ -100,13 +100,13 @@ mod tests {
         assert_eq!(replication.to_all.count(), 1);
         assert_eq!(replication.to_quorum.bytes(), 1000);
         assert_eq!(
-            replication.own_copies.bytes() + replication.peer_copies.bytes(),
+            replication.own_replicas.bytes() + replication.peer_replicas.bytes(),
             3000
         );
         let span = replication.begin(1000, 2);
         span.copied(CopyPlace::Peer, Ending::Failed);
         span.copied(CopyPlace::Own, Ending::Done);
         assert_eq!(replication.to_all.count(), 1, "one copy failed: never on all");
-        assert_eq!(replication.peer_copies.failures(), 1);
+        assert_eq!(replication.peer_replicas.failures(), 1);
     }
 }

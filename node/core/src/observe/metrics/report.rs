@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use quorumfs_measure::{Latency, Snapshot};
+use quorumfs_measure::{HistogramSnapshot, Latency};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -13,7 +13,7 @@ use super::memory::MemoryReport;
 use super::mounts::MountRow;
 use super::window::Rate;
 use super::{Metrics, STATUS_CLASSES};
-use crate::observe::judgement::ClusterState;
+use crate::observe::cluster_health::ClusterState;
 use crate::replication::PeerChunks;
 use crate::replication::placement::Placement;
 use crate::replication::space::SpaceMonitor;
@@ -58,7 +58,7 @@ pub struct MetricsReport {
     /// The reports of the mounts; only the leader receives them.
     pub mounts: Vec<MountRow>,
     /// How the cluster is.
-    pub standing: Standing,
+    pub standing: ClusterIndicators,
     /// The background tasks.
     pub tasks: Vec<TaskReport>,
 }
@@ -98,7 +98,8 @@ impl Throughput {
 
 /// How the cluster is, as far as this node knows: what an administrator wants to be told of.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-pub struct Standing {
+#[schema(as = Standing)]
+pub struct ClusterIndicators {
     /// The state, as in the judgement of `/status`.
     pub state: ClusterState,
     /// Number of further nodes that may fail now.
@@ -150,7 +151,7 @@ pub struct OperationRow {
     pub bytes: u64,
     /// Durations on this node.
     #[schema(value_type = Latency)]
-    pub latency: Snapshot,
+    pub latency: HistogramSnapshot,
     /// Present rate per second.
     pub per_s: f64,
     /// Present bytes per second.
@@ -181,7 +182,7 @@ pub struct HttpRow {
     pub bytes: u64,
     /// Time from the head of the request to the end of the response's body.
     #[schema(value_type = Latency)]
-    pub latency: Snapshot,
+    pub latency: HistogramSnapshot,
     /// Present rate per second.
     pub per_s: f64,
     /// Present bytes per second.
@@ -212,16 +213,16 @@ pub struct ReplicationReport {
     pub bytes: u64,
     /// Time until a quorum had the chunk on disk: the client waits for it.
     #[schema(value_type = Latency)]
-    pub time_to_quorum: Snapshot,
+    pub time_to_quorum: HistogramSnapshot,
     /// Time until all had it on disk.
     #[schema(value_type = Latency)]
-    pub time_to_all: Snapshot,
+    pub time_to_all: HistogramSnapshot,
     /// Time until this node had it on disk.
     #[schema(value_type = Latency)]
-    pub own_copy: Snapshot,
+    pub own_copy: HistogramSnapshot,
     /// Time until another node had it on disk.
     #[schema(value_type = Latency)]
-    pub peer_copy: Snapshot,
+    pub peer_copy: HistogramSnapshot,
     /// Copies that could not be made; recovery makes them later.
     pub failed_copies: u64,
     /// Those of them that were for this node.
@@ -258,17 +259,17 @@ pub struct RaftReport {
     pub commit_failures: u64,
     /// Time from the proposal to the result: a quorum has flushed the entry and this node has applied it.
     #[schema(value_type = Latency)]
-    pub commit_latency: Snapshot,
+    pub commit_latency: HistogramSnapshot,
     /// Entries applied since the node started.
     pub entries_applied: u64,
     /// Time to apply a batch of entries.
     #[schema(value_type = Latency)]
-    pub apply_latency: Snapshot,
+    pub apply_latency: HistogramSnapshot,
     /// Flushes of the log.
     pub flushes: u64,
     /// Durations of the flushes.
     #[schema(value_type = Latency)]
-    pub flush_latency: Snapshot,
+    pub flush_latency: HistogramSnapshot,
     /// Entries made durable.
     pub entries_flushed: u64,
     /// Mean number of entries in a flush that had any.
@@ -277,7 +278,7 @@ pub struct RaftReport {
     pub entries_per_flush_max: u64,
     /// The distribution of these numbers.
     #[serde(skip)]
-    pub flush_entries: Snapshot,
+    pub flush_entries: HistogramSnapshot,
     /// Bytes of the log's files.
     pub log_bytes: u64,
     /// Rounds of the read barrier; many reads share one.
@@ -297,7 +298,7 @@ pub struct ContentReport {
     pub flushes: u64,
     /// Durations of the flushes.
     #[schema(value_type = Latency)]
-    pub flush_latency: Snapshot,
+    pub flush_latency: HistogramSnapshot,
     /// Mean number of puts for each flush.
     pub puts_per_flush: f64,
 }
@@ -347,7 +348,7 @@ pub struct Sources<'a> {
 
 impl MetricsReport {
     /// Returns all counters at this moment.
-    pub fn gather(metrics: &Metrics, sources: Sources<'_>, standing: Standing) -> MetricsReport {
+    pub fn gather(metrics: &Metrics, sources: Sources<'_>, standing: ClusterIndicators) -> MetricsReport {
         let (operations, http) = calls(metrics);
         let mounts = metrics.mounts.rows();
         let own = sources.space.own();
@@ -489,7 +490,7 @@ fn throughput(rates: &[Rate]) -> Throughput {
 fn replication(metrics: &Metrics, consensus: &Consensus, copies: usize) -> ReplicationReport {
     let counted = &metrics.replication;
     let brought = counted.to_quorum.snapshot();
-    let (own, peer) = (counted.own_copies.snapshot(), counted.peer_copies.snapshot());
+    let (own, peer) = (counted.own_replicas.snapshot(), counted.peer_replicas.snapshot());
     let copied_bytes = own.bytes + peer.bytes;
     let voters = voters(consensus);
     ReplicationReport {

@@ -15,7 +15,7 @@
 
 mod advice;
 
-use quorumfs_measure::Snapshot;
+use quorumfs_measure::HistogramSnapshot;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -39,21 +39,21 @@ pub struct Inputs {
     /// Largest content inside a command, in bytes.
     pub inline_bytes_max: u32,
     /// Time from a command's proposal to its result.
-    pub commits: Snapshot,
+    pub commits: HistogramSnapshot,
     /// Durations of flushes of the log.
-    pub log_flushes: Snapshot,
+    pub log_flushes: HistogramSnapshot,
     /// Durations of flushes of the content store.
-    pub content_flushes: Snapshot,
+    pub content_flushes: HistogramSnapshot,
     /// Time until a chunk was on a quorum.
-    pub to_quorum: Snapshot,
+    pub to_quorum: HistogramSnapshot,
     /// Time until a chunk was on this node's disk.
-    pub own_copies: Snapshot,
+    pub own_replicas: HistogramSnapshot,
     /// Time until a chunk was on another node's disk.
-    pub peer_copies: Snapshot,
+    pub peer_replicas: HistogramSnapshot,
     /// Durations of look-ups and other metadata queries.
-    pub metadata_reads: Snapshot,
+    pub metadata_reads: HistogramSnapshot,
     /// Durations of reads of ranges of chunks.
-    pub content_reads: Snapshot,
+    pub content_reads: HistogramSnapshot,
     /// Bytes of chunks that clients sent.
     pub brought_bytes: u64,
     /// Bytes of the copies made of them.
@@ -95,19 +95,19 @@ pub struct Setting {
     /// Failures that it tolerates.
     pub tolerates: Tolerance,
     /// Time from `close` of a new file of 16 KiB to its acknowledgement, at the leader.
-    pub small_write: LatencyFigure,
+    pub small_write: LatencyMeasurement,
     /// Time for one chunk of a large file and the command that names it, at the leader.
-    pub chunk_write: LatencyFigure,
+    pub chunk_write: LatencyMeasurement,
     /// Time of a query for names or attributes, at the leader.
-    pub metadata_read: LatencyFigure,
+    pub metadata_read: LatencyMeasurement,
     /// Time to read a range of a chunk, at the node that is asked.
-    pub content_read: LatencyFigure,
+    pub content_read: LatencyMeasurement,
     /// Bytes on all disks for each byte of content.
-    pub space_factor: Figure,
+    pub space_factor: Measurement,
     /// Bytes written to all disks for each byte of a file of 16 KiB (the log, then the content store).
-    pub small_write_factor: Figure,
+    pub small_write_factor: Measurement,
     /// Bytes of content that still fit.
-    pub available: Figure,
+    pub available: Measurement,
 }
 
 /// Failures that do no harm.
@@ -139,7 +139,8 @@ pub enum Source {
 
 /// A number and its source.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-pub struct Figure {
+#[schema(as = Figure)]
+pub struct Measurement {
     /// The value; null if unknown.
     pub value: Option<f64>,
     /// `bytes` or `factor`.
@@ -152,7 +153,8 @@ pub struct Figure {
 
 /// A latency and its source; null if unknown.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-pub struct LatencyFigure {
+#[schema(as = LatencyFigure)]
+pub struct LatencyMeasurement {
     /// The median, in microseconds.
     pub p50_us: Option<u64>,
     /// The 99th percentile, in microseconds.
@@ -198,7 +200,7 @@ fn majority(nodes: usize) -> usize {
 }
 
 /// Returns the number of copies, as [`crate::replication::placement::Layout`] does.
-fn copies_among(nodes: usize, replicas: u8) -> usize {
+fn replicas_among(nodes: usize, replicas: u8) -> usize {
     usize::from(replicas).max(majority(nodes)).min(nodes)
 }
 
@@ -206,7 +208,7 @@ fn copies_among(nodes: usize, replicas: u8) -> usize {
 pub fn analyse(inputs: &Inputs) -> Tradeoffs {
     let now = Choice {
         nodes: inputs.nodes,
-        copies: copies_among(inputs.nodes, inputs.replicas),
+        copies: replicas_among(inputs.nodes, inputs.replicas),
         quorum: majority(inputs.nodes),
         flush: true,
         inline_bytes_max: inputs.inline_bytes_max,
@@ -216,7 +218,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
     for nodes in [1, 3, 5, 7].into_iter().filter(|nodes| *nodes != now.nodes) {
         let choice = Choice {
             nodes,
-            copies: copies_among(nodes, inputs.replicas),
+            copies: replicas_among(nodes, inputs.replicas),
             quorum: majority(nodes),
             ..now
         };
@@ -228,7 +230,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         alternatives.push(reckon(inputs, now, choice, &name, how));
     }
     for replicas in 1..=u8::try_from(now.nodes).unwrap_or(u8::MAX) {
-        let copies = copies_among(now.nodes, replicas);
+        let copies = replicas_among(now.nodes, replicas);
         if copies == now.copies || copies != usize::from(replicas) {
             continue;
         }
@@ -279,11 +281,11 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
     let to_quorum = quorum_latency(inputs, now, choice);
     let is_inline = SMALL_FILE_BYTES <= choice.inline_bytes_max;
     let with_chunk = commit.plus(&to_quorum);
-    let is_measured = |snapshot: &Snapshot, what: &str| {
+    let is_measured = |snapshot: &HistogramSnapshot, what: &str| {
         let measured = measured(snapshot, what);
         match choice == now || measured.source == Source::Unknown {
             true => measured,
-            false => LatencyFigure {
+            false => LatencyMeasurement {
                 source: Source::Estimated,
                 basis: format!("as measured now ({}): one node answers", measured.basis),
                 ..measured
@@ -310,7 +312,7 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
         metadata_read: is_measured(&inputs.metadata_reads, "questions about names and attributes"),
         content_read: is_measured(&inputs.content_reads, "ranges of chunks"),
         space_factor: space_factor(inputs, now, choice),
-        small_write_factor: Figure {
+        small_write_factor: Measurement {
             value: Some(small_writes as f64),
             unit: "factor",
             source: Source::Known,
@@ -319,7 +321,7 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
                 false => format!("{copies} nodes write it to their content"),
             },
         },
-        available: Figure {
+        available: Measurement {
             value: Some(inputs.available_bytes as f64 * choice.spread() / now.spread()),
             unit: "bytes",
             source: if choice == now {
@@ -334,10 +336,10 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
     }
 }
 
-fn space_factor(inputs: &Inputs, now: Choice, choice: Choice) -> Figure {
+fn space_factor(inputs: &Inputs, now: Choice, choice: Choice) -> Measurement {
     if (choice.nodes, choice.copies) == (now.nodes, now.copies) && inputs.brought_bytes > 0 {
         let factor = inputs.copied_bytes as f64 / inputs.brought_bytes as f64;
-        return Figure {
+        return Measurement {
             value: Some(factor),
             unit: "factor",
             source: Source::Measured,
@@ -347,7 +349,7 @@ fn space_factor(inputs: &Inputs, now: Choice, choice: Choice) -> Figure {
             ),
         };
     }
-    Figure {
+    Measurement {
         value: Some(choice.copies as f64),
         unit: "factor",
         source: Source::Known,
@@ -355,9 +357,9 @@ fn space_factor(inputs: &Inputs, now: Choice, choice: Choice) -> Figure {
     }
 }
 
-impl LatencyFigure {
-    fn unknown(why: String) -> LatencyFigure {
-        LatencyFigure {
+impl LatencyMeasurement {
+    fn unknown(why: String) -> LatencyMeasurement {
+        LatencyMeasurement {
             p50_us: None,
             p99_us: None,
             source: Source::Unknown,
@@ -366,13 +368,13 @@ impl LatencyFigure {
     }
 
     /// Adds a step that comes before. The sum of two 99th percentiles is at least the 99th percentile of the sum.
-    fn plus(&self, next: &LatencyFigure) -> LatencyFigure {
+    fn plus(&self, next: &LatencyMeasurement) -> LatencyMeasurement {
         let sum = |a: Option<u64>, b: Option<u64>| Some(a? + b?);
         let source = match (self.source, next.source) {
             (Source::Unknown, _) | (_, Source::Unknown) => Source::Unknown,
             _ => Source::Estimated,
         };
-        LatencyFigure {
+        LatencyMeasurement {
             p50_us: sum(self.p50_us, next.p50_us),
             p99_us: sum(self.p99_us, next.p99_us),
             source,
@@ -381,14 +383,14 @@ impl LatencyFigure {
     }
 }
 
-fn measured(snapshot: &Snapshot, what: &str) -> LatencyFigure {
+fn measured(snapshot: &HistogramSnapshot, what: &str) -> LatencyMeasurement {
     if snapshot.count() < SAMPLES_MIN {
-        return LatencyFigure::unknown(format!(
+        return LatencyMeasurement::unknown(format!(
             "{} {what} so far, {SAMPLES_MIN} are needed",
             snapshot.count()
         ));
     }
-    LatencyFigure {
+    LatencyMeasurement {
         p50_us: Some(snapshot.quantile(0.50) / NANOS_PER_MICRO),
         p99_us: Some(snapshot.quantile(0.99) / NANOS_PER_MICRO),
         source: Source::Measured,
@@ -397,7 +399,11 @@ fn measured(snapshot: &Snapshot, what: &str) -> LatencyFigure {
 }
 
 /// Applies `change(quantile, ns)` to `figure`.
-fn changed(figure: LatencyFigure, basis: &str, change: impl Fn(f64, u64) -> Option<u64>) -> LatencyFigure {
+fn changed(
+    figure: LatencyMeasurement,
+    basis: &str,
+    change: impl Fn(f64, u64) -> Option<u64>,
+) -> LatencyMeasurement {
     if figure.source == Source::Unknown {
         return figure;
     }
@@ -405,11 +411,11 @@ fn changed(figure: LatencyFigure, basis: &str, change: impl Fn(f64, u64) -> Opti
         |quantile, micros: Option<u64>| Some(change(quantile, micros? * NANOS_PER_MICRO)? / NANOS_PER_MICRO);
     let (p50_us, p99_us) = (apply(0.50, figure.p50_us), apply(0.99, figure.p99_us));
     if p50_us.is_none() || p99_us.is_none() {
-        return LatencyFigure::unknown(format!(
+        return LatencyMeasurement::unknown(format!(
             "{basis}: fewer than {SAMPLES_MIN} copies of chunks were measured on other nodes"
         ));
     }
-    LatencyFigure {
+    LatencyMeasurement {
         p50_us,
         // Each quantile is changed separately; their order is kept.
         p99_us: p99_us.max(p50_us),
@@ -418,7 +424,7 @@ fn changed(figure: LatencyFigure, basis: &str, change: impl Fn(f64, u64) -> Opti
     }
 }
 
-fn commit_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyFigure {
+fn commit_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyMeasurement {
     let figure = measured(&inputs.commits, "commits");
     let figure = if (choice.nodes, choice.quorum) == (now.nodes, now.quorum) {
         figure
@@ -436,7 +442,7 @@ fn commit_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyFigure
     without_flush(figure, choice, &inputs.log_flushes, "the log")
 }
 
-fn quorum_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyFigure {
+fn quorum_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyMeasurement {
     let figure = measured(&inputs.to_quorum, "chunks replicated to a quorum");
     let figure = if (choice.copies, choice.quorum) == (now.copies, now.quorum) {
         figure
@@ -452,7 +458,12 @@ fn quorum_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyFigure
     without_flush(figure, choice, &inputs.content_flushes, "the content store")
 }
 
-fn without_flush(figure: LatencyFigure, choice: Choice, flushes: &Snapshot, whose: &str) -> LatencyFigure {
+fn without_flush(
+    figure: LatencyMeasurement,
+    choice: Choice,
+    flushes: &HistogramSnapshot,
+    whose: &str,
+) -> LatencyMeasurement {
     if choice.flush || flushes.count() < SAMPLES_MIN {
         return figure;
     }
@@ -465,11 +476,11 @@ fn without_flush(figure: LatencyFigure, choice: Choice, flushes: &Snapshot, whos
 /// Returns the time in nanoseconds by which, with probability `quantile`, at least `quorum` of `copies` nodes have a
 /// chunk on disk, if one is this node and the others are like those measured; `None` if too few copies were measured.
 pub fn quorum_time(inputs: &Inputs, copies: usize, quorum: usize, quantile: f64) -> Option<u64> {
-    let (own, peer) = (&inputs.own_copies, &inputs.peer_copies);
+    let (own, peer) = (&inputs.own_replicas, &inputs.peer_replicas);
     if own.count() < SAMPLES_MIN || (copies > 1 && peer.count() < SAMPLES_MIN) {
         return None;
     }
-    let part_done = |snapshot: &Snapshot, ns: u64| match snapshot.count() {
+    let part_done = |snapshot: &HistogramSnapshot, ns: u64| match snapshot.count() {
         0 => 0.0,
         _ if ns >= snapshot.max() => 1.0,
         count => snapshot.count_up_to(ns) as f64 / count as f64,

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use quorumfs_measure::{CallCounter, Snapshot};
+use quorumfs_measure::{CallCounter, HistogramSnapshot};
 
 /// Length of the window.
 const WINDOW_MS: u64 = 10_000;
@@ -67,9 +67,9 @@ impl<Sample> Window<Sample> {
     }
 }
 
-impl Window<Snapshot> {
+impl Window<HistogramSnapshot> {
     /// Returns the values recorded since the oldest sample.
-    pub fn lately(&self, now: &Snapshot) -> Snapshot {
+    pub fn lately(&self, now: &HistogramSnapshot) -> HistogramSnapshot {
         match self.samples.front() {
             Some((_, before)) => now.since(before),
             None => now.clone(),

@@ -196,7 +196,7 @@ impl PeerChunks {
 
     /// Returns when the queue to `to` takes a push of `chunk`. Bulk chunks that wait do so in order, so that none of them starves: the
     /// next one is not admitted before the returned turn is dropped.
-    pub async fn wait_for_room(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
+    pub async fn wait_for_space(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
         let pushes = self.pushes(to).ok()?;
         let turn = match chunk.payload().len() >= BULK_BYTES_MIN {
             true => Some(Arc::clone(&pushes.queue.turns).lock_owned().await),

@@ -182,7 +182,7 @@ impl Ledger {
             self.nowhere_count -= usize::from(missing.is_nowhere);
         }
         self.lost.remove(&id);
-        self.walk_if_there_is_room();
+        self.walk_if_there_is_space();
     }
 
     fn obtainable_count(&self) -> usize {
@@ -190,7 +190,7 @@ impl Ledger {
     }
 
     /// Requests a walk if there is room for chunks that were not remembered.
-    fn walk_if_there_is_room(&mut self) {
+    fn walk_if_there_is_space(&mut self) {
         if self.overflow.is_some() && self.obtainable_count() <= MISSING_CHUNKS_MAX / 2 {
             self.request_walk(WalkReason::MoreMissing);
         }
@@ -240,7 +240,7 @@ impl Ledger {
             self.lost.insert(id);
         }
         self.delayed.insert((now + Duration::from_millis(delay_ms), id));
-        self.walk_if_there_is_room();
+        self.walk_if_there_is_space();
     }
 
     /// Puts `id` back until `due`, because it is on its way to this node.

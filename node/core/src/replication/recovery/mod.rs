@@ -13,13 +13,13 @@
 //! releases inline content that did not fit on the disk from the log. `arrivals` receives the chunks that other nodes push.
 
 mod arrivals;
+mod excess;
 mod fetch;
 mod lacking;
 pub mod ledger;
 mod log_release;
 mod offer;
 mod status;
-mod surplus;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,11 +32,11 @@ use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use self::arrivals::Arrivals;
+use self::excess::ExcessReplicas;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
-use self::surplus::Surplus;
 use super::names::FileNameCache;
 use super::suspects::Suspects;
-use crate::pace::{Pacer, RateMeter};
+use crate::rate::{Pacer, RateMeter};
 use crate::replication::PeerChunks;
 use crate::replication::placement::{Placement, PlacementSnapshot};
 use crate::wall_clock::unix_ms;
@@ -66,7 +66,7 @@ pub struct Recovery {
     placement: Arc<Placement>,
     // Locked only for one chunk or a page of chunks; never during I/O.
     ledger: Mutex<Ledger>,
-    surplus: Surplus,
+    surplus: ExcessReplicas,
     arrivals: Arrivals,
     pace: Mutex<Pacer>,
     rate: Mutex<RateMeter>,
@@ -107,7 +107,7 @@ impl Recovery {
             peers,
             placement,
             ledger: Mutex::new(Ledger::new()),
-            surplus: Surplus::default(),
+            surplus: ExcessReplicas::default(),
             arrivals: Arrivals::default(),
             pace: Mutex::new(Pacer::new(bytes_per_s)),
             rate: Mutex::default(),
@@ -190,13 +190,13 @@ impl Recovery {
         let id = chunk.id();
         self.peers.note_foreground_work(chunk.payload().len());
         self.content.put(chunk).await?;
-        self.note_if_surplus(id).await;
+        self.note_if_excess(id).await;
         Ok(())
     }
 
     /// A copy that replaces another node's and arrives after the entry that refers to it is surplus, which
     /// [`Recovery::on_applied`] could not know.
-    async fn note_if_surplus(self: &Arc<Self>, id: ChunkId) {
+    async fn note_if_excess(self: &Arc<Self>, id: ChunkId) {
         if self.placement.should_hold(id) {
             return;
         }
@@ -262,7 +262,7 @@ impl Recovery {
     /// Starts the tasks of recovery.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks.supervise("recovery-passes", self.clone(), Self::run_passes);
-        tasks.supervise("recovery-surplus", self.clone(), Self::run_surplus_removal);
+        tasks.supervise("recovery-surplus", self.clone(), Self::run_excess_removal);
         tasks.supervise("recovery-log", self.clone(), Self::run_log_release);
         tasks.supervise("recovery-placement", self.clone(), Self::follow_placement);
         tasks.supervise("recovery-fetches", self.clone(), fetch::run);

@@ -32,9 +32,9 @@ mod tests {
     use super::*;
     use crate::numbered::{node, nodes};
 
-    fn reports(with_room: &[u16], full: &[u16]) -> BTreeMap<NodeId, bool> {
-        let with_room = with_room.iter().map(|slot| (node(*slot), true));
-        with_room
+    fn reports(with_space: &[u16], full: &[u16]) -> BTreeMap<NodeId, bool> {
+        let with_space = with_space.iter().map(|slot| (node(*slot), true));
+        with_space
             .chain(full.iter().map(|slot| (node(*slot), false)))
             .collect()
     }

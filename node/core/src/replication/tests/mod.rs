@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quorumfs_content::{ContentError, ContentOptions, ContentStore, Unlisted};
 use quorumfs_proto::{Addresses, Chunk, ChunkId, Member, NodeId, SessionId};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::{AnswerStream, answer_calls};
+use quorumfs_wire::calls::{ReplyStream, answer_calls};
 use quorumfs_wire::peer_server::{Peer, PeerServer};
 use quorumfs_wire::*;
 use rand::rngs::SmallRng;
@@ -39,7 +39,7 @@ fn open(directory: &std::path::Path) -> ContentStore {
     let options = ContentOptions {
         segment_bytes: 4 << 20,
         reserve_bytes: 64 << 10,
-        unlisted: Unlisted::SetAside,
+        unlisted: Unlisted::Quarantine,
     };
     ContentStore::open(directory, options).unwrap().0
 }
@@ -73,10 +73,10 @@ fn unimplemented<T>() -> Result<Response<T>, Status> {
 
 #[tonic::async_trait]
 impl Peer for TestPeer {
-    type PushChunksStream = AnswerStream<PutChunkResponse>;
-    type AwaitChunksStream = AnswerStream<PutChunkResponse>;
-    type FetchChunksStream = AnswerStream<GetChunkResponse>;
-    type AppendEntriesStream = AnswerStream<RaftMessage>;
+    type PushChunksStream = ReplyStream<PutChunkResponse>;
+    type AwaitChunksStream = ReplyStream<PutChunkResponse>;
+    type FetchChunksStream = ReplyStream<GetChunkResponse>;
+    type AppendEntriesStream = ReplyStream<RaftMessage>;
 
     async fn may_renounce(
         &self,

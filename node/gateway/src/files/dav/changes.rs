@@ -14,7 +14,7 @@ use super::super::error::ApiError;
 use super::super::guard::{Entry, Guard, needs_newer_nodes};
 use super::super::locate::display_names;
 use super::super::store::{DIRECTORY_MODE, UMASK};
-use super::place::{Place, destination};
+use super::place::{Resource, destination};
 use super::{Call, bad_header};
 
 /// Attempts if others change the names meanwhile.
@@ -32,8 +32,8 @@ pub(super) enum Transfer {
 /// A source and a destination that are looked at anew for each attempt.
 #[derive(Clone, Debug)]
 pub(super) struct Places {
-    pub(super) from: Place,
-    pub(super) to: Place,
+    pub(super) from: Resource,
+    pub(super) to: Resource,
     /// Whether what has the destination's name may be replaced.
     pub(super) may_replace: bool,
 }
@@ -64,7 +64,7 @@ pub(super) fn removal(entry: &Entry) -> Operation {
 }
 
 impl Call {
-    pub(super) async fn mkcol(self, place: Place, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn mkcol(self, place: Resource, body: &[u8]) -> Result<Response, ApiError> {
         if !body.is_empty() {
             let message = "MKCOL has no body that this server knows";
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body", message));
@@ -94,7 +94,7 @@ impl Call {
         }
     }
 
-    pub(super) async fn delete(self, mut place: Place) -> Result<Response, ApiError> {
+    pub(super) async fn delete(self, mut place: Resource) -> Result<Response, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
             let Some(kind) = place.found.as_ref().map(|found| found.kind) else {
                 place.existing()?;
@@ -129,7 +129,7 @@ impl Call {
         Err(changed_each_time())
     }
 
-    pub(super) async fn move_or_copy(self, from: Place, transfer: Transfer) -> Result<Response, ApiError> {
+    pub(super) async fn move_or_copy(self, from: Resource, transfer: Transfer) -> Result<Response, ApiError> {
         let to = destination(&self.headers)?.ok_or_else(|| bad_header("Destination", "it is missing"))?;
         let may_replace = match self.header("overwrite")? {
             None => true,

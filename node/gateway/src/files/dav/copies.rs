@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use crate::webdav::headers::Depth;
 use quorumfs_client::Client;
-use quorumfs_fs::{Apart, Destination, NewFile};
+use quorumfs_fs::{Destination, Detached, NewFile};
 use quorumfs_proto::command::{
     AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target, XattrMode,
 };
@@ -51,7 +51,7 @@ enum Made {
 /// A copy that has no name yet.
 enum Unnamed {
     File(OpenFile, NewFile),
-    Tree(Apart<Client>),
+    Tree(Detached<Client>),
 }
 
 impl Call {
@@ -226,12 +226,12 @@ impl Running {
         source: &Attributes,
         parent: &Attributes,
         depth: Depth,
-    ) -> Result<Apart<Client>, ApiError> {
+    ) -> Result<Detached<Client>, ApiError> {
         let access = &self.call.access;
         let (place, owner) = (parent.inode, (parent.uid, parent.gid));
         let new = new_inode(NewKind::Directory, source, owner);
         let tree = access
-            .change(move |filesystem| async move { filesystem.create_apart(place, new).await })
+            .change(move |filesystem| async move { filesystem.create_detached(place, new).await })
             .await?;
         self.copy_attributes(source, tree.inode).await?;
         self.listed.count(1, 0);

@@ -5,9 +5,9 @@
 
 use std::pin::Pin;
 
-use crate::webdav::answers::{BEGIN, END};
 use crate::webdav::bodies::wanted_properties;
 use crate::webdav::headers::Depth;
+use crate::webdav::responses::{BEGIN, END};
 use crate::webdav::xml::push_text;
 use async_stream::try_stream;
 use axum::body::{Body, Bytes};
@@ -21,7 +21,7 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 use super::super::access::Access;
 use super::super::error::{ApiError, CallError};
 use super::super::limiter::RequestPermit;
-use super::place::{Place, is_shown, url_of};
+use super::place::{Resource, is_shown, url_of};
 use super::properties::Question;
 use super::{Call, bad_header, bad_xml, xml};
 use crate::connections::monitored_body;
@@ -59,7 +59,7 @@ impl Listed {
         let page = match access.list_directory(self.inode, after).await {
             Ok(page) => page,
             // It was removed in between.
-            Err(CallError::Verdict(FsError::NotFound | FsError::Stale)) => DirectoryPage {
+            Err(CallError::PreconditionResult(FsError::NotFound | FsError::Stale)) => DirectoryPage {
                 end: true,
                 ..DirectoryPage::default()
             },
@@ -79,7 +79,7 @@ impl Listed {
 }
 
 impl Call {
-    pub(super) async fn propfind(self, place: Place, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn propfind(self, place: Resource, body: &[u8]) -> Result<Response, ApiError> {
         let wanted = wanted_properties(body).map_err(|error| bad_xml(&error))?;
         let depth = match self.header("depth")? {
             None => Depth::Infinity,

@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use crate::webdav::answers::{ActiveLock, lock_answer};
 use crate::webdav::bodies::{WantedLock, owner_text, wanted_lock};
 use crate::webdav::conditions::{IfHeader, State};
 use crate::webdav::headers::{Depth, timeout_seconds};
+use crate::webdav::responses::{ActiveLock, lock_reply};
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::{HeaderName, HeaderValue};
@@ -26,7 +26,7 @@ use super::super::guard::{Guard, needs_newer_nodes};
 use super::super::locate::{display_names, refuse_unless_file};
 use super::super::store::{FILE_MODE, UMASK};
 use super::super::times;
-use super::place::{Place, is_shown, names_in, url_of};
+use super::place::{Resource, is_shown, names_in, url_of};
 use super::{Call, bad_header, bad_xml, xml};
 
 /// For how long a lock is taken if the client does not say.
@@ -119,7 +119,7 @@ impl Call {
     ///
     /// # Errors
     /// 412 if the header `If` is not met.
-    pub(super) async fn guard(&self, place: &Place) -> Result<Guard, ApiError> {
+    pub(super) async fn guard(&self, place: &Resource) -> Result<Guard, ApiError> {
         let mut guard = Guard::of(&self.headers);
         let Some(value) = self.header("if")? else {
             return Ok(guard);
@@ -165,7 +165,7 @@ impl Call {
         }
     }
 
-    pub(super) async fn lock(self, place: Place, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn lock(self, place: Resource, body: &[u8]) -> Result<Response, ApiError> {
         if !self.access.has_conditions {
             return Err(needs_newer_nodes("locks"));
         }
@@ -184,7 +184,7 @@ impl Call {
 
     async fn take(
         self,
-        mut place: Place,
+        mut place: Resource,
         wanted: WantedLock,
         expires: Timestamp,
     ) -> Result<Response, ApiError> {
@@ -264,7 +264,7 @@ impl Call {
         ))
     }
 
-    async fn extend(self, place: &Place, expires: Timestamp) -> Result<Response, ApiError> {
+    async fn extend(self, place: &Resource, expires: Timestamp) -> Result<Response, ApiError> {
         let guard = self.guard(place).await?;
         let locks = KnownLocks::of(&self.access, &place.names).await?;
         let known = locks
@@ -282,7 +282,7 @@ impl Call {
         self.show(place, StatusCode::OK).await
     }
 
-    pub(super) async fn unlock(self, place: Place) -> Result<Response, ApiError> {
+    pub(super) async fn unlock(self, place: Resource) -> Result<Response, ApiError> {
         let value = self
             .header("lock-token")?
             .ok_or_else(|| bad_header("Lock-Token", "it is missing"))?;
@@ -316,12 +316,9 @@ impl Call {
     }
 
     /// Answers with the locks on a path.
-    async fn show(&self, place: &Place, status: StatusCode) -> Result<Response, ApiError> {
+    async fn show(&self, place: &Resource, status: StatusCode) -> Result<Response, ApiError> {
         let locks = KnownLocks::of(&self.access, &place.names).await?;
-        Ok(xml(
-            status,
-            Body::from(lock_answer(&locks.describe(&place.names))),
-        ))
+        Ok(xml(status, Body::from(lock_reply(&locks.describe(&place.names)))))
     }
 }
 

@@ -29,12 +29,12 @@ pub(super) fn is_shown(kind: FileKind) -> bool {
 
 /// A path, and what it names.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct Resource {
     pub(super) names: Vec<Name>,
     pub(super) found: Option<Attributes>,
 }
 
-impl Place {
+impl Resource {
     /// Returns what the path names.
     pub(super) fn existing(&self) -> Result<&Attributes, ApiError> {
         let found = self.found.as_ref().filter(|found| is_shown(found.kind));
@@ -50,9 +50,9 @@ impl Call {
     ///
     /// # Errors
     /// 403 if the client may not use it.
-    pub(super) async fn place(&self, names: Vec<Name>) -> Result<Place, ApiError> {
+    pub(super) async fn place(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
         let place = match verdict(self.access.resolve(&names).await)? {
-            Ok(found) => Place {
+            Ok(found) => Resource {
                 names,
                 found: Some(found),
             },
@@ -73,8 +73,8 @@ impl Call {
     }
 
     /// Seeks the names one by one in all forms.
-    async fn spelled(&self, names: Vec<Name>) -> Result<Place, ApiError> {
-        let mut place = Place { names, found: None };
+    async fn spelled(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
+        let mut place = Resource { names, found: None };
         if place.names.iter().all(|name| name.as_bytes().is_ascii()) {
             return Ok(place);
         }
@@ -107,7 +107,7 @@ impl Call {
     ///
     /// # Errors
     /// 403 for the root; 409 if there is no such directory.
-    pub(super) async fn entry(&self, place: &Place) -> Result<(Entry, Attributes), ApiError> {
+    pub(super) async fn entry(&self, place: &Resource) -> Result<(Entry, Attributes), ApiError> {
         let Some((_, parents)) = place.names.split_last() else {
             return Err(ApiError::new(
                 axum::http::StatusCode::FORBIDDEN,

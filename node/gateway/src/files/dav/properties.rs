@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use crate::webdav::answers::{BEGIN, END, Properties};
 use crate::webdav::bodies::{PropertyChange, WantedProperties, property_changes};
+use crate::webdav::responses::{BEGIN, END, Properties};
 use crate::webdav::xml::{DAV, XmlName, push_text, stored_element};
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
-use quorumfs_fs::Room;
+use quorumfs_fs::FreeSpace;
 use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp, XattrName};
@@ -23,7 +23,7 @@ use super::super::error::{ApiError, CallError};
 use super::super::times;
 use super::changes::{changed_each_time, is_outdated};
 use super::locks::KnownLocks;
-use super::place::{Place, url_of};
+use super::place::{Resource, url_of};
 use super::{Call, bad_xml, xml};
 
 const MICROSOFT: &str = "urn:schemas-microsoft-com:";
@@ -42,7 +42,7 @@ const ALWAYS: [&str; 9] = [
     "supportedlock",
 ];
 /// What a directory has, too.
-const ROOM: [&str; 2] = ["quota-available-bytes", "quota-used-bytes"];
+const SPACE: [&str; 2] = ["quota-available-bytes", "quota-used-bytes"];
 /// Attempts if others change the file meanwhile.
 const ATTEMPTS_MAX: usize = 20;
 
@@ -180,7 +180,7 @@ impl Question {
     }
 }
 
-async fn room(access: &Access, directory: InodeNumber) -> Result<Room, CallError> {
+async fn room(access: &Access, directory: InodeNumber) -> Result<FreeSpace, CallError> {
     access
         .call(move |filesystem| async move { filesystem.room(directory).await })
         .await
@@ -194,7 +194,7 @@ async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(X
     let all = match access.xattrs(found.inode).await {
         Ok(all) => all,
         // It was removed in between.
-        Err(CallError::Verdict(FsError::Stale)) => Vec::new(),
+        Err(CallError::PreconditionResult(FsError::Stale)) => Vec::new(),
         Err(other) => return Err(other),
     };
     let property = |(name, value): (XattrName, Bytes)| {
@@ -207,7 +207,7 @@ async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(X
 }
 
 fn is_live(name: &XmlName) -> bool {
-    ALWAYS.iter().chain(&ROOM).any(|local| name.is_dav(local))
+    ALWAYS.iter().chain(&SPACE).any(|local| name.is_dav(local))
 }
 
 /// Returns the name of the property that an extended attribute keeps; `None` if it keeps none.
@@ -275,7 +275,7 @@ fn effect_of(change: &PropertyChange) -> Effect {
 
 impl Call {
     /// Changes all properties that the body names, or none.
-    pub(super) async fn proppatch(self, mut place: Place, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn proppatch(self, mut place: Resource, body: &[u8]) -> Result<Response, ApiError> {
         let changes = property_changes(body).map_err(|error| bad_xml(&error))?;
         let refused = |change: &PropertyChange| match effect_of(change) {
             Effect::Refused(status) => Some(status),
@@ -298,7 +298,11 @@ impl Call {
         Ok(xml(StatusCode::MULTI_STATUS, Body::from(out)))
     }
 
-    async fn change_properties(&self, place: &mut Place, changes: &[PropertyChange]) -> Result<(), ApiError> {
+    async fn change_properties(
+        &self,
+        place: &mut Resource,
+        changes: &[PropertyChange],
+    ) -> Result<(), ApiError> {
         for _ in 0..ATTEMPTS_MAX {
             let found = place.existing()?.clone();
             let guard = self.guard(place).await?;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use quorumfs_proto::limits::EXTENTS_ANSWER_MAX;
+use quorumfs_proto::limits::EXTENTS_REPLY_MAX;
 use quorumfs_proto::{Attributes, Extent, Query};
 
 use crate::files::access::Access;
@@ -128,7 +128,7 @@ impl Extents<'_> {
             if from >= size {
                 return Ok(None);
             }
-            let query = Query::extents(self.file.inode, from, size, EXTENTS_ANSWER_MAX);
+            let query = Query::extents(self.file.inode, from, size, EXTENTS_REPLY_MAX);
             let page = access.ask(query).await.map_err(io::Error::other)?;
             (self.page, self.known_to) = (page.extents.into(), page.known_to);
         }

@@ -218,7 +218,7 @@ impl Rebuild {
         let (operations, began) = (std::mem::take(&mut batch.operations), Instant::now());
         let outcome = loop {
             match self.access.together(operations.clone()).await {
-                Err(CallError::Verdict(FsError::QuotaExceeded))
+                Err(CallError::PreconditionResult(FsError::QuotaExceeded))
                     if self.removed.load(Ordering::Relaxed) > 0 && began.elapsed() < RECLAIMING_TIME =>
                 {
                     tokio::time::sleep(RECLAIMING_TIME / 100).await
@@ -231,7 +231,7 @@ impl Rebuild {
         let mut last = None;
         for (index, wanted) in std::mem::take(&mut batch.made) {
             let Some(&OperationResult::Entry { inode, .. }) = outcome.results.get(index) else {
-                return Err(CallError::Verdict(FsError::Io));
+                return Err(CallError::PreconditionResult(FsError::Io));
             };
             let shared = processed(outcome.results.get(index + 1));
             if wanted.kind == FileKind::File && shared < wanted.size {

@@ -332,10 +332,12 @@ async fn parent_at(
 /// Explains why a restore is not complete.
 fn stopped(error: CallError, from: &Snapshot, replaced_in: Option<&Snapshot>) -> ApiError {
     let error = match error {
-        CallError::Verdict(FsError::Exists | FsError::NotFound | FsError::Stale) => ApiError::conflict(
-            "changed_meanwhile",
-            "somebody changed the same names, or deleted the snapshot",
-        ),
+        CallError::PreconditionResult(FsError::Exists | FsError::NotFound | FsError::Stale) => {
+            ApiError::conflict(
+                "changed_meanwhile",
+                "somebody changed the same names, or deleted the snapshot",
+            )
+        }
         other => other.into(),
     };
     let back = replaced_in.map(|before| format!("; what was there before is in '{}'", before.name));

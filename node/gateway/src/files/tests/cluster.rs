@@ -16,8 +16,8 @@ use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::limits::{BLOCK_BYTES, MESSAGE_BYTES_MAX};
 use quorumfs_proto::query::Space;
 use quorumfs_proto::{
-    Addresses, Answer, ChunkId, ClientRequest, ClientResponse, FsError, InodeNumber, Member, NodeId, Query,
-    Refusal, Timestamp, codec,
+    Addresses, ChunkId, ClientRequest, ClientResponse, FsError, InodeNumber, Member, NodeId, Query, Refusal,
+    Reply, Timestamp, codec,
 };
 use quorumfs_wire as wire;
 use quorumfs_wire::file_system_server::{FileSystem, FileSystemServer};
@@ -189,13 +189,13 @@ impl State {
                     ApplyResult::Outcome(outcome) => ClientResponse::Outcome(outcome),
                     ApplyResult::UnknownSession => ClientResponse::Refused(Refusal::UnknownSession),
                     ApplyResult::StaleSequence => ClientResponse::Refused(Refusal::StaleSequence),
-                    ApplyResult::Done | ApplyResult::Crowded(_) | ApplyResult::WrongKey => {
+                    ApplyResult::Done | ApplyResult::TooFragmented(_) | ApplyResult::WrongKey => {
                         unreachable!("a mutation has an outcome")
                     }
                     ApplyResult::NeverDecided => ClientResponse::Refused(Refusal::NeverDecided),
                 }
             }
-            ClientRequest::Query(query) => ClientResponse::Answer(self.answer(&query)),
+            ClientRequest::Query(query) => ClientResponse::Reply(self.answer(&query)),
             ClientRequest::OpenSession { session, description } => {
                 self.apply(LogBody::OpenSession { session, description });
                 ClientResponse::Session(SessionState::default())
@@ -206,7 +206,7 @@ impl State {
                 self.apply(LogBody::OpenSession { session, description });
                 ClientResponse::Session(SessionState::default())
             }
-            ClientRequest::KeepAlive { session } | ClientRequest::AnswerUnlinked { session, .. } => {
+            ClientRequest::KeepAlive { session } | ClientRequest::UnlinkedReplies { session, .. } => {
                 let view = self.metadata.view().unwrap();
                 let unlinked = view.unlinked_held_by(session, InodeNumber(0), 1000).unwrap();
                 ClientResponse::Session(SessionState { unlinked })
@@ -221,9 +221,9 @@ impl State {
         }
     }
 
-    fn answer(&self, query: &Query) -> Result<Answer, FsError> {
+    fn answer(&self, query: &Query) -> Result<Reply, FsError> {
         if *query == Query::Space {
-            return Ok(Answer::Space(Space {
+            return Ok(Reply::Space(Space {
                 capacity_bytes: 1 << 40,
                 available_bytes: 1 << 40,
                 inodes: self.inodes(),
@@ -273,16 +273,16 @@ impl State {
 
 struct Service(Arc<State>);
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Most concurrent requests of one stream.
 const CONCURRENT: usize = 64;
 
 #[tonic::async_trait]
 impl FileSystem for Service {
-    type CallsStream = Answers<CallResponse>;
-    type PutChunksStream = Answers<PutChunkResponse>;
-    type GetChunksStream = Answers<GetChunkResponse>;
+    type CallsStream = Replies<CallResponse>;
+    type PutChunksStream = Replies<PutChunkResponse>;
+    type GetChunksStream = Replies<GetChunkResponse>;
 
     async fn calls(
         &self,

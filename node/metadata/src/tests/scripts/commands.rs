@@ -113,12 +113,12 @@ impl<'a> Reader<'a> {
                 inode: self.inode()?,
                 name: XattrName::new(self.bytes()?).map_err(text)?,
             },
-            "held-back" => Operation::HeldBack {
+            "held-back" => Operation::Deferred {
                 at: self.time("at")?.unwrap_or(second(self.now_s)),
                 inode: self.inode()?.number().ok_or("the inode must exist")?,
                 other: self.inode_number("other")?,
             },
-            "held-back-write" => Operation::HeldBackWrite {
+            "held-back-write" => Operation::DeferredWriteV1 {
                 content_version: self.number("version")?.ok_or("`version=` is missing")?,
                 inode: self.inode()?.number().ok_or("the inode must exist")?,
             },

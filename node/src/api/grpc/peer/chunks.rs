@@ -3,13 +3,13 @@
 use quorumfs_flow::Activity;
 use quorumfs_proto::{Chunk, ChunkId};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::{AnswerStream, answer_calls, answer_calls_with_reports};
+use quorumfs_wire::calls::{ReplyStream, answer_calls, answer_calls_with_reports};
 use tonic::{Request, Status, Streaming};
 
-use quorumfs_node_core::incoming::reports_for;
+use quorumfs_node_core::connection_info::reports_for;
 use quorumfs_node_core::leader::read::unread;
-use quorumfs_node_core::node::Parts;
-use quorumfs_node_core::replication::Verdict;
+use quorumfs_node_core::node::Components;
+use quorumfs_node_core::replication::ReplicaCheck;
 use quorumfs_node_core::replication::messages::{get_error, get_response, put_status, requested_range};
 use quorumfs_node_core::replication::peers::VERIFY_IDS_MAX;
 
@@ -22,9 +22,9 @@ const HELD_IDS_MAX: usize = 100_000;
 
 /// Stores the chunks of a stream, and forwards them along their chains.
 pub(super) fn store(
-    parts: &Parts,
+    parts: &Components,
     request: Request<Streaming<wire::PutChunkRequest>>,
-) -> AnswerStream<wire::PutChunkResponse> {
+) -> ReplyStream<wire::PutChunkResponse> {
     let recovery = parts.recovery.clone();
     let answer = move |request: wire::PutChunkRequest| {
         let recovery = recovery.clone();
@@ -48,9 +48,9 @@ pub(super) fn store(
 
 /// Answers the questions about chunks that are on their way to this node.
 pub(super) fn await_arrival(
-    parts: &Parts,
+    parts: &Components,
     requests: Streaming<wire::AwaitChunkRequest>,
-) -> AnswerStream<wire::PutChunkResponse> {
+) -> ReplyStream<wire::PutChunkResponse> {
     let recovery = parts.recovery.clone();
     let answer = move |request: wire::AwaitChunkRequest| {
         let recovery = recovery.clone();
@@ -69,9 +69,9 @@ pub(super) fn await_arrival(
 
 /// Reads the ranges that `requests` name.
 pub(super) fn read(
-    parts: &Parts,
+    parts: &Components,
     requests: Streaming<wire::GetChunkRequest>,
-) -> AnswerStream<wire::GetChunkResponse> {
+) -> ReplyStream<wire::GetChunkResponse> {
     let (content, repair) = (parts.content.clone(), parts.repair.clone());
     let (reads, peers) = (parts.read_path.disk_reads.clone(), parts.read_path.peers.clone());
     let answer = move |request: wire::GetChunkRequest| {
@@ -102,7 +102,7 @@ pub(super) fn read(
 
 /// Returns which of the chunks this node holds.
 pub(super) async fn held(
-    parts: &Parts,
+    parts: &Components,
     request: wire::HeldChunksRequest,
 ) -> Result<wire::HeldChunksResponse, Status> {
     let (content, placement) = (parts.content.clone(), parts.placement.clone());
@@ -128,7 +128,7 @@ pub(super) async fn held(
 
 /// Reads the copies of the chunks in full and tells which are healthy.
 pub(super) async fn verify(
-    parts: &Parts,
+    parts: &Components,
     request: wire::VerifyChunksRequest,
 ) -> Result<wire::VerifyChunksResponse, Status> {
     let ids: Vec<ChunkId> = request.chunks.into_iter().map(ChunkId::from).collect();
@@ -138,12 +138,12 @@ pub(super) async fn verify(
         )));
     }
     let verdicts = parts.repair.verify_own(ids).await;
-    let answer = |verdict: Verdict| {
+    let answer = |verdict: ReplicaCheck| {
         let (status, detail) = match verdict {
-            Verdict::Healthy => (wire::ChunkStatus::Ok, String::new()),
-            Verdict::Missing => (wire::ChunkStatus::NotFound, String::new()),
-            Verdict::Corrupt(what) => (wire::ChunkStatus::Corrupt, what),
-            Verdict::Unknown(why) => (wire::ChunkStatus::Unavailable, why),
+            ReplicaCheck::Healthy => (wire::ChunkStatus::Ok, String::new()),
+            ReplicaCheck::Missing => (wire::ChunkStatus::NotFound, String::new()),
+            ReplicaCheck::Corrupt(what) => (wire::ChunkStatus::Corrupt, what),
+            ReplicaCheck::Unknown(why) => (wire::ChunkStatus::Unavailable, why),
         };
         wire::ChunkVerdict {
             status: status.into(),

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 use super::parts;
 use quorumfs_node_core::node::Node;
+use quorumfs_node_core::observe::cluster_health::{ClusterHealth, ClusterState};
 use quorumfs_node_core::observe::health::HealthReport;
-use quorumfs_node_core::observe::judgement::{ClusterState, Judgement};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
@@ -43,7 +43,7 @@ pub(super) struct Ready {
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct Health {
     /// How the cluster is.
-    judgement: Judgement,
+    judgement: ClusterHealth,
     #[serde(flatten)]
     probes: HealthReport,
 }

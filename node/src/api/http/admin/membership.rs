@@ -309,10 +309,10 @@ pub(super) async fn set_replicas(
 ///
 /// # Errors
 /// 409 if the leader refuses the change, 422 if it finds no node at an address, 503 if no leader answers in time.
-pub(super) async fn call_leader<Answer, Ask, Asking>(node: &Node, ask: Ask) -> Result<Answer, ApiError>
+pub(super) async fn call_leader<Reply, Ask, Asking>(node: &Node, ask: Ask) -> Result<Reply, ApiError>
 where
     Ask: Fn(Peer) -> Asking,
-    Asking: Future<Output = Result<Option<Answer>, tonic::Status>>,
+    Asking: Future<Output = Result<Option<Reply>, tonic::Status>>,
 {
     let parts = parts(node)?;
     let mut deadline = Instant::now() + LEADER_TIMEOUT;

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::parts;
-use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::metrics::exposition;
 use quorumfs_node_core::observe::metrics::kinds::OperationKind;
 use quorumfs_node_core::observe::metrics::report::MetricsReport;
@@ -135,7 +135,7 @@ fn reading(node: &Node) -> Result<MetricsReport, ApiError> {
         .ok_or_else(|| ApiError::unavailable(node.not_ready()))
 }
 
-fn inputs(report: MetricsReport, parts: &Parts) -> Inputs {
+fn inputs(report: MetricsReport, parts: &Components) -> Inputs {
     let durations_of = |kinds: &[OperationKind]| {
         let rows = report.operations.iter().filter(|row| row.is_of(kinds));
         rows.fold(Distribution::new().snapshot(), |all, row| {
@@ -158,8 +158,8 @@ fn inputs(report: MetricsReport, parts: &Parts) -> Inputs {
         content_reads: durations_of(&[OperationKind::Read]),
         brought_bytes: report.replication.bytes,
         copied_bytes: report.replication.copied_bytes,
-        own_copies: report.replication.own_copy,
-        peer_copies: report.replication.peer_copy,
+        own_replicas: report.replication.own_copy,
+        peer_replicas: report.replication.peer_copy,
         available_bytes: report.space.cluster_available_bytes,
     }
 }

@@ -23,7 +23,7 @@ use axum::extract::DefaultBodyLimit;
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
 use quorumfs_metadata::{Failure, View};
-use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::connections::ClientTimeouts;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::list::no_directory;
@@ -57,13 +57,13 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
 }
 
 /// Returns the parts of the node; 503 if it is still starting.
-fn parts(node: &Node) -> Result<&Parts, ApiError> {
+fn parts(node: &Node) -> Result<&Components, ApiError> {
     node.parts()
         .ok_or_else(|| ApiError::unavailable(node.not_ready()))
 }
 
 /// Returns a view with all that was acknowledged so far, and the directory at `path` in it; 404 if there is none.
-async fn existing_directory(parts: &Parts, path: &[Name]) -> Result<(View, InodeNumber), ApiError> {
+async fn existing_directory(parts: &Components, path: &[Name]) -> Result<(View, InodeNumber), ApiError> {
     parts
         .repair
         .come_up_to_date()
@@ -72,14 +72,14 @@ async fn existing_directory(parts: &Parts, path: &[Name]) -> Result<(View, Inode
     let view = parts.metadata.view().map_err(|fault| refusal(fault.into()))?;
     match view.resolve(InodeNumber::ROOT, path) {
         Ok(found) if found.kind == FileKind::Directory => Ok((view, found.inode)),
-        Ok(_) | Err(Failure::Verdict(_)) => Err(no_directory(path)),
+        Ok(_) | Err(Failure::Rejected(_)) => Err(no_directory(path)),
         Err(fault) => Err(refusal(fault)),
     }
 }
 
 fn refusal(failure: Failure) -> ApiError {
     match failure {
-        Failure::Verdict(verdict) => verdict.into(),
+        Failure::Rejected(verdict) => verdict.into(),
         Failure::Fault(fault) => ApiError::unavailable(fault.to_string()),
     }
 }

@@ -16,7 +16,7 @@ use super::membership::call_leader;
 use super::parts;
 use quorumfs_node_core::integrity::audit::AuditReport;
 use quorumfs_node_core::integrity::repair::RepairStatus;
-use quorumfs_node_core::integrity::repair::verify::{FileVerdict, VerifyError};
+use quorumfs_node_core::integrity::repair::verify::{FileResult, VerifyError};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
@@ -103,7 +103,7 @@ pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusC
     tag = "healing",
     request_body = VerifyRequest,
     responses(
-        (status = 200, description = "The result of each node for each chunk, and the repairs", body = FileVerdict),
+        (status = 200, description = "The result of each node for each chunk, and the repairs", body = FileResult),
         (status = 400, description = "The body or the path is invalid", body = ErrorBody),
         (status = 404, description = "The file does not exist", body = ErrorBody),
         (status = 409, description = "It is not a regular file", body = ErrorBody),
@@ -114,7 +114,7 @@ pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusC
 pub(super) async fn verify(
     State(node): State<Arc<Node>>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<FileVerdict>, ApiError> {
+) -> Result<Json<FileResult>, ApiError> {
     let request: VerifyRequest = json_body(body, r#"{"file_path": "docs/letter.txt"}"#)?;
     let path = names(&request.file_path)?;
     let verified = parts(&node)?
@@ -122,16 +122,16 @@ pub(super) async fn verify(
         .verify_file(path, &request.file_path, request.from)
         .await;
     verified.map(Json).map_err(|error| match error {
-        VerifyError::Verdict(FsError::NotFound | FsError::Stale) => ApiError::new(
+        VerifyError::ReplicaCheck(FsError::NotFound | FsError::Stale) => ApiError::new(
             StatusCode::NOT_FOUND,
             "not_found",
             format!("'{}' does not exist", request.file_path),
         ),
-        VerifyError::Verdict(FsError::InvalidArgument) => ApiError::conflict(
+        VerifyError::ReplicaCheck(FsError::InvalidArgument) => ApiError::conflict(
             "not_a_file",
             format!("'{}' is not a regular file", request.file_path),
         ),
-        VerifyError::Verdict(verdict) => verdict.into(),
+        VerifyError::ReplicaCheck(verdict) => verdict.into(),
         VerifyError::Fault(fault) => ApiError::unavailable(fault.to_string()),
         VerifyError::Internal(reason) => ApiError::internal(reason),
     })

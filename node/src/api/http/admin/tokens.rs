@@ -18,7 +18,7 @@ use super::membership::call_leader;
 use super::{existing_directory, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::http::authorization::token_text::TokenText;
-use quorumfs_node_core::node::{Node, Parts};
+use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
@@ -242,7 +242,7 @@ pub(super) async fn revoke(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn is_known(parts: &Parts, id: TokenId) -> Result<bool, ApiError> {
+fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
     let view = parts.metadata.view().map_err(unreadable)?;
     Ok(view.token(id).map_err(unreadable)?.is_some())
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Authority, COOKIE_NAME, refused, scope_name, shown_token};
+use super::{Authorizer, COOKIE_NAME, refused, scope_name, shown_token};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::origin::reject_cross_site;
@@ -34,7 +34,7 @@ pub(in crate::api) struct LoginRequest {
     token: String,
 }
 
-pub(super) fn routes(authority: Arc<Authority>) -> Router {
+pub(super) fn routes(authority: Arc<Authorizer>) -> Router {
     Router::new()
         .route("/login", post(login).get(permission).delete(logout))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
@@ -57,7 +57,7 @@ pub(super) fn routes(authority: Arc<Authority>) -> Router {
     )
 )]
 pub(in crate::api) async fn login(
-    State(authority): State<Arc<Authority>>,
+    State(authority): State<Arc<Authorizer>>,
     request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
     let body = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await;
@@ -92,7 +92,7 @@ pub(in crate::api) struct Permitted {
     )
 )]
 pub(in crate::api) async fn permission(
-    State(authority): State<Arc<Authority>>,
+    State(authority): State<Arc<Authorizer>>,
     headers: HeaderMap,
 ) -> Result<Json<Permitted>, ApiError> {
     let token = shown_token(&headers)?.ok_or_else(|| refused("no token is shown"))?;
@@ -110,11 +110,11 @@ pub(in crate::api) async fn permission(
     tag = "tokens",
     responses((status = 204, description = "The cookie is removed"))
 )]
-pub(in crate::api) async fn logout(State(authority): State<Arc<Authority>>) -> impl IntoResponse {
+pub(in crate::api) async fn logout(State(authority): State<Arc<Authorizer>>) -> impl IntoResponse {
     cookie(&authority, "", 0)
 }
 
-fn cookie(authority: &Authority, value: &str, age_s: u32) -> impl IntoResponse + use<> {
+fn cookie(authority: &Authorizer, value: &str, age_s: u32) -> impl IntoResponse + use<> {
     let secure = if authority.is_encrypted { "; Secure" } else { "" };
     let cookie = format!("{COOKIE_NAME}={value}; Path=/; HttpOnly; SameSite=Strict; Max-Age={age_s}{secure}");
     let cookie = HeaderValue::try_from(cookie).expect("a token has only letters, digits and underscores");

@@ -33,7 +33,7 @@ use tracing::{error, warn};
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_free, requirement_of};
 use self::token_text::TokenText;
-use quorumfs_node_core::incoming::Role;
+use quorumfs_node_core::connection_info::Role;
 use quorumfs_node_core::logging::RecentMessages;
 use quorumfs_node_core::node::{Node, OPEN_WARNING};
 use quorumfs_node_gateway::files::Unprivileged;
@@ -83,7 +83,7 @@ fn permission_of(role: Role) -> Permission {
 }
 
 /// Knows the tokens.
-pub struct Authority {
+pub struct Authorizer {
     node: Arc<Node>,
     own: OwnToken,
     /// The warning that nobody needs a token.
@@ -92,10 +92,10 @@ pub struct Authority {
     is_encrypted: bool,
 }
 
-impl Authority {
+impl Authorizer {
     /// Makes one for `node`, whose own token is `own`.
-    pub fn new(node: Arc<Node>, own: OwnToken, is_encrypted: bool) -> Authority {
-        Authority {
+    pub fn new(node: Arc<Node>, own: OwnToken, is_encrypted: bool) -> Authorizer {
+        Authorizer {
             node,
             own,
             said: Mutex::default(),
@@ -161,7 +161,7 @@ fn refused(message: impl Into<String>) -> ApiError {
 }
 
 /// Adds `/login`, and serves `router` only to those who may.
-pub fn protected(router: Router, authority: Authority) -> Router {
+pub fn protected(router: Router, authority: Authorizer) -> Router {
     let authority = Arc::new(authority);
     router
         .merge(login::routes(authority.clone()))
@@ -169,7 +169,7 @@ pub fn protected(router: Router, authority: Authority) -> Router {
 }
 
 async fn check(
-    State(authority): State<Arc<Authority>>,
+    State(authority): State<Arc<Authorizer>>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {

@@ -33,9 +33,9 @@ fn silence_of(table: &LeaseTable, session: SessionId) -> Option<Time> {
         .map(|(_, silence)| silence)
 }
 
-fn room(bytes: u64) -> [QuotaRoom; 1] {
+fn room(bytes: u64) -> [QuotaSpace; 1] {
     let (directory, inodes) = (QUOTA, u64::MAX);
-    [QuotaRoom {
+    [QuotaSpace {
         directory,
         left: Allowance { bytes, inodes },
     }]

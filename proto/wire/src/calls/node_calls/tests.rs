@@ -7,7 +7,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt as _;
 
 use super::*;
-use crate::calls::{Admission, AnswerStream, answer_calls};
+use crate::calls::{Admission, ReplyStream, answer_calls};
 use crate::messages::{GetChunkRequest, GetChunkResponse};
 
 const LIMITS: NodeLimits = NodeLimits {
@@ -18,7 +18,7 @@ const LIMITS: NodeLimits = NodeLimits {
 };
 
 type Calls = NodeCalls<GetChunkRequest, GetChunkResponse>;
-type Answers = AnswerStream<GetChunkResponse>;
+type Replies = ReplyStream<GetChunkResponse>;
 
 fn request(offset: u32) -> GetChunkRequest {
     GetChunkRequest {
@@ -36,7 +36,7 @@ fn response(offset: u32) -> GetChunkResponse {
 
 /// Calls to a node whose stream number `n` (starting at 1) is `answers(n)`.
 fn node(
-    answers: impl Fn(usize, ReceiverStream<GetChunkRequest>) -> Result<Answers, Status> + Send + Sync + 'static,
+    answers: impl Fn(usize, ReceiverStream<GetChunkRequest>) -> Result<Replies, Status> + Send + Sync + 'static,
 ) -> (Calls, Arc<AtomicUsize>) {
     let streams = Arc::new(AtomicUsize::new(0));
     let counted = streams.clone();
@@ -49,7 +49,7 @@ fn node(
 }
 
 /// Answers with the requested offset, later requests first.
-fn serve(requests: ReceiverStream<GetChunkRequest>) -> Answers {
+fn serve(requests: ReceiverStream<GetChunkRequest>) -> Replies {
     let answer = |request: GetChunkRequest| async move {
         tokio::time::sleep(Duration::from_millis(u64::from(20 - request.offset))).await;
         response(request.offset)
@@ -118,9 +118,9 @@ async fn the_stream_ends_with_the_calls() {
 struct Permits(Arc<Semaphore>);
 
 impl Admission<GetChunkRequest> for Permits {
-    type Held = tokio::sync::OwnedSemaphorePermit;
+    type Permit = tokio::sync::OwnedSemaphorePermit;
 
-    async fn admit(&self, _: &GetChunkRequest) -> Self::Held {
+    async fn admit(&self, _: &GetChunkRequest) -> Self::Permit {
         self.0.clone().acquire_owned().await.unwrap()
     }
 }

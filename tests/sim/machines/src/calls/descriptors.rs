@@ -8,7 +8,7 @@ use libc::{epoll_event, iovec};
 
 use super::{files, gathered, is_simulated};
 use crate::scheduler::Call;
-use crate::world::{Answer, Object};
+use crate::world::{Object, Reply};
 
 replace! {
     fn read(from: c_int, buffer: *mut u8, length: usize) -> isize where is_simulated(from) => |call| {
@@ -49,12 +49,12 @@ replace! {
     };
 }
 
-fn open(call: &mut Call, object: Object) -> Answer {
+fn open(call: &mut Call, object: Object) -> Reply {
     let host = call.caller.host;
     Ok(call.open(host, object) as usize)
 }
 
-fn write_any(call: &mut Call, to: c_int, bytes: Vec<u8>) -> Answer {
+fn write_any(call: &mut Call, to: c_int, bytes: Vec<u8>) -> Reply {
     match call.object(to)? {
         Object::Socket(_) => call.send(to, bytes),
         Object::Waker => {
@@ -65,7 +65,7 @@ fn write_any(call: &mut Call, to: c_int, bytes: Vec<u8>) -> Answer {
     }
 }
 
-fn watch(call: &mut Call, mut poller: c_int, watched: c_int, token: u64) -> Answer {
+fn watch(call: &mut Call, mut poller: c_int, watched: c_int, token: u64) -> Reply {
     if let Object::Duplicate(original) = call.object(poller)? {
         poller = *original;
     }
@@ -78,12 +78,7 @@ fn watch(call: &mut Call, mut poller: c_int, watched: c_int, token: u64) -> Answ
     Ok(0)
 }
 
-fn poll(
-    call: &mut Call,
-    poller: c_int,
-    room: usize,
-    mut limit: Option<Duration>,
-) -> Answer<Vec<epoll_event>> {
+fn poll(call: &mut Call, poller: c_int, room: usize, mut limit: Option<Duration>) -> Reply<Vec<epoll_event>> {
     let thread = call.caller.thread;
     match call.object(poller)? {
         Object::Poller { ready, waiter } if ready.is_empty() => *waiter = Some(thread),

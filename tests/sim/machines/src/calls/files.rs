@@ -15,7 +15,7 @@ use rand::seq::SliceRandom as _;
 use super::{gathered, is_simulated};
 use crate::disk::{Disk, Inode, PAGE_BYTES};
 use crate::scheduler::Call;
-use crate::world::{Answer, Listing, Object, OpenFile, World};
+use crate::world::{Listing, Object, OpenFile, Reply, World};
 
 /// What the umask of a node leaves of a mode.
 const PERMISSIONS: u32 = 0o700;
@@ -99,14 +99,14 @@ fn disk(call: &mut Call) -> &mut Disk {
     call.disk(host)
 }
 
-fn file(call: &mut Call, descriptor: c_int) -> Answer<&mut OpenFile> {
+fn file(call: &mut Call, descriptor: c_int) -> Reply<&mut OpenFile> {
     match call.object(descriptor)? {
         Object::File(file) => Ok(file),
         _ => Err(libc::EINVAL),
     }
 }
 
-fn inode(call: &mut Call, descriptor: c_int) -> Answer<&mut Inode> {
+fn inode(call: &mut Call, descriptor: c_int) -> Reply<&mut Inode> {
     let number = file(call, descriptor)?.inode;
     Ok(disk(call).inode(number))
 }
@@ -118,7 +118,7 @@ fn whole_path(call: &mut Call, at: c_int, name: &Path) -> PathBuf {
     }
 }
 
-fn list(call: &mut Call, at: c_int, name: &Path) -> Answer {
+fn list(call: &mut Call, at: c_int, name: &Path) -> Reply {
     let (host, path) = (call.caller.host, whole_path(call, at, name));
     let number = disk(call).find(&path)?;
     if !disk(call).inode(number).is_directory() {
@@ -131,7 +131,7 @@ fn list(call: &mut Call, at: c_int, name: &Path) -> Answer {
     Ok(call.open(host, Object::Listing(Listing { path, left, entry })) as usize)
 }
 
-fn describe(call: &mut Call, at: c_int, name: &Path, status: &mut libc::statx) -> Answer {
+fn describe(call: &mut Call, at: c_int, name: &Path, status: &mut libc::statx) -> Reply {
     status.stx_ino = match call.object(at) {
         Ok(Object::File(file)) => file.inode,
         _ => {
@@ -149,7 +149,7 @@ fn describe(call: &mut Call, at: c_int, name: &Path, status: &mut libc::statx) -
     Ok(0)
 }
 
-unsafe fn tell_space(disk: &Disk, space: *mut libc::statvfs) -> Answer {
+unsafe fn tell_space(disk: &Disk, space: *mut libc::statvfs) -> Reply {
     // SAFETY: as for statvfs(3); zeros are valid in it.
     let space = unsafe {
         space.write(zeroed());
@@ -162,7 +162,7 @@ unsafe fn tell_space(disk: &Disk, space: *mut libc::statvfs) -> Answer {
     Ok(0)
 }
 
-fn next_entry(call: &mut Call, descriptor: c_int) -> Answer {
+fn next_entry(call: &mut Call, descriptor: c_int) -> Reply {
     let Object::Listing(Listing { left, entry, .. }) = call.object(descriptor)? else {
         return Err(libc::EBADF);
     };
@@ -174,7 +174,7 @@ fn next_entry(call: &mut Call, descriptor: c_int) -> Answer {
     Ok(&raw const **entry as usize)
 }
 
-fn seek(call: &mut Call, descriptor: c_int, offset: i64, whence: c_int) -> Answer {
+fn seek(call: &mut Call, descriptor: c_int, offset: i64, whence: c_int) -> Reply {
     let found = match whence {
         libc::SEEK_SET => offset as u64,
         libc::SEEK_CUR => file(call, descriptor)?.offset.saturating_add_signed(offset),
@@ -191,14 +191,14 @@ fn seek(call: &mut Call, descriptor: c_int, offset: i64, whence: c_int) -> Answe
     Ok(found as usize)
 }
 
-pub fn read_on(call: &mut Call, from: c_int, buffer: &mut [u8]) -> Answer {
+pub fn read_on(call: &mut Call, from: c_int, buffer: &mut [u8]) -> Reply {
     let offset = file(call, from)?.offset;
     let length = read_at(call, from, offset, buffer)?;
     file(call, from)?.offset += length as u64;
     Ok(length)
 }
 
-pub fn write_on(call: &mut Call, to: c_int, bytes: &[u8]) -> Answer {
+pub fn write_on(call: &mut Call, to: c_int, bytes: &[u8]) -> Reply {
     let whence = if file(call, to)?.flags & libc::O_APPEND != 0 {
         libc::SEEK_END
     } else {
@@ -210,18 +210,18 @@ pub fn write_on(call: &mut Call, to: c_int, bytes: &[u8]) -> Answer {
     Ok(length)
 }
 
-fn read_at(call: &mut Call, from: c_int, offset: u64, buffer: &mut [u8]) -> Answer {
+fn read_at(call: &mut Call, from: c_int, offset: u64, buffer: &mut [u8]) -> Reply {
     call.lag();
     Ok(inode(call, from)?.read(offset, buffer))
 }
 
-fn write_at(call: &mut Call, to: c_int, offset: u64, bytes: &[u8]) -> Answer {
+fn write_at(call: &mut Call, to: c_int, offset: u64, bytes: &[u8]) -> Reply {
     call.lag();
     let number = file(call, to)?.inode;
     disk(call).write(number, offset, bytes)
 }
 
-fn flush(call: &mut Call, descriptor: c_int) -> Answer {
+fn flush(call: &mut Call, descriptor: c_int) -> Reply {
     let thread = call.caller.thread;
     begin_flush(call, descriptor, 0..u64::MAX, move |world| world.wake(thread))?;
     call.wait(None);
@@ -234,7 +234,7 @@ fn begin_flush(
     descriptor: c_int,
     bytes: Range<u64>,
     then: impl FnOnce(&mut World) + Send + 'static,
-) -> Answer<()> {
+) -> Reply<()> {
     let (host, number, longest) = (
         call.caller.host,
         file(call, descriptor)?.inode,
@@ -258,7 +258,7 @@ fn begin_flush(
 }
 
 /// io_submit(2) of one write; it is flushed if the file was opened with O_DSYNC.
-pub unsafe fn submit(call: &mut Call, context: c_int, request: &libc::iocb) -> Answer {
+pub unsafe fn submit(call: &mut Call, context: c_int, request: &libc::iocb) -> Reply {
     let (to, waker, offset) = (
         request.aio_fildes as c_int,
         request.aio_resfd as c_int,
@@ -283,7 +283,7 @@ pub unsafe fn submit(call: &mut Call, context: c_int, request: &libc::iocb) -> A
 }
 
 /// io_getevents(2) of one event, without waiting. Its third word is the result.
-pub fn completion(call: &mut Call, context: c_int, event: &mut [i64; 4]) -> Answer {
+pub fn completion(call: &mut Call, context: c_int, event: &mut [i64; 4]) -> Reply {
     let Object::Completions(results) = call.object(context)? else {
         return Err(libc::EINVAL);
     };

@@ -9,7 +9,7 @@ use libc::{sockaddr_in, socklen_t};
 
 use super::is_simulated;
 use crate::scheduler::Call;
-use crate::world::{Answer, Packet};
+use crate::world::{Packet, Reply};
 
 replace! {
     fn getaddrinfo(host: *const c_char, service: *const c_char, hints: *const c_void, found: *mut c_void) -> c_int =>
@@ -77,7 +77,7 @@ replace! {
 }
 
 /// Makes a call; a socket that blocks repeats it each millisecond until it can be answered.
-fn patiently(call: &mut Call, socket: c_int, attempt: impl Fn(&mut Call) -> Answer) -> Answer {
+fn patiently(call: &mut Call, socket: c_int, attempt: impl Fn(&mut Call) -> Reply) -> Reply {
     loop {
         match attempt(call) {
             Err(libc::EAGAIN) if call.socket(socket)?.blocks => call.wait(Some(Duration::from_millis(1))),
@@ -93,7 +93,7 @@ fn address_in(address: &sockaddr_in) -> SocketAddrV4 {
     )
 }
 
-unsafe fn tell(address: Option<SocketAddrV4>, to: *mut sockaddr_in, length: *mut socklen_t) -> Answer {
+unsafe fn tell(address: Option<SocketAddrV4>, to: *mut sockaddr_in, length: *mut socklen_t) -> Reply {
     let address = address.ok_or(libc::ENOTCONN)?;
     let told = sockaddr_in {
         sin_family: libc::AF_INET as u16,

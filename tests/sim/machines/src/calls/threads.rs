@@ -9,7 +9,7 @@ use rand::Rng as _;
 
 use super::files;
 use crate::scheduler::{self, Call, Caller};
-use crate::world::{Answer, Object};
+use crate::world::{Object, Reply};
 
 type Routine = extern "C" fn(*mut c_void) -> *mut c_void;
 
@@ -86,7 +86,7 @@ fn duration(time: &timespec) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-unsafe fn random_bytes(call: &mut Call, buffer: *mut u8, length: usize) -> Answer {
+unsafe fn random_bytes(call: &mut Call, buffer: *mut u8, length: usize) -> Reply {
     if length > 0 {
         // SAFETY: as for getrandom(2).
         call.random
@@ -101,7 +101,7 @@ unsafe fn futex(
     operation: c_int,
     value: u32,
     limit: *const timespec,
-) -> Answer {
+) -> Reply {
     let since = match operation & libc::FUTEX_CMD_MASK {
         libc::FUTEX_WAIT => Duration::ZERO,
         libc::FUTEX_WAIT_BITSET => call.clock(libc::CLOCK_MONOTONIC),

@@ -1,11 +1,11 @@
 //! The advice of the analysis: what to change for more of one thing, its cost, and what the estimates ignore.
 
-use super::{Advice, Inputs, LatencyFigure, NANOS_PER_MICRO, SAMPLES_MIN, Setting};
+use super::{Advice, Inputs, LatencyMeasurement, NANOS_PER_MICRO, SAMPLES_MIN, Setting};
 
 pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting]) -> Vec<Advice> {
     let of_nodes = |nodes: Option<usize>| alternatives.iter().find(|s| Some(s.nodes) == nodes);
     let mut advice = Vec::new();
-    let from_to = |what: &str, from: &LatencyFigure, to: &LatencyFigure| {
+    let from_to = |what: &str, from: &LatencyMeasurement, to: &LatencyMeasurement| {
         format!("{what}: {} instead of {}", shown(to), shown(from))
     };
     let more = [3, 5, 7].into_iter().find(|nodes| *nodes > present.nodes);
@@ -26,12 +26,12 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
         });
     }
     // First fewer copies, which cost no failure tolerance, then fewer nodes.
-    let fewer_copies = alternatives
+    let fewer_replicas = alternatives
         .iter()
         .filter(|s| s.nodes == present.nodes && s.copies < present.copies)
         .min_by_key(|s| s.copies);
     let fewer = [5, 3, 1].into_iter().find(|nodes| *nodes < present.nodes);
-    if let Some(fewer) = fewer_copies.or(of_nodes(fewer)) {
+    if let Some(fewer) = fewer_replicas.or(of_nodes(fewer)) {
         advice.push(Advice {
             wish: "less disk for each byte".to_string(),
             change: match fewer.nodes == present.nodes {
@@ -101,7 +101,7 @@ pub(super) fn notes(inputs: &Inputs) -> Vec<String> {
     notes
 }
 
-fn shown(figure: &LatencyFigure) -> String {
+fn shown(figure: &LatencyMeasurement) -> String {
     match (figure.p50_us, figure.p99_us) {
         (Some(p50), Some(p99)) => format!("p50 {p50} µs, p99 {p99} µs"),
         _ => "not known yet".to_string(),

@@ -3,7 +3,7 @@
 use super::*;
 use quorumfs_measure::Distribution;
 
-fn micros(values: impl IntoIterator<Item = u64>) -> Snapshot {
+fn micros(values: impl IntoIterator<Item = u64>) -> HistogramSnapshot {
     let distribution = Distribution::new();
     values
         .into_iter()
@@ -21,8 +21,8 @@ fn inputs() -> Inputs {
         log_flushes: micros((0..1000).map(|_| 200)),
         content_flushes: micros((0..1000).map(|_| 150)),
         to_quorum: micros((0..1000).map(|n| 500 + n / 10)),
-        own_copies: micros((0..1000).map(|_| 100)),
-        peer_copies: micros((0..1000).map(|n| 200 + n)),
+        own_replicas: micros((0..1000).map(|_| 100)),
+        peer_replicas: micros((0..1000).map(|n| 200 + n)),
         metadata_reads: micros((0..1000).map(|_| 60)),
         content_reads: micros((0..1000).map(|_| 90)),
         brought_bytes: 1000,
@@ -166,8 +166,8 @@ fn what_was_not_measured_is_unknown() {
         log_flushes: empty.clone(),
         content_flushes: empty.clone(),
         to_quorum: empty.clone(),
-        own_copies: empty.clone(),
-        peer_copies: empty.clone(),
+        own_replicas: empty.clone(),
+        peer_replicas: empty.clone(),
         metadata_reads: empty.clone(),
         content_reads: empty,
         brought_bytes: 0,

@@ -1,0 +1,447 @@
+//! Committing the journal: in order, and many entries in one command, because a command costs much more than what it does.
+//!
+//! That happens when somebody asks for what is in it: `fsync`, a change that cannot be held back, another mount. Otherwise after
+//! [`crate::FsOptions::dirty_age_ms`], or when much has come together.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, OptionFuture};
+use parking_lot::Mutex;
+use quorumfs_client::{WriteBackHolder, has_time_limit};
+use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
+use quorumfs_proto::{FsError, InodeNumber, Operation};
+
+use super::drain_limit::DrainLimit;
+use super::recovery::FileNames;
+use super::rejection::Incident;
+use super::reports::Reports;
+use super::{Change, Entry};
+use crate::commit::spawn_commit;
+use crate::commit_lock::lock_after_append;
+use crate::interrupt::interruptible;
+use crate::leased::Leased;
+use crate::send::Part;
+use crate::write_buffer::Pack;
+use crate::{Cluster, Durability, Filesystem, OpenInode};
+
+/// Maximum number of chunks in one command of several files.
+const CHUNKS_TOGETHER_MAX: usize = 128;
+/// Maximum number of entries in one command. Each takes two operations, and the leader may add one.
+const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 1) / 2;
+/// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a log entry.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The state of the commits.
+#[derive(Debug, Default)]
+pub(crate) struct Commits {
+    /// Held while entries are committed; taken before any commit lock.
+    turn: tokio::sync::Mutex<Turn>,
+    /// Whether the oldest entry waits for disk space.
+    is_stalled: AtomicBool,
+    /// How many entries were rejected so far.
+    pub(super) rejections: AtomicU64,
+    pub(super) reports: Mutex<Reports>,
+    /// How much the journal may hold.
+    pub(crate) limit: Arc<DrainLimit>,
+    /// Where files were seen last, for the case that their data must be saved.
+    pub(crate) file_names: FileNames,
+}
+
+/// What only the committing task uses.
+#[derive(Debug, Default)]
+struct Turn {
+    incident: Incident,
+    /// When the last attempt failed for lack of space.
+    stalled_at: Option<Instant>,
+}
+
+impl Commits {
+    /// Whether the oldest entry waits for disk space, and all later changes with it.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Relaxed)
+    }
+
+    /// Takes the turn to commit, if it is free and the oldest entry needs no special care.
+    pub(super) fn take_free_turn(&self) -> Option<impl Drop + Send> {
+        let turn = self.turn.try_lock().ok()?;
+        (!turn.incident.is_open() && !self.is_stalled()).then_some(turn)
+    }
+
+    pub(super) fn rejections(&self) -> u64 {
+        self.rejections.load(Relaxed)
+    }
+}
+
+/// The oldest entries, as one command has them.
+#[derive(Default)]
+pub(crate) struct Entries {
+    /// Those of the changes.
+    pub(crate) operations: Vec<Operation>,
+    /// The number of the last entry; 0 in a command without any.
+    pub(crate) through: u64,
+}
+
+/// The journal as the cluster sees it. Weak, because the filesystem has the cluster.
+pub(crate) struct Holder<C: Cluster>(pub(crate) Weak<Filesystem<C>>, pub(crate) Durability);
+
+impl<C: Cluster> WriteBackHolder for Holder<C> {
+    fn holds_all_changes(&self) -> bool {
+        self.1 == Durability::Fsync
+    }
+
+    fn commit(&self) -> BoxFuture<'static, ()> {
+        let committing = self.0.upgrade().map(|filesystem| filesystem.drain_queue());
+        OptionFuture::from(committing).map(drop).boxed()
+    }
+
+    fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()> {
+        let committing = self.0.upgrade().map(|filesystem| {
+            let last = {
+                let Leased { view, queue, .. } = &mut *filesystem.leased.lock();
+                filesystem.queue_other_appends(queue, None);
+                queue.expose_below(view, idle);
+                (!queue.is_empty()).then(|| queue.last())
+            };
+            filesystem.drain_through(last)
+        });
+        OptionFuture::from(committing).map(drop).boxed()
+    }
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Commits the entries up to `last` in a task. Programs have seen them: whoever waits may give up, but the commit does not. What
+    /// is not decided is tried again later.
+    pub(crate) fn start_commits(&self, last: u64) -> impl Future<Output = Result<(), FsError>> + use<C> {
+        let filesystem = self.own.upgrade();
+        spawn_commit(async move { filesystem.ok_or(FsError::Io)?.commit_through(last).await })
+    }
+
+    /// Commits all deferred changes in a task, however often that must be tried. The future resolves when they are decided.
+    pub fn drain_queue(&self) -> impl Future<Output = ()> + Send + use<C> {
+        let last = self.expose(&mut self.leased.lock().queue);
+        self.drain_through(last)
+    }
+
+    /// Like [`Filesystem::drain_queue`], for the entries up to `last`.
+    fn drain_through(&self, last: Option<u64>) -> impl Future<Output = ()> + Send + use<C> {
+        let own = self.own.clone();
+        let draining = last.map(|last| {
+            spawn_commit(async move {
+                while own
+                    .upgrade()
+                    .ok_or(FsError::Io)?
+                    .commit_through(last)
+                    .await
+                    .is_err()
+                {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Ok(())
+            })
+        });
+        OptionFuture::from(draining).map(drop)
+    }
+
+    /// Waits until all entries are decided that were made before this call. The caller holds no commit lock. Failures of content
+    /// are recorded for the handles of its file.
+    ///
+    /// # Errors
+    /// Why it is not known whether they are committed: [`FsError::TimedOut`], after which that goes on, or [`FsError::Io`].
+    /// [`FsError::NoSpace`] if they wait for disk space.
+    pub(crate) async fn commit_queue(&self) -> Result<(), FsError> {
+        let last = {
+            let queue = &mut self.leased.lock().queue;
+            self.queue_other_appends(queue, None);
+            if queue.is_empty() {
+                return Ok(());
+            }
+            queue.last()
+        };
+        self.wait_for_commit(last, self.start_commits(last)).await
+    }
+
+    /// Waits for `commit` of the entries up to `last` as long as a call may take. It continues after that, and later changes wait for it.
+    pub(super) async fn wait_for_commit<T>(
+        &self,
+        last: u64,
+        commit: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
+        let committed = self.within_call_time(interruptible(commit)).await;
+        if committed.is_err() {
+            let queue = &mut self.leased.lock().queue;
+            queue.overdue = queue.overdue.max(last);
+        }
+        committed
+    }
+
+    /// Waits for `work`, which may be dropped, as long as a call may take. The time counts from the latest progress of a put, so that a
+    /// slow link is not taken for a lost quorum.
+    ///
+    /// # Errors
+    /// [`FsError::TimedOut`] after that.
+    pub(crate) async fn within_call_time<T>(
+        &self,
+        work: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
+        match self.options.call_timeout.filter(|_| has_time_limit()) {
+            Some(limit) => {
+                let progress = self.cluster.put_progress();
+                let done = Box::pin(progress.timeout(limit, work)).await;
+                done.unwrap_or(Err(FsError::TimedOut))
+            }
+            None => work.await,
+        }
+    }
+
+    /// Commits the journal if it has an entry from before `time`.
+    pub(crate) async fn commit_old_entries(&self, time: Instant) {
+        let is_old = |(at, _): &(Instant, _)| *at < time;
+        if self.leased.lock().queue.entries.front().is_some_and(is_old) {
+            // What is not decided is tried again later.
+            let _ = self.commit_queue().await;
+        }
+    }
+
+    /// Returns [`FsError::Io`] if a deferred change of `inode` was rejected, for a sync of it.
+    pub(crate) fn report_to_sync(&self, inode: InodeNumber) -> Result<(), FsError> {
+        self.commits.reports.lock().sync(inode, Instant::now())
+    }
+
+    /// Returns [`FsError::Io`] if any deferred change was rejected since the last call.
+    pub(crate) fn report_to_unmount(&self) -> Result<(), FsError> {
+        self.commits.reports.lock().unmount()
+    }
+
+    async fn commit_through(&self, last: u64) -> Result<(), FsError> {
+        let turn = &mut *self.commits.turn.lock().await;
+        loop {
+            let (entries, decided, was_sent, oldest_at) = {
+                let queue = &self.leased.lock().queue;
+                if queue.decided >= last {
+                    return Ok(());
+                }
+                // Those that came later are in order, too.
+                let entries = queue.entries.iter().take(ENTRIES_TOGETHER_MAX);
+                let entries = Vec::from_iter(entries.map(|(_, entry)| entry.clone()));
+                (
+                    entries,
+                    queue.decided,
+                    queue.decided < queue.sent,
+                    queue.entries[0].0,
+                )
+            };
+            if turn.stalled_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE) {
+                return Err(FsError::NoSpace);
+            }
+            turn.incident.end_after(decided);
+            let began = Instant::now();
+            let committed = self
+                .commit_entries(&entries, decided, was_sent, &mut turn.incident)
+                .await;
+            self.note_space(turn, committed == Err(FsError::NoSpace));
+            let count = match committed {
+                // The session has ended meanwhile. The entries are now sent one by one, which shows whether they took effect.
+                Err(FsError::Io) if !was_sent && decided < self.leased.lock().queue.sent => continue,
+                committed => committed?,
+            };
+            self.leased.lock().queue.forget(decided + count as u64);
+            let mut inline_bytes = 0;
+            for entry in &entries[..count] {
+                if let Entry::Content { file, bytes, .. } = entry {
+                    self.open.remove_if_idle(file);
+                    // Larger ones were put before, and measured then.
+                    inline_bytes += Some(*bytes)
+                        .filter(|bytes| *bytes <= INLINE_BYTES_MAX.into())
+                        .unwrap_or(0);
+                }
+            }
+            let dirty_age = Duration::from_millis(self.options.dirty_age_ms);
+            self.commits
+                .limit
+                .committed_after(oldest_at.elapsed().saturating_sub(dirty_age));
+            self.commits
+                .limit
+                .measured(inline_bytes, count as u64, began.elapsed());
+        }
+    }
+
+    /// Notes whether the last attempt has failed for lack of space.
+    fn note_space(&self, turn: &mut Turn, is_full: bool) {
+        turn.stalled_at = is_full.then(Instant::now);
+        match (self.commits.is_stalled.swap(is_full, Relaxed), is_full) {
+            (false, true) => tracing::error!(
+                "there is no space for deferred changes; this mount keeps them and retries, and its other changes fail with \
+                 ENOSPC meanwhile. Free space on the nodes, raise a full quota of the root directory, or delete files through \
+                 another mount or with `quorumfs rm`"
+            ),
+            (true, false) => tracing::info!("deferred changes are being committed again"),
+            _ => {}
+        }
+    }
+
+    /// Commits the first of `entries`, which follow the one with the number `decided`, and as many after it as one command has room
+    /// for; returns how many are decided.
+    async fn commit_entries(
+        &self,
+        entries: &[Entry<OpenInode<C>>],
+        decided: u64,
+        was_sent: bool,
+        incident: &mut Incident,
+    ) -> Result<usize, FsError> {
+        let _lock = match &entries[0] {
+            Entry::Change(_) => None,
+            Entry::Content { file, .. } => Some(lock_after_append(file).await?),
+        };
+        if !was_sent && !incident.is_open() && !self.commits.is_stalled() && entries.len() > 1 {
+            match self.commit_together(entries, decided).await {
+                Err(error) if error.is_undecided() => return Err(error),
+                // Sent alone, to find out which was refused.
+                Ok(0) | Err(_) => {}
+                committed => return committed,
+            }
+        }
+        let number = decided + 1;
+        match &entries[0] {
+            Entry::Change(change) => self.commit_change(change, number, was_sent, incident).await?,
+            Entry::Content { file, last, .. } => {
+                self.commit_content(file, *last, (number, was_sent), incident)
+                    .await?;
+            }
+        }
+        Ok(1)
+    }
+
+    /// Sends as many of `entries` as one command has room for, and returns their number. The caller holds the commit lock of the first.
+    async fn commit_together(&self, entries: &[Entry<OpenInode<C>>], decided: u64) -> Result<usize, FsError> {
+        let (mut changes, mut locks) = (Vec::new(), Vec::new());
+        let mut content: Vec<(&OpenInode<C>, Vec<Arc<Pack>>)> = Vec::new();
+        let (mut count, mut chunks, mut inline_bytes) = (0, 0, 0);
+        for entry in entries {
+            match entry {
+                Entry::Change(change) => changes.push(change),
+                Entry::Content { file, last, .. } => {
+                    // Repeated closes of one file share its write.
+                    let earlier = content.iter().position(|(other, _)| Arc::ptr_eq(other, file));
+                    if count > 0 && earlier.is_none() {
+                        let Ok(lock) = file.commit_lock.try_lock() else {
+                            break;
+                        };
+                        locks.push(lock);
+                    }
+                    let state = file.state.lock();
+                    let packs = state.buffer.next_batch(*last);
+                    let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
+                    chunks += new.len();
+                    let inline = new.iter().filter(|pack| pack.is_inline());
+                    inline_bytes += inline.map(|pack| pack.payload.len()).sum::<usize>();
+                    if state.held_append.is_some()
+                        || packs.last().is_some_and(|youngest| youngest.sequence < *last)
+                        || chunks > CHUNKS_TOGETHER_MAX
+                        || inline_bytes > COMMAND_INLINE_BYTES_MAX
+                    {
+                        break;
+                    }
+                    match earlier {
+                        Some(at) => content[at].1 = packs,
+                        None => content.push((file, packs)),
+                    }
+                }
+            }
+            count += 1;
+        }
+        let parts = Vec::from_iter(content.iter().map(|(node, packs)| Part { node, packs }));
+        if changes.is_empty() && parts.iter().all(|part| part.packs.is_empty()) {
+            return Ok(count);
+        }
+        let together = self.entries_of(changes.into_iter().map(Arc::as_ref), decided + count as u64);
+        // Content comes last: its file may be created by the same command, and a change of its attributes counts.
+        match self.send_together(&parts, &together, &|_| {}).await {
+            Ok(_) => Ok(count),
+            // This mount has refused it, for the sake of one file: the other entries can be committed.
+            Err(FsError::Io) if parts.iter().any(|part| self.may_commit(part).is_err()) => Ok(0),
+            Err(error) => Err(self.note_sent(together.through, error)),
+        }
+    }
+
+    fn entries_of<'a>(&self, changes: impl IntoIterator<Item = &'a Change>, through: u64) -> Entries {
+        let queue = &self.leased.lock().queue;
+        let operations = changes.into_iter().flat_map(|change| queue.operations_of(change));
+        Entries {
+            operations: operations.collect(),
+            through,
+        }
+    }
+
+    /// Notes that the entries up to `through` may have taken effect, if `error` leaves that open.
+    pub(super) fn note_sent(&self, through: u64, error: FsError) -> FsError {
+        if error.is_undecided() {
+            let queue = &mut self.leased.lock().queue;
+            queue.sent = queue.sent.max(through);
+        }
+        error
+    }
+
+    /// Commits the oldest entry, which has this `number`.
+    async fn commit_change(
+        &self,
+        change: &Change,
+        number: u64,
+        was_sent: bool,
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        let error = if incident.is_open() && change.removed.is_some() {
+            None
+        } else {
+            match self
+                .send_together(&[], &self.entries_of([change], number), &|_| {})
+                .await
+            {
+                Ok(_) => {
+                    self.follow_diversion(change, incident);
+                    return Ok(());
+                }
+                Err(error) if error.is_undecided() => return Err(self.note_sent(number, error)),
+                Err(FsError::NoSpace) if self.options.durability == Durability::Fsync => {
+                    return Err(FsError::NoSpace);
+                }
+                Err(error) => Some(error),
+            }
+        };
+        let rejected = self.reject_change(change, error, was_sent, incident).await;
+        rejected.map_err(|error| self.note_sent(number, error))
+    }
+
+    /// Commits the packs of `file` up to `last`, which are the oldest entry. The caller holds the commit lock.
+    async fn commit_content(
+        &self,
+        file: &OpenInode<C>,
+        last: u64,
+        (number, was_sent): (u64, bool),
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        loop {
+            let packs = file.state.lock().buffer.next_batch(last);
+            let Some(oldest) = packs.first() else {
+                return Ok(());
+            };
+            if incident.forbids(file, &packs) {
+                return self.reject_content(file, None, was_sent, incident).await;
+            }
+            let Err(error) = self.send(file, &packs, &|_| {}).await else {
+                continue;
+            };
+            let is_acknowledged = file.state.lock().is_acknowledged(oldest);
+            if is_acknowledged && (error.is_undecided() || error == FsError::NoSpace) {
+                return Err(self.note_sent(number, error));
+            }
+            if is_acknowledged || (error == FsError::Stale && self.options.durability == Durability::Fsync) {
+                return self.reject_content(file, Some(error), was_sent, incident).await;
+            }
+            // Its program waits for the result, and hears of the failure.
+            self.discard_failed(file, &packs, error);
+        }
+    }
+}

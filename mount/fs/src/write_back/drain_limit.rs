@@ -1,0 +1,85 @@
+//! How much the journal may hold: what this mount has been measured to commit in one second.
+//!
+//! Another mount that recalls a lease waits for the whole journal, and a crash loses it. A fixed size would be a moment on a fast
+//! network and half a minute on a slow one.
+//!
+//! Each put and each command shows a rate that the path to the cluster has at least, and raises the limit to that. An entry that took
+//! too long halves it.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use quorumfs_proto::limits::{QUEUE_BYTES_MAX, QUEUE_ENTRIES_MAX};
+
+/// The time in which the journal should be committed.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
+/// The limits before the first measurement: a second at 2 Mbit/s, and one command.
+const BYTES_AT_FIRST: u64 = 256 << 10;
+const ENTRIES_AT_FIRST: u64 = 128;
+/// The limits are not halved below these, so that there are still commits to measure.
+const BYTES_MIN: u64 = 64 << 10;
+const ENTRIES_MIN: u64 = 16;
+
+/// See the module documentation. Concurrent updates may lose a measurement, which does no harm.
+#[derive(Debug)]
+pub(crate) struct DrainLimit {
+    bytes: AtomicU64,
+    entries: AtomicU64,
+}
+
+impl Default for DrainLimit {
+    fn default() -> DrainLimit {
+        DrainLimit {
+            bytes: AtomicU64::new(BYTES_AT_FIRST),
+            entries: AtomicU64::new(ENTRIES_AT_FIRST),
+        }
+    }
+}
+
+impl DrainLimit {
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    pub(super) fn entries(&self) -> usize {
+        self.entries.load(Relaxed) as usize
+    }
+
+    /// Notes that so many bytes and entries reached the cluster within `time`.
+    pub(crate) fn measured(&self, bytes: u64, entries: u64, time: Duration) {
+        let per_drain_time = |amount: u64| (amount as f64 * DRAIN_TIME.div_duration_f64(time)) as u64;
+        self.bytes
+            .fetch_max(per_drain_time(bytes).min(QUEUE_BYTES_MAX), Relaxed);
+        self.entries
+            .fetch_max(per_drain_time(entries).min(QUEUE_ENTRIES_MAX as u64), Relaxed);
+    }
+
+    /// Notes that an entry was committed `delay` after its commit was due.
+    pub(super) fn committed_after(&self, delay: Duration) {
+        if delay > DRAIN_TIME {
+            self.bytes.store((self.bytes() / 2).max(BYTES_MIN), Relaxed);
+            self.entries
+                .store((self.entries() as u64 / 2).max(ENTRIES_MIN), Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_follows_the_measured_rate() {
+        let limit = DrainLimit::default();
+        assert_eq!((limit.bytes(), limit.entries()), (256 << 10, 128));
+        limit.measured(1 << 20, 100, Duration::from_millis(500));
+        assert_eq!((limit.bytes(), limit.entries()), (2 << 20, 200));
+        limit.measured(10, 1, Duration::from_millis(100));
+        limit.committed_after(Duration::from_millis(900));
+        assert_eq!(limit.bytes(), 2 << 20, "a small commit shows no upper bound");
+        limit.committed_after(Duration::from_secs(3));
+        assert_eq!((limit.bytes(), limit.entries()), (1 << 20, 100));
+        limit.measured(1, 0, Duration::ZERO);
+        assert_eq!((limit.bytes(), limit.entries()), (QUEUE_BYTES_MAX, 100));
+    }
+}

@@ -1,0 +1,231 @@
+//! Which calls return before their commit, and which wait for the journal.
+//!
+//! With [`Durability::Fsync`] all that can be predicted is held back, and any other change waits for the whole journal. With
+//! [`Durability::Close`] the journal has only new files that are not closed yet, so that name, attributes and content are one command;
+//! other changes go out at once, unless they depend on it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorumfs_proto::command::{NameUse, Signature, Target};
+use quorumfs_proto::lease::{Allowance, WriteTerms};
+use quorumfs_proto::limits::RESERVED_INODES_MAX;
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
+
+use super::prediction::{Known, predict};
+use super::{Entry, Quota, Unclosed, WriteBackQueue};
+use crate::leased::Leased;
+use crate::{Cluster, Durability, Filesystem, OpenInode};
+
+/// As many entries as one command has room for: they are committed without waiting for more.
+pub(super) const ENOUGH: u64 = 120;
+/// How long nothing is held back after an unmount was announced. It may fail, and then the mount goes on.
+const LEAVING_TIME: Duration = Duration::from_secs(5);
+
+impl<C: Cluster> Filesystem<C> {
+    /// Lets `operation` take effect here and appends it, if its call may return before the commit, and nobody else can tell.
+    pub(crate) fn defer(&self, operation: &Operation) -> Option<Outcome> {
+        let may_return = match (self.options.durability, operation) {
+            (Durability::Fsync, _) => true,
+            (Durability::Close, Operation::SetAttributes { inode, .. }) => {
+                self.leased.lock().queue.is_private(inode.number()?)
+            }
+            (Durability::Close, _) => false,
+        };
+        may_return.then(|| self.append_change(operation, false))?
+    }
+
+    /// Like [`Filesystem::defer`], for the creation of a file that its caller has open from then on.
+    pub(crate) fn defer_until_close(&self, operation: &Operation) -> Option<Outcome> {
+        self.append_change(operation, true)
+    }
+
+    fn append_change(&self, operation: &Operation, opens: bool) -> Option<Outcome> {
+        let (lease, now) = (self.lease_number()?, self.cluster.now());
+        let mut leased = self.leased.lock();
+        let Leased {
+            view,
+            changing,
+            queue,
+            numbers,
+            ..
+        } = &mut *leased;
+        let creates = matches!(operation, Operation::Create { .. });
+        if creates && numbers.begin_reserving() {
+            self.reserve_numbers();
+        }
+        let terms = self.cluster.write_terms()?;
+        self.queue_other_appends(queue, None);
+        let growth = Allowance {
+            bytes: 0,
+            inodes: creates.into(),
+        };
+        if !queue.accepts(view, growth, self.queue_limits(&terms)?) {
+            return None;
+        }
+        // After an eviction, another mount could remove the only name that it sees of a file that the cluster has.
+        if let Operation::Link { inode, .. } = operation
+            && !queue.created.contains_key(&inode.number()?)
+        {
+            return None;
+        }
+        let now = now.max(queue.last_at.plus_nanoseconds(1));
+        let known = Known {
+            view,
+            lease,
+            // Under the lock: a recall comes before, or finds the entry.
+            own: &|inode| self.own_quota(queue, inode),
+            changing,
+            number: numbers.next().filter(|_| creates),
+            now,
+            tenure: terms.tenure,
+        };
+        let (outcome, change) = predict(known, operation)?;
+        if let Some((created, quota)) = change.created {
+            numbers.used();
+            if opens {
+                let file = Unclosed {
+                    creation: (queue.last() + 1, quota),
+                    directory: change.names.first().map(|(directory, _)| *directory),
+                };
+                queue.unclosed.insert(created, file);
+            }
+        }
+        if let Operation::SetAttributes { inode, changes } = operation
+            && let Some(node) = inode.number().and_then(|inode| self.open.find(inode))
+        {
+            // Before a commit can find the entry: it puts earlier writes behind it.
+            node.state.lock().attributes_set(changes);
+        }
+        queue.last_at = now;
+        queue.clears = view.clears();
+        queue.append(Entry::Change(Arc::new(change)));
+        let last = queue.last();
+        drop(leased);
+        if last.is_multiple_of(ENOUGH) && self.options.durability == Durability::Fsync {
+            drop(self.start_commits(last));
+        }
+        self.update_open_files(&outcome.touched);
+        Some(outcome)
+    }
+
+    /// Returns the quota of `inode`, if only this mount can change the inode now.
+    pub(super) fn own_quota(
+        &self,
+        queue: &WriteBackQueue<OpenInode<C>>,
+        inode: InodeNumber,
+    ) -> Option<Quota> {
+        let private = queue.quota_of_private(inode);
+        private.or_else(|| Some(self.cluster.write_lease(inode)?.quota))
+    }
+
+    /// Returns how much the journal may add to the filesystem, and how many entries it may have; `None` while it cannot be committed.
+    pub(super) fn queue_limits(&self, terms: &WriteTerms) -> Option<(Allowance, usize)> {
+        let limit = &self.commits.limit;
+        let allowance = Allowance {
+            bytes: terms.allowance.bytes.min(limit.bytes()),
+            ..terms.allowance
+        };
+        (!self.commits.is_stalled()).then(|| (allowance, limit.entries()))
+    }
+
+    fn reserve_numbers(&self) {
+        let Some(filesystem) = self.own.upgrade() else {
+            return;
+        };
+        quorumfs_runtime::spawn(async move {
+            let count = RESERVED_INODES_MAX;
+            let reserve = Command::single(Operation::ReserveInodes { count });
+            let outcome = filesystem.cluster.mutate(reserve, &[]).await;
+            let first = match outcome.as_ref().map(|outcome| &outcome.results[..]) {
+                Ok([OperationResult::Reserved { first }]) => Some(*first),
+                refused => {
+                    tracing::debug!(
+                        ?refused,
+                        "cannot reserve inode numbers; each creation waits for the cluster"
+                    );
+                    None
+                }
+            };
+            filesystem.leased.lock().numbers.reserved(first);
+        });
+    }
+
+    /// Whether a change of `inode` that is not held back must wait for the journal.
+    pub(crate) fn follows_queue(&self, inode: InodeNumber) -> bool {
+        let queue = &self.leased.lock().queue;
+        match self.options.durability {
+            Durability::Fsync => !queue.is_empty() || !queue.appending.is_empty(),
+            Durability::Close => queue.changes(inode) || queue.decided < queue.overdue,
+        }
+    }
+
+    /// Whether a commit of the bytes of `inode` goes with the journal: because it must, or to share a command with other new files.
+    pub(crate) fn goes_with_queue(&self, inode: InodeNumber) -> bool {
+        self.follows_queue(inode) || {
+            let queue = &self.leased.lock().queue;
+            !queue.is_empty() && queue.is_private(inode)
+        }
+    }
+
+    /// Commits what must precede a change of `inode`. The caller holds no commit lock.
+    ///
+    /// # Errors
+    /// As [`Filesystem::commit_queue`].
+    pub(crate) async fn make_way_for(&self, inode: InodeNumber) -> Result<(), FsError> {
+        match self.follows_queue(inode) {
+            true => self.commit_queue().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Like [`Filesystem::make_way_for`], for all that `operations` may change.
+    pub(crate) async fn make_way_for_all(&self, operations: &[Operation]) -> Result<(), FsError> {
+        let signatures = || operations.iter().map(Operation::signature);
+        if signatures()
+            .flat_map(Signature::names)
+            .any(|(.., used)| used == NameUse::Given)
+        {
+            // The new name may lie where others look.
+            self.expose(&mut self.leased.lock().queue);
+        }
+        let follows = |signature: Signature<'_>| {
+            let mut targets = signature.inodes().filter_map(Target::number).peekable();
+            // What it finds by a name, or names otherwise, may be anything.
+            signature.moves_directories
+                || targets.peek().is_none()
+                || targets.any(|inode| self.follows_queue(inode))
+        };
+        if !signatures().any(follows) {
+            return Ok(());
+        }
+        let rejections = self.commits.rejections();
+        self.commit_queue().await?;
+        // The call was made in the belief that the entries before it had taken effect, just like a later entry.
+        if rejections != self.commits.rejections() && operations.iter().any(may_destroy) {
+            return Err(FsError::Io);
+        }
+        Ok(())
+    }
+
+    /// Commits the journal, and holds nothing back for some seconds: the mount is about to be unmounted.
+    ///
+    /// # Errors
+    /// As [`Filesystem::commit_queue`]; [`FsError::Io`], once, if a deferred change was rejected since the mount began.
+    pub async fn prepare_to_leave(&self) -> Result<(), FsError> {
+        let close = || self.leased.lock().queue.closed_until = Some(Instant::now() + LEAVING_TIME);
+        loop {
+            close();
+            if self.expose(&mut self.leased.lock().queue).is_none() {
+                return self.report_to_unmount();
+            }
+            self.commit_queue().await?;
+        }
+    }
+}
+
+/// Whether `operation` may remove, replace or truncate something.
+fn may_destroy(operation: &Operation) -> bool {
+    let signature = operation.signature();
+    signature.reshapes() || signature.names().any(|(.., used)| used == NameUse::Removed)
+}

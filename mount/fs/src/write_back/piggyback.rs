@@ -1,0 +1,99 @@
+//! Sends a creation or a rename in one command with the deferred content of the new file before it.
+//!
+//! In a shared directory each change of a name waits for the cluster, and for the journal before that. A program that writes one file
+//! after another would so wait for two commands for each file.
+//!
+//! Invariant: the command waits for no other journal, like every commit of this one. The leader drops the piggybacked operation if it
+//! would have to wait, and the caller then sends it alone.
+
+use quorumfs_proto::{FsError, Operation, Outcome};
+
+use super::{Entries, Entry, WriteBackQueue};
+use crate::commit::spawn_commit;
+use crate::send::Part;
+use crate::{Cluster, Filesystem, OpenInode};
+
+impl<C: Cluster> Filesystem<C> {
+    /// Commits the journal and `operation` together, if that is possible. Returns `None` if the operation has had no effect.
+    ///
+    /// # Errors
+    /// Why it is not known whether the operation has taken effect.
+    pub(crate) async fn piggyback(&self, operation: &Operation) -> Result<Option<Outcome>, FsError> {
+        if !operation.may_be_piggybacked() {
+            return Ok(None);
+        }
+        let last = {
+            let queue = &self.leased.lock().queue;
+            self.carrier(queue).map(|_| queue.last())
+        };
+        let (Some(last), Some(filesystem)) = (last, self.own.upgrade()) else {
+            return Ok(None);
+        };
+        let operation = operation.clone();
+        let committed = spawn_commit(async move { filesystem.commit_with_piggyback(operation).await });
+        self.wait_for_commit(last, committed).await
+    }
+
+    /// Returns the file and the last pack of the only entry, if that is the first content of a file with a write lease.
+    fn carrier(&self, queue: &WriteBackQueue<OpenInode<C>>) -> Option<(OpenInode<C>, u64)> {
+        let (_, Entry::Content { file, last, .. }) = queue.entries.front()? else {
+            return None;
+        };
+        let may_carry = queue.entries.len() == 1
+            && queue.appending.is_empty()
+            && queue.sent <= queue.decided
+            && file.state.lock().is_unwritten()
+            && self.cluster.write_lease(file.inode).is_some();
+        may_carry.then(|| (file.clone(), *last))
+    }
+
+    async fn commit_with_piggyback(&self, operation: Operation) -> Result<Option<Outcome>, FsError> {
+        let Some(_turn) = self.commits.take_free_turn() else {
+            return Ok(None);
+        };
+        let ((file, last), through) = {
+            let queue = &mut self.leased.lock().queue;
+            let Some(carrier) = self.carrier(queue) else {
+                return Ok(None);
+            };
+            if matches!(operation, Operation::Rename { .. }) {
+                // The new name may lie where others look.
+                queue.expose_all();
+            }
+            (carrier, queue.last())
+        };
+        let Ok(lock) = file.commit_lock.try_lock() else {
+            return Ok(None);
+        };
+        let packs = {
+            let state = file.state.lock();
+            let packs = state.buffer.next_batch(last);
+            let is_whole = packs.last().is_some_and(|youngest| youngest.sequence == last);
+            if !is_whole || state.held_append.is_some() || !packs.iter().all(|pack| pack.is_inline()) {
+                return Ok(None);
+            }
+            packs
+        };
+        let first = Entries {
+            operations: vec![operation],
+            through,
+        };
+        let part = Part {
+            node: &file,
+            packs: &packs,
+        };
+        let sent = self.send_together(&[part], &first, &|_| {}).await;
+        drop(lock);
+        self.open.remove_if_idle(&file);
+        match sent {
+            Ok(mut outcome) => {
+                // The other results are those of the content.
+                outcome.results.truncate(1);
+                Ok(outcome.has_piggyback().then_some(outcome))
+            }
+            Err(error) if error.is_undecided() => Err(self.note_sent(through, error)),
+            // Both are sent separately, to find out which was refused.
+            Err(_) => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! Stores files that cannot take their place in the recovery directory of the cluster, under their original paths:
+//! `/quorumfs-recovered/TIME-SESSION/home/ann/notes`.
+//!
+//! The files keep their owner and mode. The directories that lead to them belong to root and have the mode 0700, because those on the
+//! original path may have kept anybody out.
+//!
+//! All commands here bypass the journal, whose commit calls this module. Each step can be repeated after a failure.
+
+use std::collections::HashMap;
+use std::slice;
+
+use parking_lot::Mutex;
+use quick_cache::unsync::Cache;
+use quorumfs_proto::command::{
+    AttributeChanges, FileRange, IfExists, NewInode, NewKind, Privileges, SetTime, Target,
+};
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, NAME_BYTES_MAX};
+use quorumfs_proto::query::EntryDetail;
+use quorumfs_proto::{
+    Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
+};
+
+use super::Change;
+use crate::namespace::entry_of;
+use crate::send::{ChunkRetries, name_chunks};
+use crate::write_buffer::Pack;
+use crate::{Cluster, Filesystem, FreshContent as _, OpenInode};
+
+/// Maximum number of files whose names are remembered, about 3 MiB.
+const FILE_NAMES_MAX: usize = 32 << 10;
+/// Maximum number of attempts at one file. One fails if somebody removes the recovery directory just then.
+const ATTEMPTS_MAX: usize = 3;
+
+const PRIVATE_DIRECTORY: NewInode = NewInode {
+    kind: NewKind::Directory,
+    mode: 0o700,
+    uid: 0,
+    gid: 0,
+};
+
+/// A name in a directory.
+pub(super) type ParentAndName = (InodeNumber, Name);
+
+/// The names under which programs have recently found files. The cluster cannot tell: a file does not know its directory.
+#[derive(Debug)]
+pub(crate) struct FileNames(Mutex<Cache<InodeNumber, ParentAndName>>);
+
+impl Default for FileNames {
+    fn default() -> FileNames {
+        FileNames(Mutex::new(Cache::new(FILE_NAMES_MAX)))
+    }
+}
+
+impl FileNames {
+    /// Notes that `name` in `parent` refers to `found`.
+    pub(crate) fn note(&self, found: &Attributes, parent: InodeNumber, name: &Name) {
+        if found.kind == FileKind::File {
+            self.0.lock().insert(found.inode, (parent, name.clone()));
+        }
+    }
+
+    pub(super) fn get(&self, inode: InodeNumber) -> Option<ParentAndName> {
+        self.0.lock().get(&inode).cloned()
+    }
+}
+
+/// An inode in the recovery directory, and its path for the log.
+type Stored = (InodeNumber, String);
+
+/// What one incident has made in the recovery directory.
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    /// The counterparts of directories; that of the root is the directory of the incident.
+    mirrors: HashMap<InodeNumber, Stored>,
+    /// The file that is being copied, and its copy.
+    copy: Option<(InodeNumber, Stored)>,
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Notes the name under which the file `inode` is opened for writing. The kernel opens a file that it knows from a listing without
+    /// a lookup, and a copy in the recovery directory should have its name.
+    pub fn note_name(&self, inode: InodeNumber, parent: InodeNumber, name: Name) {
+        self.commits.file_names.0.lock().insert(inode, (parent, name));
+    }
+
+    /// Makes the creation `change` in the recovery directory instead of at `place`. The inode keeps its number, so that its data and
+    /// all that is created in it follow. Returns the path; `None` if the cluster does not take it.
+    ///
+    /// # Errors
+    /// Why it must be tried again later.
+    pub(super) async fn divert(
+        &self,
+        change: &Change,
+        (parent, name): ParentAndName,
+        recovery: &mut Recovery,
+    ) -> Result<Option<String>, FsError> {
+        let [statement, Operation::Create { inode, .. }] = &change.operations else {
+            return Ok(None);
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            let diverting = async {
+                let mirror = self.mirror(parent, recovery).await?;
+                self.create_beside(&mirror, &name, inode, Some(statement)).await
+            };
+            if let Some((_, path)) = after_attempt(diverting.await, recovery)? {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Stores a copy of the file `inode` as this mount's programs see it: its data in the cluster, with the sealed packs of `file` over
+    /// it. Returns the path; `None` if it is no regular file, or the cluster does not take it. The caller holds the commit lock.
+    ///
+    /// # Errors
+    /// Why it must be tried again later.
+    pub(super) async fn store_copy(
+        &self,
+        inode: InodeNumber,
+        file: Option<&OpenInode<C>>,
+        place: Option<ParentAndName>,
+        recovery: &mut Recovery,
+    ) -> Result<Option<String>, FsError> {
+        let (packs, seen) = file.map_or((Vec::new(), None), |file| {
+            let state = file.state.lock();
+            (state.buffer.packs_through(u64::MAX), state.queued_attributes())
+        });
+        let (parent, name) = match place {
+            Some(place) => place,
+            None => (InodeNumber::ROOT, name_by_number("file", inode)?),
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            let original = verdict(self.cluster.ask(Query::attributes(inode)).await)?;
+            let Some(seen) = seen
+                .as_ref()
+                .or(original.as_ref())
+                .filter(|seen| seen.kind == FileKind::File)
+            else {
+                return Ok(None);
+            };
+            let copying = async {
+                let (copy, path) = self.create_copy(seen, (parent, &name), recovery).await?;
+                let shared_bytes = original
+                    .as_ref()
+                    .map_or(0, |original| original.size.min(seen.size));
+                self.share_content(inode, copy, shared_bytes).await?;
+                for pack in &packs {
+                    self.write_pack(copy, pack).await?;
+                }
+                let changes = AttributeChanges {
+                    mtime: Some(SetTime::At(seen.mtime)),
+                    ..AttributeChanges::default()
+                };
+                let inode = Target::Inode(copy);
+                self.send_alone(Operation::SetAttributes { inode, changes })
+                    .await?;
+                Ok(path)
+            };
+            if let Some(path) = after_attempt(copying.await, recovery)? {
+                recovery.copy = None;
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the copy that is being filled; makes an empty one like `seen` if there is none.
+    async fn create_copy(
+        &self,
+        seen: &Attributes,
+        (parent, name): (InodeNumber, &Name),
+        recovery: &mut Recovery,
+    ) -> Result<Stored, FsError> {
+        if let Some((_, copy)) = recovery
+            .copy
+            .as_ref()
+            .filter(|(original, _)| *original == seen.inode)
+        {
+            return Ok(copy.clone());
+        }
+        let new = NewInode {
+            kind: NewKind::File,
+            mode: seen.mode,
+            uid: seen.uid,
+            gid: seen.gid,
+        };
+        let mirror = self.mirror(parent, recovery).await?;
+        let copy = self.create_beside(&mirror, name, &new, None).await?;
+        recovery.copy = Some((seen.inode, copy.clone()));
+        Ok(copy)
+    }
+
+    async fn share_content(&self, from: InodeNumber, to: InodeNumber, bytes: u64) -> Result<(), FsError> {
+        let mut offset = 0;
+        while offset < bytes {
+            let share = Operation::CopyRange {
+                from: Target::Inode(from),
+                range: FileRange {
+                    offset,
+                    length: bytes - offset,
+                },
+                to: Target::Inode(to),
+                to_offset: offset,
+                privileges: Privileges::Keep,
+            };
+            match self.send_alone(share).await?.results[..] {
+                [OperationResult::Processed { bytes }] if bytes > 0 => offset += bytes,
+                // The original has become shorter.
+                _ => break,
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_pack(&self, inode: InodeNumber, pack: &std::sync::Arc<Pack>) -> Result<(), FsError> {
+        let chunk = self
+            .put_new_chunk(pack, None, &mut ChunkRetries::default())
+            .await?;
+        let write = Operation::Write {
+            inode: Target::Inode(inode),
+            extents: pack.extents(chunk.id()).collect(),
+            mtime: None,
+            privileges: Privileges::Keep,
+        };
+        let (chunks, stored) = name_chunks::<C>(slice::from_ref(pack), slice::from_ref(&chunk));
+        let operations = vec![write];
+        self.send_command(Command { chunks, operations }, &stored, 0)
+            .await
+            .map(drop)
+    }
+
+    /// Returns the counterpart of `directory` in the recovery directory, and makes what is missing of its path.
+    async fn mirror(&self, directory: InodeNumber, recovery: &mut Recovery) -> Result<Stored, FsError> {
+        let (mut missing, mut at) = (Vec::new(), directory);
+        let mut mirror = loop {
+            if let Some(mirror) = recovery.mirrors.get(&at) {
+                break mirror.clone();
+            }
+            let (parent, name) = if at == InodeNumber::ROOT {
+                let incident = self.create_incident_directory().await?;
+                recovery.mirrors.insert(at, incident.clone());
+                break incident;
+            } else if let Some(place) = self.place_of(at).await? {
+                place
+            } else {
+                // Another mount has removed it.
+                (InodeNumber::ROOT, name_by_number("directory", at)?)
+            };
+            missing.push((at, name));
+            at = parent;
+        };
+        for (directory, name) in missing.into_iter().rev() {
+            mirror = self
+                .create_beside(&mirror, &name, &PRIVATE_DIRECTORY, None)
+                .await?;
+            recovery.mirrors.insert(directory, mirror.clone());
+        }
+        Ok(mirror)
+    }
+
+    async fn create_incident_directory(&self) -> Result<Stored, FsError> {
+        let time = jiff::Timestamp::from_second(self.cluster.now().seconds).unwrap_or_default();
+        let mut name = format!("{}-{}", time.strftime("%Y%m%dT%H%M%SZ"), self.cluster.session());
+        let create = Operation::Create {
+            parent: Target::Inode(InodeNumber::ROOT),
+            name: Name::new(RECOVERY_DIRECTORY)?,
+            inode: PRIVATE_DIRECTORY,
+            existing: IfExists::Open,
+        };
+        let parent = match self.send_alone(create).await {
+            // A file has taken the name.
+            Err(FsError::NotDirectory) => {
+                name = format!("{RECOVERY_DIRECTORY}-{name}");
+                (InodeNumber::ROOT, String::new())
+            }
+            outcome => (entry_of(&outcome?)?.0.inode, format!("/{RECOVERY_DIRECTORY}")),
+        };
+        self.create_beside(&parent, &Name::new(name)?, &PRIVATE_DIRECTORY, None)
+            .await
+    }
+
+    /// Returns the parent and the name of a directory; `None` if it has none.
+    async fn place_of(&self, directory: InodeNumber) -> Result<Option<ParentAndName>, FsError> {
+        let Some(Attributes { parent, .. }) = verdict(self.cluster.ask(Query::attributes(directory)).await)?
+        else {
+            return Ok(None);
+        };
+        let mut after = 0;
+        loop {
+            let list = Query::read_directory(parent, after, DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Name);
+            let Some(page) = verdict(self.cluster.ask(list).await)? else {
+                return Ok(None);
+            };
+            let found = page.entries.iter().find(|entry| entry.inode == directory);
+            match (found, page.entries.last()) {
+                (Some(found), _) => return Ok(Some((parent, found.name.clone()))),
+                (None, Some(last)) if !page.end => after = last.cookie,
+                (None, _) => return Ok(None),
+            }
+        }
+    }
+
+    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. A `statement` of a deferred creation gives its number.
+    async fn create_beside(
+        &self,
+        (parent, path): &Stored,
+        name: &Name,
+        inode: &NewInode,
+        statement: Option<&Operation>,
+    ) -> Result<Stored, FsError> {
+        let (mut free, mut taken) = (name.clone(), 0);
+        loop {
+            let create = Operation::Create {
+                parent: Target::Inode(*parent),
+                name: free.clone(),
+                inode: inode.clone(),
+                existing: IfExists::Refuse,
+            };
+            let command = Command {
+                chunks: Vec::new(),
+                operations: statement.cloned().into_iter().chain([create]).collect(),
+            };
+            match self.send_command(command, &[], 0).await {
+                Err(FsError::Exists) => taken += 1,
+                outcome => {
+                    // A deferred creation is taken to be in the cache already, and this one is not.
+                    self.leased.lock().view.forget(*parent);
+                    let path = format!("{path}/{}", String::from_utf8_lossy(free.as_bytes()));
+                    return Ok((entry_of(&outcome?)?.0.inode, path));
+                }
+            }
+            let suffix = format!(".~{taken}~");
+            let stem = &name.as_bytes()[..name.as_bytes().len().min(NAME_BYTES_MAX - suffix.len())];
+            free = Name::new([stem, suffix.as_bytes()].concat())?;
+        }
+    }
+
+    async fn send_alone(&self, operation: Operation) -> Result<Outcome, FsError> {
+        self.send_command(Command::single(operation), &[], 0).await
+    }
+}
+
+fn name_by_number(kind: &str, inode: InodeNumber) -> Result<Name, FsError> {
+    Name::new(format!("{kind}-{inode}"))
+}
+
+/// Returns the value of an attempt; `None` if the next attempt must begin with a new directory.
+///
+/// # Errors
+/// Why there must be a pause before the next attempt.
+fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Result<Option<T>, FsError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(FsError::NoSpace | FsError::QuotaExceeded) => Err(FsError::NoSpace),
+        Err(error) if error.is_undecided() => Err(error),
+        Err(error) => {
+            tracing::error!(%error, "cannot store a file in the recovery directory");
+            *recovery = Recovery::default();
+            Ok(None)
+        }
+    }
+}
+
+/// Returns the value of a response, or `None` if the cluster has rejected the request.
+///
+/// # Errors
+/// Why the cluster has not decided.
+pub(super) fn verdict<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+    match result {
+        Err(error) if error.is_undecided() => Err(error),
+        result => Ok(result.ok()),
+    }
+}

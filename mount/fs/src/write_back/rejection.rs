@@ -1,0 +1,270 @@
+//! What happens when the cluster rejects an entry. That takes an eviction of this mount, and a conflicting change by another one.
+//!
+//! Programs have been told that the entry took effect, and have acted on that: `gzip` has removed its source. So:
+//! - The later entries of the journal remove, replace and overwrite nothing.
+//! - Data that cannot take its place is stored in the recovery directory (`recovery`). The entry stays in the journal until then.
+//! - Syncs of the affected files and directories fail (`reports`), and the log says what happened.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use bytes::Bytes;
+use quorumfs_proto::command::{NameUse, Target};
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_proto::{Command, FsError, InodeNumber, Name, Operation, Query};
+
+use super::Change;
+use super::recovery::{Recovery, verdict};
+use crate::commit_lock::lock_after_append;
+use crate::write_buffer::Pack;
+use crate::{Cluster, Durability, Filesystem, OpenInode};
+
+/// The state from the first rejection until the entries that followed it are decided.
+#[derive(Debug, Default)]
+pub(super) struct Incident {
+    /// The number of the last of these entries; 0 while nothing was rejected.
+    through: u64,
+    /// The new inodes that are in the recovery directory instead of their place.
+    diverted: HashSet<InodeNumber>,
+    recovery: Recovery,
+}
+
+impl Incident {
+    /// Whether an earlier entry was rejected.
+    pub(super) fn is_open(&self) -> bool {
+        self.through > 0
+    }
+
+    /// Ends the incident if the entries up to `decided` are all of its entries.
+    pub(super) fn end_after(&mut self, decided: u64) {
+        if self.is_open() && decided >= self.through {
+            *self = Incident::default();
+        }
+    }
+
+    /// Whether `packs` must not be written to `file`, because they overwrite something.
+    pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
+        self.is_open() && !self.diverted.contains(&file.inode) && {
+            let state = file.state.lock();
+            let size = state.committed.as_ref().map_or(0, |committed| committed.size);
+            let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
+            ranges.any(|range| range.file_offset < size)
+        }
+    }
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Handles a change that the cluster has rejected with `error`, or that was not sent because it destroys something.
+    ///
+    /// # Errors
+    /// Why its data is not saved yet. The entry stays then.
+    pub(super) async fn reject_change(
+        &self,
+        change: &Change,
+        error: Option<FsError>,
+        was_sent: bool,
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        let [_, operation] = &change.operations;
+        if self.is_in_effect(change, was_sent).await? {
+            self.forget_predictions();
+            return Ok(());
+        }
+        self.open_incident(incident);
+        let mut new_names = operation
+            .signature()
+            .names()
+            .filter(|(.., used)| matches!(used, NameUse::New | NameUse::Given));
+        let place = new_names.find_map(|(parent, name, _)| Some((parent.number()?, name.clone())));
+        let stored_as = match (place, operation) {
+            // With `durability=close` the file is not closed yet, and its close fails.
+            _ if self.options.durability == Durability::Close => None,
+            (Some(place), Operation::Create { .. }) => {
+                let path = self.divert(change, place, &mut incident.recovery).await?;
+                incident.diverted.extend(path.as_ref().map(|_| change.subject));
+                path
+            }
+            (Some(place), _) if !incident.diverted.contains(&change.subject) => {
+                let file = self.open.find(change.subject);
+                let _lock = match &file {
+                    Some(file) => Some(lock_after_append(file).await?),
+                    None => None,
+                };
+                self.store_copy(change.subject, file.as_ref(), Some(place), &mut incident.recovery)
+                    .await?
+            }
+            _ => None,
+        };
+        let change_text = Command::single(operation.clone()).to_string();
+        tracing::warn!(
+            change = change_text,
+            error = error.map(tracing::field::display),
+            stored_as,
+            "a deferred change did not take effect: {}",
+            explain(error)
+        );
+        if let Some(file) = change.created.and_then(|(inode, _)| self.open.find(inode)) {
+            let mut state = file.state.lock();
+            state.is_lost = stored_as.is_none();
+            state.failures.record(
+                error
+                    .filter(|error| *error == FsError::NoSpace)
+                    .unwrap_or(FsError::Io),
+            );
+        }
+        if error != Some(FsError::NoSpace) {
+            self.report(
+                change
+                    .inodes
+                    .iter()
+                    .copied()
+                    .filter(|inode| Some(*inode) != change.removed),
+            );
+        }
+        Ok(())
+    }
+
+    /// Notes a change that has taken effect. If that was in a diverted directory, it is not where its program believes it to be.
+    pub(super) fn follow_diversion(&self, change: &Change, incident: &mut Incident) {
+        if change
+            .names
+            .iter()
+            .any(|(directory, _)| incident.diverted.contains(directory))
+        {
+            incident.diverted.insert(change.subject);
+            self.report(change.inodes.iter().copied());
+        }
+    }
+
+    /// Handles the data of `file` that the cluster has rejected with `error`, or that was not sent because it overwrites something.
+    /// The caller holds the commit lock.
+    ///
+    /// # Errors
+    /// Why the data is not saved yet. The entry stays then.
+    pub(super) async fn reject_content(
+        &self,
+        file: &OpenInode<C>,
+        error: Option<FsError>,
+        was_sent: bool,
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        // An append whose first outcome is unknown must not be made twice.
+        if !was_sent && self.append_late(file).await? {
+            return Ok(());
+        }
+        self.open_incident(incident);
+        let place = self.commits.file_names.get(file.inode);
+        // Later writes build on the rejected ones, so they must not reach the file either.
+        let last = self.seal_locked(file, &mut file.state.lock());
+        let stored_as = self
+            .store_copy(file.inode, Some(file), place.clone(), &mut incident.recovery)
+            .await?;
+        tracing::warn!(
+            inode = %file.inode,
+            error = error.map(tracing::field::display),
+            stored_as,
+            "a deferred write did not take effect: {}",
+            explain(error)
+        );
+        // A handle that is opened later has lost nothing, and must be able to write.
+        let is_open = self.open.use_count(file.inode) > 0;
+        {
+            let mut state = file.state.lock();
+            if is_open {
+                state.failures.record(FsError::Io);
+            }
+            self.remove_packs_to(file, &mut state, last);
+        }
+        self.page_versions.forget(file.inode);
+        self.report(place.map(|(parent, _)| parent).into_iter().chain([file.inode]));
+        Ok(())
+    }
+
+    /// Adds the queued bytes of `file` at the end that it has now, if they are all appends. Returns whether it did.
+    async fn append_late(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
+        self.queue_appends(file);
+        let (packs, privileges) = {
+            let state = file.state.lock();
+            let Some(queued) = state.queued.filter(|queued| queued.are_appends) else {
+                return Ok(false);
+            };
+            (state.buffer.packs_through(queued.through), state.privileges)
+        };
+        let is_named = |found: quorumfs_proto::Attributes| found.links > 0;
+        let (Some(youngest), Some(true)) = (
+            packs.last(),
+            verdict(self.cluster.ask(Query::attributes(file.inode)).await)?.map(is_named),
+        ) else {
+            return Ok(false);
+        };
+        // A pack of a whole cell is sealed before the bytes in front of it.
+        let mut parts = Vec::from_iter(packs.iter().flat_map(|pack| pack.parts()));
+        parts.sort_by_key(|part| part.offset);
+        let data = Bytes::from(Vec::from_iter(parts.iter().flat_map(|part| &part.bytes).copied()));
+        let pieces = Vec::from_iter(
+            data.chunks(CHUNK_BYTES_MAX as usize)
+                .map(|piece| data.slice_ref(piece)),
+        );
+        match self.append_once(file, &pieces, privileges).await {
+            Ok(()) => self.remove_packs_to(file, &mut file.state.lock(), youngest.sequence),
+            Err(FsError::NoSpace) => return Err(FsError::NoSpace),
+            Err(_) => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Whether the cluster is as `change` would leave it: another mount has removed the same name, or the change took effect when it
+    /// `was_sent` before.
+    async fn is_in_effect(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
+        let [_, operation] = &change.operations;
+        let inode_of = async |(parent, name): (Target, &Name)| match parent.number() {
+            Some(parent) => verdict(self.cluster.ask(Query::lookup(parent, name.clone())).await),
+            None => Ok(None),
+        };
+        let Some((parent, name, used)) = operation.signature().names().last() else {
+            return Ok(false);
+        };
+        Ok(match used {
+            NameUse::New => {
+                was_sent && verdict(self.cluster.ask(Query::attributes(change.subject)).await)?.is_some()
+            }
+            NameUse::Removed => inode_of((parent, name)).await?.is_none(),
+            _ => inode_of((parent, name))
+                .await?
+                .is_some_and(|found| found.inode == change.subject),
+        })
+    }
+
+    /// Forgets what the entries have shown to programs. No further entry is accepted until all are decided.
+    fn forget_predictions(&self) {
+        {
+            let mut leased = self.leased.lock();
+            leased.view.clear();
+            leased.numbers.give_up();
+        }
+        if let Some(edge) = self.edge.get() {
+            quorumfs_runtime::spawn(edge.forget_all());
+        }
+    }
+
+    fn open_incident(&self, incident: &mut Incident) {
+        self.forget_predictions();
+        let queue = &mut self.leased.lock().queue;
+        incident.through = self.expose(queue).unwrap_or(0);
+        self.commits.rejections.fetch_add(1, Relaxed);
+    }
+
+    fn report(&self, inodes: impl IntoIterator<Item = InodeNumber>) {
+        self.commits.reports.lock().add(inodes, Instant::now());
+    }
+}
+
+fn explain(error: Option<FsError>) -> &'static str {
+    match error {
+        None => "an earlier change was rejected, so this one must not remove or overwrite anything",
+        Some(FsError::NoSpace) => "the disks are full",
+        Some(_) => "this mount was evicted, and another one has changed the same files",
+    }
+}

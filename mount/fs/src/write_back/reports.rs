@@ -1,0 +1,81 @@
+//! Which syncs are told that a deferred change was rejected: those of the affected files and directories, and that of an unmount. Pure.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use quorumfs_proto::limits::QUEUE_ENTRIES_MAX;
+use quorumfs_proto::{FsError, InodeNumber};
+
+/// For this time every sync of an affected inode fails, because the mount cannot know which program made the change. After it only
+/// the first one does: a directory must not stay unusable until the next mount.
+const REPORTING_TIME: Duration = Duration::from_secs(60);
+/// Maximum number of affected inodes: all that a full journal can name, twice. Beyond it those of earlier rejections are forgotten.
+const INODES_MAX: usize = 6 * QUEUE_ENTRIES_MAX;
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    /// The time of the rejection, and whether a sync has reported it.
+    affected: HashMap<InodeNumber, (Instant, bool)>,
+    /// Whether anything was rejected since the last unmount was attempted.
+    is_due_at_unmount: bool,
+}
+
+impl Reports {
+    pub(super) fn add(&mut self, inodes: impl IntoIterator<Item = InodeNumber>, now: Instant) {
+        if self.affected.len() >= INODES_MAX {
+            let mut times = Vec::from_iter(self.affected.values().map(|(at, _)| *at));
+            let (_, median, _) = times.select_nth_unstable(INODES_MAX / 2);
+            self.affected.retain(|_, (at, _)| at > median);
+        }
+        self.affected
+            .extend(inodes.into_iter().map(|inode| (inode, (now, false))));
+        self.is_due_at_unmount = true;
+    }
+
+    /// Returns the result of a sync of `inode`.
+    pub(super) fn sync(&mut self, inode: InodeNumber, now: Instant) -> Result<(), FsError> {
+        match self.affected.get_mut(&inode) {
+            None => Ok(()),
+            Some((at, true)) if now >= *at + REPORTING_TIME => {
+                self.affected.remove(&inode);
+                Ok(())
+            }
+            Some((_, is_reported)) => {
+                *is_reported = true;
+                Err(FsError::Io)
+            }
+        }
+    }
+
+    /// Returns the result of an unmount, which reports everything once.
+    pub(super) fn unmount(&mut self) -> Result<(), FsError> {
+        self.affected.clear();
+        if std::mem::take(&mut self.is_due_at_unmount) {
+            Err(FsError::Io)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rejection_is_reported_for_a_minute_and_at_least_once() {
+        let [synced, unsynced, unrelated] = [1, 2, 3].map(InodeNumber);
+        let (mut reports, now) = (Reports::default(), Instant::now());
+        reports.add([synced, unsynced], now);
+        assert_eq!(reports.sync(unrelated, now), Ok(()));
+        assert_eq!([0, 1].map(|_| reports.sync(synced, now)), [Err(FsError::Io); 2]);
+        let later = now + REPORTING_TIME;
+        assert_eq!(reports.sync(synced, later), Ok(()));
+        assert_eq!(
+            [0, 1].map(|_| reports.sync(unsynced, later)),
+            [Err(FsError::Io), Ok(())]
+        );
+        assert_eq!([0, 1].map(|_| reports.unmount()), [Err(FsError::Io), Ok(())]);
+    }
+}

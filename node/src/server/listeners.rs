@@ -1,0 +1,134 @@
+//! The two services of a node, on its two ports: gRPC for nodes and mounts, REST for everybody else.
+//!
+//! They are served before the node knows its cluster, and say so until then.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use axum::http::Extensions;
+use quorumfs_flow::Watched;
+use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
+use quorumfs_wire::file_system_server::FileSystemServer;
+use quorumfs_wire::peer_server::PeerServer;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Server;
+
+use crate::api::grpc::filesystem::FileSystemService;
+use crate::api::grpc::peer::PeerService;
+use crate::api::http::authorization::own_token::OwnToken;
+use crate::api::http::authorization::{self, Authorizer};
+use crate::api::http::metrics::with_request_metrics;
+use crate::api::http::stopping::until_stopping;
+use crate::api::http::{admin, pages, status};
+use quorumfs_metadata::level;
+use quorumfs_node_core::config::Config;
+use quorumfs_node_core::connection_info::{incoming, only_from_nodes, protected, role_of};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::connections::{self, Limits, Tls};
+use quorumfs_node_gateway::files::{self, ClientHandle, RestState};
+use quorumfs_runtime::tls::Certificates;
+
+/// Flow-control windows of the service: with the defaults, 1 MiB messages reach half the throughput (measured). A
+/// client's stream of chunks may fill its window independently of other load, so it is no larger than necessary.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+
+/// Serves nodes and mounts until `stopped` is true.
+pub async fn serve_grpc(
+    config: Config,
+    tls: Option<Arc<Certificates>>,
+    node: Arc<Node>,
+    listener: TcpListener,
+    mut stopped: watch::Receiver<bool>,
+) -> anyhow::Result<()> {
+    let mut server = Server::builder()
+        .layer(quorumfs_wire::chunk_stream::server_layer())
+        .tcp_nodelay(true)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(256 << 10)
+        .http2_keepalive_interval(Some(Duration::from_secs(5)))
+        .http2_keepalive_timeout(Some(Watched::PING_TIMEOUT));
+    let filesystem = FileSystemServer::new(FileSystemService::new(node.clone(), !config.data_through_leader))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let peer = PeerServer::new(PeerService::new(node))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let peer = InterceptedService::new(peer, only_from_nodes);
+    let incoming = incoming(listener);
+    let stop = async move {
+        let _ = stopped.wait_for(|stop| *stop).await;
+    };
+    let router = server.add_service(filesystem).add_service(peer);
+    match tls {
+        None => router.serve_with_incoming_shutdown(incoming, stop).await?,
+        Some(tls) => {
+            let incoming = protected(incoming, tls);
+            router.serve_with_incoming_shutdown(incoming, stop).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Serves REST until `stopping` is true, and refuses it until `stopped` is.
+pub async fn serve_http(
+    config: Config,
+    tls: Option<Arc<Certificates>>,
+    node: Arc<Node>,
+    listener: TcpListener,
+    client: watch::Receiver<ClientHandle>,
+    stopping: watch::Receiver<bool>,
+    mut stopped: watch::Receiver<bool>,
+) -> anyhow::Result<()> {
+    let tls = tls.map(https);
+    let limits = Limits::default();
+    let (for_status, for_level) = (node.clone(), node.clone());
+    let state = RestState {
+        client: client.clone(),
+        // Cannot fail: the status has only numbers, names and lists.
+        status: Arc::new(move || serde_json::json!(status::status(&for_status))),
+        admin: admin::router(node.clone(), config.secret.clone())
+            .layer(axum::Extension(client))
+            .merge(pages::routes()),
+        has_conditions: Arc::new(move || {
+            let level = for_level.parts().map(|parts| parts.placement.feature_level());
+            level.is_some_and(|level| level >= level::CONDITIONS)
+        }),
+        request_timeout: Duration::from_millis(config.request_timeout_ms),
+        timeouts: limits.timeouts,
+    };
+    let stop = async move {
+        let _ = stopped.wait_for(|stop| *stop).await;
+    };
+    let mut router = files::router(state);
+    if !config.open {
+        let own = OwnToken::load_or_make(&config.data).context("cannot make the token of this node")?;
+        router = authorization::protected(router, Authorizer::new(node.clone(), own, tls.is_some()));
+    }
+    let router = with_request_metrics(until_stopping(router, stopping), &node);
+    Ok(connections::serve_isolated(listener, tls, router, "/healthz", limits, stop).await?)
+}
+
+/// Makes what HTTPS needs: requests carry the role of a client that shows a certificate.
+fn https(certificates: Arc<Certificates>) -> Tls {
+    Tls::new(certificates, |certificate| {
+        let mut introduced = Extensions::new();
+        introduced.insert(role_of(certificate));
+        introduced
+    })
+}
+
+/// Describes why a service ended although the node was not told to stop.
+pub(super) fn service_ended(
+    name: &str,
+    result: Result<anyhow::Result<()>, tokio::task::JoinError>,
+) -> anyhow::Error {
+    match result.map_err(anyhow::Error::from).flatten() {
+        Ok(()) => anyhow::anyhow!("the {name} service ended without an error"),
+        Err(error) => error.context(format!("the {name} service ended")),
+    }
+}

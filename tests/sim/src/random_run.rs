@@ -1,0 +1,157 @@
+//! The course of one storm.
+
+use std::time::Duration;
+
+use quorumfs_fs::Durability;
+use quorumfs_machines::elapsed;
+use quorumfs_proto::snapshot::SnapshotAction;
+use quorumfs_proto::{FsError, Name};
+
+use crate::calls::limit_pauses;
+use crate::faults::Faults;
+use crate::files::{Mount, Outcome};
+use crate::mounts::Mounts;
+use crate::nodes::Nodes;
+use crate::plan::{Fault, Plan, one_of};
+use crate::programs::Program;
+use crate::risk::EVICTION_TIME;
+use crate::time::{sleep_ms, sleep_up_to};
+use crate::trace::{tell, tell_fault};
+use crate::{checkers, programs};
+
+/// The longest pause of a call while one node fails (P6).
+pub const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
+/// The longest pause after a storm: TCP and time-outs take some seconds to notice its end.
+const LAST_PAUSE: Duration = Duration::from_secs(10);
+/// Only a hang takes so long.
+const STORM_MS_MAX: u64 = 900_000;
+
+/// Runs the storm if its plan has all these words; else its story is empty.
+pub async fn run(words: Vec<String>, no_deferring: bool) {
+    let plan = &*Box::leak(Box::new(Plan::draw(no_deferring)));
+    let programs = &*programs::draw(plan).leak();
+    let told = format!(
+        "{plan:?} on {:?}",
+        Vec::from_iter(programs.iter().map(|program| program.path()))
+    );
+    if !words.iter().all(|word| told.contains(word)) {
+        return;
+    }
+    tell_fault(told);
+    let nodes = Nodes::start(plan);
+    tokio::select! {
+        outcome = Box::pin(course(plan, programs, &nodes)) => outcome.expect("a call succeeds in a whole cluster"),
+        () = nodes.supervise(plan) => {}
+        () = sleep_ms(STORM_MS_MAX) => panic!("P6: a call waits for ever"),
+    }
+    for node in nodes.all {
+        tell(format_args!(
+            "the disk of node-{} has the checksum {:08x}",
+            node.slot,
+            node.machine.disk_checksum()
+        ));
+    }
+}
+
+async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], nodes: &Nodes) -> Outcome {
+    checkers::all_take_part(nodes).await;
+    let mount = Mount::new(nodes.addresses(), Durability::Close).await;
+    for program in programs {
+        program.prepare(&mount).await?;
+    }
+    mount.unmount().await?;
+
+    let mounts = Mounts::start(plan, programs, nodes.addresses());
+    tokio::select! {
+        () = Box::pin(strike_and_recover(Faults { plan, nodes, mounts })) => {}
+        () = mounts.watch(nodes) => {}
+    }
+
+    let mount = Mount::new(nodes.addresses(), Durability::Close).await;
+    for program in programs {
+        program.judge(&mount).await?;
+    }
+    checkers::chunks_are_in_place(nodes).await;
+    checkers::states_are_equal(nodes).await;
+    // Sessions of machines that lost power lapse after a minute, which is longer than most storms.
+    if rand::random_bool(0.85) {
+        return Ok(());
+    }
+    for name in mount.list("/.snapshots").await? {
+        mount
+            .fs
+            .change_snapshots(SnapshotAction::Delete(Name::new(name.into_bytes())?))
+            .await?;
+    }
+    empty(&mount, "").await?;
+    mount.unmount().await?;
+    checkers::nothing_is_left(nodes).await;
+    Ok(())
+}
+
+async fn strike_and_recover(faults: Faults<'_>) {
+    if faults.plan.is_gentle {
+        blow_gently(faults.plan, &faults).await;
+    } else {
+        blow(faults.plan, &faults).await;
+    }
+    tell_fault("the storm is over");
+    checkers::all_take_part(faults.nodes).await;
+    if faults.mounts.has_any_crashed() {
+        // A leader that did not see the mount's connection close keeps its write leases for the eviction time.
+        limit_pauses(LAST_PAUSE + EVICTION_TIME);
+    } else {
+        limit_pauses(LAST_PAUSE);
+    }
+    faults.mounts.end().await;
+}
+
+/// One fault after the other, each in a cluster that has come to rest.
+async fn blow_gently(plan: &Plan, faults: &Faults<'_>) {
+    limit_pauses(FAILOVER_PAUSE);
+    let end = elapsed() + plan.length;
+    while elapsed() < end {
+        sleep_ms(rand::random_range(500..2_000)).await;
+        faults.strike(one_of(&plan.faults)).await;
+        checkers::all_take_part(faults.nodes).await;
+        tokio::time::sleep(FAILOVER_PAUSE).await;
+    }
+}
+
+/// Two faults at a time, and the grave one beside them.
+async fn blow(plan: &Plan, faults: &Faults<'_>) {
+    let end = elapsed() + plan.length;
+    let again_and_again = async || {
+        while elapsed() < end {
+            sleep_up_to(3_000).await;
+            faults.strike(one_of(&plan.faults)).await;
+        }
+    };
+    let once = async {
+        if let Some(grave) = plan.grave.filter(|grave| *grave != Fault::RottenMajority) {
+            tokio::time::sleep(plan.length.mul_f64(rand::random())).await;
+            faults.strike(grave).await;
+        }
+    };
+    tokio::join!(again_and_again(), again_and_again(), once);
+    if plan.has(Fault::RottenMajority) {
+        // It leaves no node to spare.
+        checkers::all_take_part(faults.nodes).await;
+        faults.strike(Fault::RottenMajority).await;
+    }
+}
+
+/// Removes everything below `directory`. The recovery directory in the root is removed like any other.
+async fn empty(mount: &Mount, directory: &str) -> Outcome {
+    for name in mount.list(directory).await? {
+        let path = format!("{directory}/{name}");
+        match mount.remove(&path).await {
+            Err(FsError::NotEmpty) => {
+                Box::pin(empty(mount, &path)).await?;
+                mount.remove(&path).await?;
+            }
+            removed => removed?,
+        }
+    }
+    Ok(())
+}

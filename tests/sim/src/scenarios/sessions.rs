@@ -1,0 +1,125 @@
+//! Sessions: whom the cluster waits for before it frees what was unlinked, and who speaks for whom.
+
+use std::time::{Duration, Instant};
+
+use quorumfs_proto::call::{ClientRequest, ClientResponse, Refusal};
+use quorumfs_proto::command::NewKind;
+use quorumfs_tests::Cluster;
+use quorumfs_tests::environment::wait_until;
+use quorumfs_tests::healing::wait_for_sessions;
+use quorumfs_tests::wire_client::{WireClient, create_in_root};
+
+use super::mount::Mount;
+use super::stage::stage;
+
+/// For what takes a second or two on a machine that has nothing else to do. What this file is about takes a minute or never
+/// ends where it does not work.
+const SOON: Duration = Duration::from_secs(30);
+
+#[test]
+fn p7_processes_that_are_gone_are_not_waited_for() {
+    let sandbox = stage("gone");
+    let cluster = Cluster::start(&sandbox);
+    let mount = Mount::new(&cluster);
+    wait_for_sessions(&cluster, 4);
+    // A node that ends in order says so: the session of a closed connection would lapse only after 10 s.
+    let end_in_order = |slot: usize| {
+        assert!(cluster.terminate(slot).success());
+        let ended = Instant::now();
+        wait_for_sessions(&cluster, 3);
+        assert!(ended.elapsed() < Duration::from_secs(5), "{:?}", ended.elapsed());
+    };
+    let follower = cluster.followers()[0];
+    end_in_order(follower);
+    cluster.start_node(follower);
+    wait_for_sessions(&cluster, 4);
+    // So does a leader, although there is another after it.
+    let leader = cluster.leader();
+    end_in_order(leader);
+    cluster.start_node(leader);
+    cluster.wait_ready();
+    wait_for_sessions(&cluster, 4);
+    // One that was killed says what it was when it starts again.
+    let follower = cluster.followers()[0];
+    cluster.restart(follower);
+    cluster.wait_log(follower, "ended the session of the previous process", SOON);
+    wait_for_sessions(&cluster, 4);
+    mount.unmount();
+}
+
+#[test]
+fn a_session_is_spoken_for_by_its_own_client_only() {
+    let sandbox = stage("impostor");
+    let cluster = Cluster::start(&sandbox);
+    let client = WireClient::connect(&cluster.members());
+    let impostor = client.impostor();
+    let session = client.session();
+    let make = |sequence| {
+        let operation = create_in_root(&format!("file-{sequence}"), NewKind::File);
+        client.operation(0, sequence, operation)
+    };
+    let attempts = [
+        ClientRequest::CloseSession { session },
+        ClientRequest::KeepAlive { session },
+        ClientRequest::Mutate(make(1)),
+        ClientRequest::UnlinkedReplies {
+            session,
+            from: 0,
+            through: 0,
+            held: Vec::new(),
+        },
+        impostor.opening(),
+    ];
+    for attempt in attempts {
+        let reply = impostor.call(&attempt);
+        assert!(
+            matches!(reply, ClientResponse::Refused(Refusal::Invalid { .. })),
+            "{attempt:?} is answered {reply:?}"
+        );
+    }
+    // Its own client does all that, on a stream of its own each time, and after a change of leader.
+    assert!(matches!(client.mutate(&make(1)), ClientResponse::Outcome(Ok(_))));
+    assert!(matches!(
+        client.call(&client.opening()),
+        ClientResponse::Session(_)
+    ));
+    cluster.kill(cluster.leader());
+    cluster.leader();
+    let reply = impostor.call(&ClientRequest::CloseSession { session });
+    assert!(
+        matches!(reply, ClientResponse::Refused(Refusal::Invalid { .. })),
+        "{reply:?}"
+    );
+    assert!(matches!(client.mutate(&make(2)), ClientResponse::Outcome(Ok(_))));
+    client.close();
+}
+
+#[test]
+fn a_mount_of_a_version_before_leases_is_named_with_what_to_do() {
+    let sandbox = stage("old-mount");
+    let cluster = Cluster::start(&sandbox);
+    let mount = Mount::new(&cluster);
+    // Like those versions it does not ask for leases.
+    let old = WireClient::connect(&cluster.members());
+    let keep_alive = ClientRequest::KeepAlive {
+        session: old.session(),
+    };
+    let mounts = wait_until("both mounts have reported", SOON, || {
+        old.call(&keep_alive);
+        let nodes: serde_json::Value = cluster.http(1).get("/nodes").expect(&[200]).json();
+        let leader = nodes.as_array()?.iter().find(|node| node["leader"] == true)?;
+        let mounts = leader["says"]["mounts"].as_array()?.clone();
+        (mounts.len() == 2).then_some(mounts)
+    });
+    let outdated: Vec<&str> = mounts
+        .iter()
+        .filter_map(|mount| mount.as_str())
+        .filter(|mount| mount.contains("unmount, and mount again"))
+        .collect();
+    assert!(
+        matches!(outdated[..], [one] if one.starts_with("whole-cluster test")),
+        "{mounts:?}"
+    );
+    old.close();
+    mount.unmount();
+}

@@ -1,0 +1,245 @@
+//! `durability=fsync`: calls return before the cluster knows of them, and an `fsync` vouches for all of them.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
+use std::time::Duration;
+
+use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::Signal;
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::mount::MountOptions;
+use quorumfs_tests::{Cluster, Sandbox, shell};
+use serde_json::{Value, json};
+
+#[test]
+fn a_mount_has_the_durability_of_its_cluster_unless_it_chooses_one() {
+    const DIRECTORIES: u64 = 300;
+    let sandbox = Sandbox::light("held-back-default");
+    let cluster = Cluster::start(&sandbox);
+    let commands = || {
+        cluster
+            .slots()
+            .filter_map(|slot| cluster.status(slot).ok()?.applied_index)
+            .max()
+            .expect("an index")
+    };
+    let defers = |name: &str, options| {
+        let mount = cluster.mount_with(options);
+        let before = commands();
+        for number in 0..DIRECTORIES {
+            fs::create_dir_all(mount.path(format!("{name}/{number}"))).expect("mkdir");
+        }
+        mount.unmount();
+        commands() - before < DIRECTORIES
+    };
+    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
+    assert!(admin("quorumfs durability").starts_with("fsync: "));
+    assert!(defers("new", MountOptions::by_default()));
+    assert!(!defers("strict", MountOptions::options("durability=close")));
+    admin("fails '`close` or `fsync`' quorumfs durability never");
+    assert!(admin("quorumfs durability close").starts_with("close: "));
+    assert!(!defers("set", MountOptions::by_default()));
+    assert!(defers("chosen", MountOptions::options("durability=fsync")));
+}
+
+#[test]
+fn each_durability_setting_is_changed_alone_and_validated() {
+    let sandbox = Sandbox::light("durability-settings");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let http = cluster.http(1);
+    let shown = || http.get("/durability").expect(&[200]).json::<Value>();
+    let settings = |durability: &str, eviction_s: u32, defer_appends: bool| json!({"durability": durability, "eviction_s": eviction_s, "defer_appends": defer_appends});
+    wait_for("the settings of a new cluster", HANG, || {
+        shown() == settings("fsync", 15, true)
+    });
+    for (body, expected) in [
+        (r#"{"eviction_s": 3}"#, settings("fsync", 3, true)),
+        (r#"{"defer_appends": false}"#, settings("fsync", 3, false)),
+        (r#"{"durability": "close"}"#, settings("close", 3, false)),
+        (
+            r#"{"durability": "fsync", "eviction_s": 60}"#,
+            settings("fsync", 60, false),
+        ),
+    ] {
+        http.ask("PUT", "/durability", body).expect(&[204]);
+        assert_eq!(shown(), expected, "after {body}");
+    }
+    for (body, words) in [
+        ("{}", "at least one"),
+        (r#"{"eviction_s": 2}"#, "between 3 and 60"),
+        (r#"{"eviction_s": -1}"#, "between 3 and 60"),
+        (r#"{"durability": "close", "eviction_s": 61}"#, "between 3 and 60"),
+        (
+            r#"{"durability": "close", "eviction_s": null}"#,
+            "invalid type: null",
+        ),
+        (r#"{"defer_appends": "yes"}"#, "expected a boolean"),
+    ] {
+        let error = http.ask("PUT", "/durability", body).expect(&[400]).text();
+        assert!(error.contains(words), "{body}: {error}");
+        assert_eq!(shown(), settings("fsync", 60, false), "after {body}");
+    }
+    let document: Value = http.get("/openapi.json").json();
+    let schema = &document["components"]["schemas"]["DurabilityChange"];
+    let eviction = &schema["properties"]["eviction_s"];
+    assert_eq!(json!([eviction["minimum"], eviction["maximum"]]), json!([3, 60]));
+    assert_eq!(
+        json!([schema["minProperties"], schema["maxProperties"]]),
+        json!([1, null])
+    );
+
+    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
+    admin("fails 'from 3 to 60' quorumfs durability --eviction-time 61");
+    admin("fails '`yes` or `no`' quorumfs durability --defer-appends maybe");
+    let text = admin("quorumfs durability --eviction-time 30 --defer-appends yes");
+    assert!(
+        text.contains("eviction time: 30 s") && text.contains("defer appends: yes"),
+        "{text}"
+    );
+    let printed = admin("quorumfs --json durability close --defer-appends no");
+    let printed: Value = serde_json::from_str(&printed).expect("JSON");
+    assert_eq!(printed, settings("close", 30, false));
+}
+
+#[test]
+fn recovered_files_are_reported_until_they_are_removed() {
+    let sandbox = Sandbox::light("recovered-status");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let http = cluster.http(1);
+    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
+    let counts = |incidents: u32| {
+        let metrics = http.get("/metrics?format=prometheus").expect(&[200]).text();
+        metrics.contains(&format!("\nquorumfs_recovered_incidents {incidents}\n"))
+    };
+    for path in ["first/a", "first/b", "second/a"] {
+        http.post(&format!("/upload/quorumfs-recovered/{path}"), "data")
+            .expect(&[201]);
+    }
+    assert!(counts(2));
+    wait_for("the cluster is well", HANG, || {
+        http.get("/status").json::<Value>()["judgement"]["state"] == "well"
+    });
+    let status = admin("quorumfs status");
+    assert!(
+        status.contains("2 incidents") && status.contains("then remove the directory"),
+        "{status}"
+    );
+    admin("quorumfs rm -r quorumfs-recovered");
+    assert!(counts(0));
+    assert!(!admin("quorumfs status").contains("quorumfs-recovered"));
+}
+
+#[test]
+fn p5_a_new_leader_waits_for_mounts_that_know_what_an_fsync_has_changed() {
+    let sandbox = Sandbox::light("held-back-leader");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let mount = cluster.mount_with(MountOptions::options("durability=fsync"));
+    let other = cluster.mount();
+    let file = File::create(mount.path("shared")).expect("create");
+    file.write_all_at(b"old", 0).expect("write");
+    file.sync_all().expect("fsync");
+    fs::create_dir(mount.path("names")).expect("mkdir");
+    let leader = cluster.leader();
+    // The next names are held back under a lease of this leader, the size is known to the other mount.
+    File::create(mount.path("names/first")).expect("create");
+    let known = fs::metadata(other.path("shared")).expect("stat");
+    assert_eq!(known.len(), 3);
+    other.signal(Signal::SIGSTOP);
+    cluster.signal(leader, Signal::SIGSTOP);
+    File::create(mount.path("names/second")).expect("create");
+    file.write_all_at(b"longer", 0).expect("write");
+    file.sync_all().expect("fsync");
+    other.signal(Signal::SIGCONT);
+    let seen = fs::metadata(other.path("shared")).expect("stat");
+    assert_eq!(seen.len(), 6, "the fsync has returned");
+    cluster.signal(leader, Signal::SIGCONT);
+    // A busy mount would be served until its users are done.
+    drop(file);
+    other.unmount();
+    mount.unmount();
+}
+
+#[test]
+fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
+    const FILES: usize = 100;
+    let sandbox = Sandbox::light("held-back-timeout");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let mount = cluster.mount_with(MountOptions::options("durability=fsync,timeout=8"));
+    let folder = mount.path("folder");
+    fs::create_dir(&folder).expect("mkdir");
+    let directory = File::open(&folder).expect("open");
+    directory.sync_all().expect("fsync");
+    let followers = cluster.followers();
+    let make = |number: usize| {
+        let mut file = File::create(folder.join(format!("{number}"))).expect("create");
+        file.write_all(b"x").expect("write");
+        file
+    };
+    let known = make(FILES);
+    directory.sync_all().expect("fsync");
+    // It gets a write lease.
+    known.sync_all().expect("fsync");
+    let files: Vec<File> = (0..FILES).map(make).collect();
+    for slot in &followers {
+        cluster.signal(*slot, Signal::SIGSTOP);
+    }
+    // The others may be committed by now. This close is not.
+    known.write_all_at(b"y", 0).expect("write");
+    drop(known);
+    // The second one begins when all that was under way has been waited for as long as a call may take.
+    for _ in 0..2 {
+        let error = directory.sync_all().expect_err("there is no quorum");
+        assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
+    }
+    for slot in &followers {
+        cluster.signal(*slot, Signal::SIGCONT);
+    }
+    wait_for("the files are committed", Duration::from_secs(60), || {
+        directory.sync_all().is_ok()
+    });
+    for file in &files {
+        file.sync_all().expect("its content is there");
+    }
+    let other = cluster.mount();
+    let sizes = (0..FILES).map(|number| {
+        fs::metadata(other.path(format!("folder/{number}")))
+            .expect("stat")
+            .len()
+    });
+    assert_eq!(sizes.sum::<u64>(), FILES as u64);
+    assert_eq!(
+        fs::read(other.path(format!("folder/{FILES}"))).expect("read"),
+        b"y"
+    );
+    drop((files, directory));
+    other.unmount();
+    mount.unmount();
+}
+
+#[test]
+fn p1_a_mount_that_was_taken_away_commits_when_the_cluster_is_back() {
+    let sandbox = Sandbox::light("held-back-unmount");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let mut mount = cluster.mount_with(MountOptions::options("durability=fsync"));
+    let file = File::create(mount.path("file")).expect("create");
+    let followers = cluster.followers();
+    let signal = |signal| followers.iter().for_each(|slot| cluster.signal(*slot, signal));
+    file.write_all_at(b"old", 0)
+        .and_then(|()| file.sync_all())
+        .expect("fsync");
+    signal(Signal::SIGSTOP);
+    file.write_all_at(b"new", 0).expect("write");
+    umount2(mount.directory(), MntFlags::MNT_FORCE | MntFlags::MNT_DETACH).expect("umount -f -l");
+    wait_for("the mount says what it waits for", HANG, || {
+        mount
+            .log()
+            .contains("waiting for the cluster to take what programs wrote")
+    });
+    drop(file);
+    signal(Signal::SIGCONT);
+    assert!(mount.wait_ended(HANG).success(), "{}", mount.log());
+    let other = cluster.mount();
+    assert_eq!(fs::read(other.path("file")).expect("read"), b"new");
+    other.unmount();
+}
