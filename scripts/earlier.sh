@@ -3,15 +3,15 @@
 #
 #   scripts/earlier.sh COMMIT…    leaves them in target/earlier/COMMIT
 #
-# They are built with today's profile and beside today's build, so that most of their dependencies are compiled already.
+# Each uses its own Cargo.lock. They share one profile and one build directory, so that common dependencies are compiled once.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ $# -gt 0 ] || { sed -n '2,6s/^# \{0,1\}//p' scripts/earlier.sh >&2; exit 2; }
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
-# Enables features of dependencies that today's build has and an earlier one lacks. Cargo reuses a compiled crate only if its features
+# Enables features of dependencies that only some of the releases use. Cargo reuses a compiled crate only if its features
 # are the same, and one missing feature of syn compiles every macro and all their users again. The crate that asks for them is not built.
-add_todays_features() {
+add_common_features() {
   mkdir -p "$1/features/src"
   : >"$1/features/src/lib.rs"
   sed -i 's/^members = \[/&"features", /' "$1/Cargo.toml"
@@ -39,7 +39,7 @@ for commit in "$@"; do
   # A version of its own, so that cargo takes none of its crates for today's.
   sed -i -e '/^\[profile\./,$d' -e "s/^version = \"\(.*\)\"/version = \"\1+$commit\"/" "$work/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml | grep -v '^quorumfs-' >>"$work/Cargo.toml"
-  add_todays_features "$work"
+  add_common_features "$work"
   (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target \
     cargo build --quiet --workspace --bin quorumfs-node --bin quorumfs-mount --target-dir target)
   cp "$work"/target/debug/quorumfs-{node,mount} "$work/programs"
