@@ -147,8 +147,8 @@ pub struct Attributes {
     pub xattr_count: u32,
     /// Whether `security.capability` is one of them.
     pub has_capability: bool,
-    /// For a directory, its parent directory (for the root, the root). For any other inode, the directory towards whose quota
-    /// it counts; 0 if there is none.
+    /// The parent of a directory; the root is its own parent. For other kinds of inodes, replies carry the quota directory (or 0)
+    /// here, which only mounts of an earlier release read.
     pub parent: InodeNumber,
 }
 

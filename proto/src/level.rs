@@ -33,5 +33,8 @@ pub const PERMISSIONS: u32 = 12;
 pub const WRITE_LEASES: u32 = 13;
 /// A new entry may be called `.snapshots` again.
 pub const UNRESERVED_NAMES: u32 = 14;
-/// The highest that this program knows.
-pub const NEWEST: u32 = UNRESERVED_NAMES;
+/// Inode rows are written in layout 2, which has separate fields for the quota directory and the removal cursor.
+/// `Operation::CreateDetached` also accepts regular files.
+pub const RECORDS: u32 = 15;
+/// The highest level that this version supports.
+pub const NEWEST: u32 = RECORDS;

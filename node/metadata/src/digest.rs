@@ -1,14 +1,16 @@
-//! The digest of a state. It is equal on all nodes with the same state, however the rows are divided between overlays
-//! and disk.
+//! The digest of the metadata, which audits compare between nodes.
 //!
-//! It covers all rows as encoded, in the order of tables and keys. Of `meta`, which also has data of the consensus
-//! layer, it covers the counters.
+//! The digest depends only on the content of the records, and not on their stored layout or on whether they have been flushed. Each
+//! record is hashed in the layout that the current feature level writes. Every member knows that layout, so old and new versions
+//! agree during a rolling upgrade. Only the counters of `meta` are included, because that table also holds consensus data.
 
+use bytes::Bytes;
 use quorumfs_proto::{Sha256, codec};
 use sha2::Digest as _;
 
 use super::fault::StorageFault;
-use super::tables::Table;
+use super::overlay::parse_key;
+use super::tables::{History, InodeRecord, Record as _, Table, decode};
 use super::view::View;
 
 /// Rows between two pauses.
@@ -23,7 +25,8 @@ impl View {
         for table in Table::ALL.into_iter().filter(|table| *table != Table::Meta) {
             self.layers.for_each_row(table, |key, value| {
                 hasher.update([table.number()]);
-                for part in [key, value] {
+                let canonical = reencode(table, key, value, self.feature_level())?;
+                for part in [key, canonical.as_deref().unwrap_or(value)] {
                     hasher.update((part.len() as u64).to_le_bytes());
                     hasher.update(part);
                 }
@@ -36,4 +39,19 @@ impl View {
         }
         Ok(Sha256(hasher.finalize().into()))
     }
+}
+
+/// Returns `value` as it would be written at `level`, or `None` if its record has only one layout.
+fn reencode(table: Table, key: &[u8], value: &[u8], level: u32) -> Result<Option<Bytes>, StorageFault> {
+    Ok(match table {
+        Table::Inodes => Some(decode::<InodeRecord>(value)?.encode(level)),
+        Table::History => {
+            let Some(saved) = decode::<Option<Bytes>>(value)? else {
+                return Ok(None);
+            };
+            let key = parse_key::<History>(key)?;
+            reencode(key.table, &key.row, &saved, level)?.map(|saved| Some(saved).encode(level))
+        }
+        _ => None,
+    })
 }

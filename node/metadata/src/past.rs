@@ -141,11 +141,12 @@ impl Layers {
                 return Err(FsError::Stale.into());
             }
             attributes.inode = inode.in_snapshot(id);
-            attributes.parent = match attributes.kind {
-                FileKind::Directory => attributes.parent.in_snapshot(id),
-                // It counts towards no quota.
-                _ => InodeNumber(0),
-            };
+            if attributes.kind == FileKind::Directory {
+                attributes.parent = attributes.parent.in_snapshot(id);
+            } else {
+                // Files in snapshots count towards no quota.
+                record.quota_directory = InodeNumber(0);
+            }
         }
         Ok(record)
     }

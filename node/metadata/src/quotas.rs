@@ -26,7 +26,7 @@ impl Counted {
     /// open.
     pub(super) fn of(record: &InodeRecord) -> Option<Counted> {
         (record.attributes.links > 0).then(|| Counted {
-            towards: record.counts_towards(),
+            towards: record.quota_directory,
             bytes: record.attributes.allocated_bytes,
         })
     }
@@ -49,7 +49,7 @@ impl Summary {
                 return Ok(NO_DIRECTORY);
             };
             if !self.counts_for_quotas {
-                return Ok(record.counts_towards());
+                return Ok(record.quota_directory);
             }
             // What the record states may be about to change.
             if at == InodeNumber::ROOT {
@@ -76,7 +76,7 @@ impl View {
             FileKind::Directory => self
                 .summary
                 .quota_within(inode, |inode| self.layers.get::<Inodes>(&inode))?,
-            _ => record.counts_towards(),
+            _ => record.quota_directory,
         };
         let mut quotas = Vec::new();
         while let Some(quota) = self.summary.quotas.get(&at) {

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use quorumfs_proto::{Attributes, FileKind, InodeNumber, SessionId, Timestamp};
+use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use super::apply::RowWriter;
 use super::command::{Applied, LogCommand};
@@ -30,7 +31,9 @@ use super::overlay::{Base, Overlay};
 use super::snapshot::{Installation, RaftSnapshot, Received};
 use super::state::StoreState;
 use super::summary::Position;
-use super::tables::{FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Replicas, Rows, Table, encode};
+use super::tables::{
+    FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Record as _, Replicas, Rows, Table,
+};
 use super::view::View;
 
 /// Least number of bytes that redb writes for a changed row.
@@ -384,29 +387,14 @@ fn create_empty(path: &Path, options: MetadataOptions) -> Result<(), StorageFaul
 
 /// Returns the rows of an empty filesystem, the same on every node.
 fn first_rows() -> Overlay {
-    let root = InodeRecord {
-        attributes: Attributes {
-            inode: InodeNumber::ROOT,
-            kind: FileKind::Directory,
-            mode: ROOT_MODE,
-            uid: 0,
-            gid: 0,
-            links: 2,
-            size: 0,
-            allocated_bytes: 0,
-            rdev: 0,
-            atime: Timestamp::default(),
-            mtime: Timestamp::default(),
-            ctime: Timestamp::default(),
-            birth_time: Timestamp::default(),
-            content_version: 1,
-            xattr_count: 0,
-            has_capability: false,
-            parent: InodeNumber::ROOT,
-        },
-        cuts: Vec::new(),
-        trim_cursor: 0,
+    let directory = NewInode {
+        kind: NewKind::Directory,
+        mode: ROOT_MODE,
+        uid: 0,
+        gid: 0,
     };
+    let mut root = InodeRecord::new(directory.attributes(InodeNumber::ROOT, None, Timestamp::default()));
+    root.attributes.parent = InodeNumber::ROOT;
     let meta = MetaRecord {
         index: 0,
         log_id: None,
@@ -425,5 +413,9 @@ fn first_rows() -> Overlay {
 }
 
 fn put<R: Rows>(rows: &mut Overlay, key: &R::Key, value: &R::Value) {
-    rows.set(R::TABLE, R::key(key), Some(Arc::from(&encode(value)[..])));
+    rows.set(
+        R::TABLE,
+        R::key(key),
+        Some(Arc::from(&value.encode(level::FIRST)[..])),
+    );
 }

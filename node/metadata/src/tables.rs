@@ -21,14 +21,13 @@ mod records;
 mod versions;
 mod write_leases;
 
-pub(super) use past::{History, HistoryKey, SnapshotCounter, Snapshots};
+pub(super) use past::{History, HistoryKey, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
 pub(super) use records::{
     Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, OrphanRecord,
-    QuotaRecord, UnlinkedRecord,
+    QuotaRecord, SnapshotCounter, UnlinkedRecord,
 };
-pub use versions::Record;
-pub(super) use versions::{decode, encode};
+pub(super) use versions::{Record, decode};
 pub(super) use write_leases::WriteLeases;
 
 /// The version of the tables as a whole; stored in the first row of `meta`.

@@ -86,7 +86,7 @@ impl View {
     /// # Errors
     /// [`FsError::Stale`] if it does not exist.
     pub fn attributes(&self, inode: InodeNumber) -> Result<Attributes, Failure> {
-        Ok(self.inode(inode)?.attributes)
+        Ok(self.inode(inode)?.reply())
     }
 
     /// Returns the attributes of the inode with this name in the directory.
@@ -104,7 +104,7 @@ impl View {
             .layers
             .get_at::<Dirents>(moment, &key)?
             .ok_or(FsError::NotFound)?;
-        Ok(self.layers.inode_at(moment, entry.inode)?.attributes)
+        Ok(self.layers.inode_at(moment, entry.inode)?.reply())
     }
 
     /// Returns the attributes of the inode at this path, starting at `from`; symbolic links are not followed.
@@ -255,7 +255,7 @@ impl View {
             self.layers
                 .content_within(self.summary.moment_of(inode)?, &record, from..to, extents_max)?;
         Ok(ExtentsPage {
-            attributes: record.attributes,
+            attributes: record.reply(),
             extents,
             known_to,
         })
@@ -445,7 +445,7 @@ impl View {
     /// Returns the attributes of an inode that an entry refers to, so it must exist.
     pub(super) fn named(&self, inode: InodeNumber) -> Result<Attributes, Failure> {
         match Failure::split(self.inode(inode))? {
-            Ok(record) => Ok(record.attributes),
+            Ok(record) => Ok(record.reply()),
             Err(_) => Err(inconsistent(format!("an entry names inode {inode}, which is missing")).into()),
         }
     }
@@ -454,11 +454,9 @@ impl View {
         if !is_list(inode) {
             return self.layers.inode_at(self.summary.moment_of(inode)?, inode);
         }
-        Ok(InodeRecord {
-            attributes: self.layers.list_attributes(&self.summary, inode)?,
-            cuts: Vec::new(),
-            trim_cursor: 0,
-        })
+        Ok(InodeRecord::new(
+            self.layers.list_attributes(&self.summary, inode)?,
+        ))
     }
 }
 

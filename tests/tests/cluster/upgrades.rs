@@ -1,18 +1,22 @@
 //! Upgrades from the real programs of earlier releases, which `scripts/earlier.sh` builds: the data folders that they leave, and
 //! their nodes and mounts beside today's.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorumfs_tests::concurrent::change_and_look;
+use quorumfs_tests::damage::open_metadata;
 use quorumfs_tests::environment::{Finally, HANG, earlier_binary, wait_for};
 use quorumfs_tests::healing::assert_same_metadata;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::shell::shell_fails;
 use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
+use redb::{ReadableDatabase as _, ReadableTable as _};
 
 /// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes do not work beside later ones.
 const FIRST: &str = "1281b58";
@@ -201,6 +205,127 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
     assert!(is_locked());
     assert_same_metadata(&cluster);
     assert_eq!(incarnations(&cluster), before);
+}
+
+/// Returns the layout versions of the inode rows of a stopped node.
+fn inode_layouts(cluster: &Cluster<'_>, slot: usize) -> BTreeSet<u8> {
+    let database = open_metadata(&cluster.data_directory(slot).join("metadata.redb"));
+    let transaction = database.begin_read().expect("begin");
+    let definition = redb::TableDefinition::<&[u8], &[u8]>::new("inodes");
+    let table = transaction.open_table(definition).expect("the table");
+    table
+        .iter()
+        .expect("scan")
+        .map(|row| row.expect("a row").1.value()[0])
+        .collect()
+}
+
+/// Stops the leader, and checks that it transferred leadership instead of leaving the others to time out. Returns its slot.
+fn stop_leader(cluster: &Cluster<'_>) -> usize {
+    cluster.wait_at_rest();
+    let leader = cluster.leader();
+    let logged = cluster.log(leader).len();
+    assert!(cluster.terminate(leader).success());
+    let log = cluster.log(leader);
+    let is_transfer = |line: &str| line.contains("leadership") && line.contains("to=");
+    assert!(log[logged..].lines().any(is_transfer), "{log}");
+    assert_ne!(cluster.leader(), leader);
+    leader
+}
+
+#[test]
+fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
+    let sandbox = Sandbox::heavy("upgrade-records");
+    let cluster = start_old(&sandbox, EXPIRING_LEASES);
+    wait_for("the cluster has its feature level", HANG, || {
+        cluster.any_log_says("the feature level was raised")
+    });
+    let before = incarnations(&cluster);
+    let (old, new) = (mount_old(&cluster, EXPIRING_LEASES), cluster.mount_by_default());
+    let run = |mount: &Mount, script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run(
+        &old,
+        "mkdir q; quorumfs quota set q --bytes 1MiB; echo first >q/log",
+    );
+
+    // Each step writes inodes under a quota, whose rows differ most between the layouts, and copies some into the history.
+    let now = || {
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("the clock")
+            .as_secs()
+    };
+    let mut created = Vec::new();
+    let mut step = |name: &str| {
+        cluster.wait_ready();
+        let began = now();
+        run(
+            &old,
+            &format!("mkdir q/{name}; echo old >q/{name}/old; echo {name} >>q/log"),
+        );
+        run(
+            &new,
+            &format!("echo new >q/{name}/new; touch -d @5 q/{name}/*; mkdir .snapshots/{name}"),
+        );
+        created.push((name.to_string(), began - 1..=now() + 1));
+        cluster.wait_at_rest();
+        assert_same_metadata(&cluster);
+    };
+    step("all-old");
+    for slot in cluster.followers() {
+        assert!(cluster.terminate(slot).success());
+        cluster.start_node(slot);
+        step(&format!("upgraded-{slot}"));
+    }
+
+    // The old leader has only new successors. It returns as an old node, so the level cannot rise to the new layout.
+    let earlier = earlier_binary(EXPIRING_LEASES, "quorumfs-node");
+    let start_earlier = |slot| cluster.start_node_by(slot, cluster.command_of(&earlier, slot));
+    start_earlier(stop_leader(&cluster));
+    step("new-leader");
+
+    // Until the level rises, a node can be downgraded. The new leader then has only old successors.
+    for slot in cluster.followers() {
+        assert!(cluster.terminate(slot).success());
+        assert_eq!(inode_layouts(&cluster, slot), BTreeSet::from([1]));
+        start_earlier(slot);
+        step(&format!("downgraded-{slot}"));
+    }
+    let upgraded = stop_leader(&cluster);
+    cluster.start_node(upgraded);
+    step("old-leader");
+
+    for slot in cluster.slots().filter(|slot| *slot != upgraded) {
+        assert!(cluster.terminate(slot).success());
+        cluster.start_node(slot);
+        step(&format!("final-{slot}"));
+    }
+    let raised = format!("level={}", quorumfs_proto::level::NEWEST);
+    wait_for("the feature level rises", HANG, || cluster.any_log_says(&raised));
+    step("all-new");
+    let refusal = shell_fails(&format!(
+        "dd if=/dev/zero of='{}' bs=2M count=1 conv=fsync,notrunc",
+        old.path("q/all-old/old").display()
+    ));
+    assert!(refusal.contains("quota exceeded"), "{refusal}");
+
+    // The mount that deferred a creation, a fresh mount and the snapshot all report the same birth time.
+    let fresh = cluster.mount();
+    for (name, period) in created {
+        let stat = format!("stat -c %.9W q/{name} q/{name}/old q/{name}/new");
+        let times = run(&fresh, &stat);
+        assert_eq!(run(&new, &stat), times);
+        assert_eq!(run(&fresh, &format!("cd .snapshots/{name}; {stat}")), times);
+        for time in times.lines() {
+            assert!(
+                period.contains(&(time.parse::<f64>().expect("a time") as u64)),
+                "{name}: {time} is outside {period:?}"
+            );
+        }
+    }
+    assert_eq!(incarnations(&cluster), before);
+    assert!(cluster.terminate(upgraded).success());
+    assert_eq!(inode_layouts(&cluster, upgraded), BTreeSet::from([1, 2]));
 }
 
 #[test]

@@ -221,7 +221,7 @@ impl RowWriter {
         let decided = self.get::<Lanes>(&lane)?;
         let last_sequence = decided.as_ref().map_or(0, |record| record.sequence);
         if let Some(record) = decided.filter(|record| record.sequence == request.sequence) {
-            return Ok(without_effects(record.result));
+            return Ok(without_effects(ApplyResult::Outcome(record.result)));
         }
         // A session that has ended still gets earlier results; it gets no new ones.
         let Some(&low_water) = self.summary.living.get(&request.session) else {
@@ -247,14 +247,13 @@ impl RowWriter {
             Decision::Made(outcome, effects) => (outcome, effects),
             Decision::TooFragmented(place) => return Ok(without_effects(ApplyResult::TooFragmented(place))),
         };
-        let result = ApplyResult::Outcome(outcome);
         let record = LaneRecord {
             sequence: request.sequence,
-            result,
+            result: outcome,
         };
         self.put::<Lanes>(&lane, &record);
         Ok(Applied {
-            result: record.result,
+            result: ApplyResult::Outcome(record.result),
             effects,
         })
     }

@@ -94,7 +94,7 @@ impl Transaction<'_> {
     ) -> Result<OperationResult, Failure> {
         quorumfs_rules::names::directory(self, Target::Inode(directory))?;
         let record = self.inode(directory)?;
-        let (has_entries, around) = (record.attributes.size > 0, record.counts_towards());
+        let (has_entries, around) = (record.attributes.size > 0, record.quota_directory);
         let known = self.writer.summary.quotas.get(&directory).cloned();
         let had_limits = known.as_ref().is_some_and(|quota| quota.limits.is_some());
         if !had_limits && limits.is_none() {
@@ -130,7 +130,7 @@ impl Transaction<'_> {
         let towards = self.quota_within(directory)?;
         let record = self.inode(inode)?;
         let attributes = &record.attributes;
-        let is_known = record.counts_towards() == towards;
+        let is_known = record.quota_directory == towards;
         let (kind, parent, has_entries) = (attributes.kind, attributes.parent, attributes.size > 0);
         let summary = &self.writer.summary;
         let leaves_others = match kind {
@@ -144,7 +144,7 @@ impl Transaction<'_> {
             return Err(FsError::CrossesQuota.into());
         }
         if !is_known {
-            self.inode_mut(inode)?.count_towards(towards);
+            self.inode_mut(inode)?.quota_directory = towards;
         }
         Ok(())
     }
@@ -231,8 +231,8 @@ impl Transaction<'_> {
             };
             known = Some((key.directory, towards));
             let record = self.peek(entry.inode)?;
-            if record.is_some_and(|record| record.counts_towards() != towards) {
-                self.inode_mut(entry.inode)?.count_towards(towards);
+            if record.is_some_and(|record| record.quota_directory != towards) {
+                self.inode_mut(entry.inode)?.quota_directory = towards;
             }
         }
         match last {

@@ -237,7 +237,7 @@ impl<'w> Transaction<'w> {
                     continue;
                 }
             }
-            touched.push(loaded.record.attributes);
+            touched.push(loaded.record.reply());
         }
         if self.set_aside_change != 0 {
             let before = self.writer.summary.set_aside_bytes;
@@ -447,11 +447,7 @@ impl<'w> Transaction<'w> {
         let inode = attributes.inode;
         self.writer.summary.inode_count += 1;
         let loaded = Loaded {
-            record: InodeRecord {
-                attributes,
-                cuts: Vec::new(),
-                trim_cursor: 0,
-            },
+            record: InodeRecord::new(attributes),
             state: LoadedState::Changed,
             ctime_before: Timestamp::default(),
             version_before: 0,

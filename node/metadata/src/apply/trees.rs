@@ -9,7 +9,7 @@
 //! Invariant: a directory without a name that has entries is in `Reclaimable`, except one that its session still fills.
 
 use quorumfs_proto::command::{Held, NewInode, NewKind, Target};
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult, level};
 use quorumfs_rules::Rows as _;
 use quorumfs_rules::names::{directory, drop_link, remove_entry};
 
@@ -44,12 +44,18 @@ impl Transaction<'_> {
         parent: Target,
         new: &NewInode,
     ) -> Result<OperationResult, Failure> {
-        if new.kind != NewKind::Directory {
+        let is_file = new.kind == NewKind::File && self.writer.summary.feature_level >= level::RECORDS;
+        if !is_file && new.kind != NewKind::Directory {
             return Err(FsError::InvalidArgument.into());
         }
         let maker = self.session()?;
         let parent = directory(self, parent)?;
         let inode = self.make_inode(new, Some(parent))?;
+        if is_file {
+            // Like every file without a name, it counts towards a quota only once it is linked.
+            let record = self.inode_mut(inode)?;
+            (record.attributes.links, record.quota_directory) = (0, InodeNumber(0));
+        }
         self.make_nameless(inode, maker);
         Ok(OperationResult::Entry { inode, created: true })
     }
@@ -81,7 +87,7 @@ impl Transaction<'_> {
         record.attributes.links = 0;
         let mut range = KeyRange::prefix(&directory.0.to_be_bytes());
         // A scan passes removed rows one by one until they are flushed from memory.
-        if let Some(first) = record.first_left() {
+        if let Some(first) = record.removal_cursor {
             range = range.starting_at(&[directory.0.to_be_bytes(), first.to_be_bytes()].concat());
         }
         let rows = self
@@ -96,7 +102,7 @@ impl Transaction<'_> {
         attributes.size -= rows.len() as u64;
         let is_empty = attributes.size == 0;
         let record = self.inode_mut(directory)?;
-        record.set_first_left(rows.last().filter(|_| !is_empty).map(|(key, _)| key.cookie));
+        record.removal_cursor = rows.last().filter(|_| !is_empty).map(|(key, _)| key.cookie);
         Ok(is_empty)
     }
 }

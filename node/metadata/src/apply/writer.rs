@@ -9,7 +9,7 @@ use crate::command::{Applied, ApplyResult, Effects, TooFragmented};
 use crate::fault::StorageFault;
 use crate::overlay::{Cell, Direction, KeyRange, Layers};
 use crate::summary::Summary;
-use crate::tables::{History, Inodes, RowKey, RowOf, Rows, Table, encode};
+use crate::tables::{History, Inodes, Record as _, RowKey, RowOf, Rows, Table};
 
 /// A row that was written, and its previous cell in the active overlay.
 pub(crate) struct Change {
@@ -78,7 +78,7 @@ impl RowWriter {
     }
 
     pub(crate) fn put<R: Rows>(&mut self, key: &R::Key, value: &R::Value) {
-        let encoded = encode(value);
+        let encoded = value.encode(self.summary.feature_level);
         self.set(R::TABLE, R::key(key), Some(Arc::from(&encoded[..])));
     }
 

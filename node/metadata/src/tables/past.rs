@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
-use serde::{Deserialize, Serialize};
 
 use super::{RowKey, Rows, Table};
 
@@ -17,15 +16,6 @@ impl Table {
             Table::Inodes | Table::Dirents | Table::Extents | Table::Xattrs | Table::Symlinks
         )
     }
-}
-
-/// What is known of the snapshots as a whole.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotCounter {
-    /// The snapshot that was made last; it may be deleted.
-    pub(crate) last: SnapshotId,
-    /// The automatic snapshot since which nothing has changed, if there is one.
-    pub(crate) like_present: Option<SnapshotId>,
 }
 
 /// The snapshots, by number.

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
-use quorumfs_proto::{Attributes, ChunkId, FileKind, InodeNumber, SessionId, Sha256, Timestamp};
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{
+    Attributes, ChunkId, FileKind, FsError, InodeNumber, Outcome, SessionId, Sha256, Timestamp,
+};
 use serde::{Deserialize, Serialize};
-
-use crate::command::ApplyResult;
 
 /// The number of nodes that hold each chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,15 +43,18 @@ pub(crate) struct MetaRecord {
 }
 
 /// The record of an inode.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InodeRecord {
     pub(crate) attributes: Attributes,
     /// Truncations that left more extents behind than one step frees, ascending in both fields; mostly empty. Each
     /// stands for thousands of extents that were written since the previous one, so there are few.
     pub(crate) cuts: Vec<Cut>,
-    /// If there are cuts: extents below this offset have been examined. For a directory see
-    /// [`InodeRecord::counts_towards`].
+    /// The file offset at which freeing extents resumes, after a truncation or after the last name was removed.
     pub(crate) trim_cursor: u64,
+    /// The innermost directory above the inode that has a quota, or 0 if there is none.
+    pub(crate) quota_directory: InodeNumber,
+    /// For a removed directory that is being emptied, the cookie at which removing entries resumes.
+    pub(crate) removal_cursor: Option<u64>,
 }
 
 /// A truncation whose extents have not been freed yet: those at or above `from` and older than `version` are dead.
@@ -61,6 +65,17 @@ pub(crate) struct Cut {
 }
 
 impl InodeRecord {
+    /// Creates the record of an inode that is outside all quotas and has nothing to free.
+    pub(crate) fn new(attributes: Attributes) -> InodeRecord {
+        InodeRecord {
+            attributes,
+            cuts: Vec::new(),
+            trim_cursor: 0,
+            quota_directory: InodeNumber(0),
+            removal_cursor: None,
+        }
+    }
+
     /// Whether a truncation has cut off the extent at `offset`.
     pub(crate) fn is_cut_off(&self, offset: u64, extent: &ExtentRecord) -> bool {
         self.cuts
@@ -68,33 +83,14 @@ impl InodeRecord {
             .any(|cut| offset >= cut.from && extent.version < cut.version)
     }
 
-    /// Returns the cookie from which on a directory that is being emptied has entries, if it is known. It is kept in a field that
-    /// means something only for files.
-    pub(crate) fn first_left(&self) -> Option<u64> {
-        self.cuts.first().map(|cut| cut.from)
-    }
-
-    /// Sets what [`InodeRecord::first_left`] returns.
-    pub(crate) fn set_first_left(&mut self, cookie: Option<u64>) {
-        let cut = |from| Cut { from, version: 0 };
-        self.cuts = cookie.map(cut).into_iter().collect();
-    }
-
-    /// Returns the directory towards whose quota the inode counts: the innermost one above it that has a quota; 0 if there is
-    /// none. It is kept in a field that means something only for other kinds of inodes.
-    pub(crate) fn counts_towards(&self) -> InodeNumber {
-        match self.attributes.kind {
-            FileKind::Directory => InodeNumber(self.trim_cursor),
-            _ => self.attributes.parent,
+    /// Returns the attributes as replies carry them. The `parent` of a non-directory is set to its quota directory, because mounts of
+    /// an earlier release rely on that to report an exceeded quota on close.
+    pub(crate) fn reply(&self) -> Attributes {
+        let mut attributes = self.attributes.clone();
+        if attributes.kind != FileKind::Directory {
+            attributes.parent = self.quota_directory;
         }
-    }
-
-    /// Sets what [`InodeRecord::counts_towards`] returns.
-    pub(crate) fn count_towards(&mut self, directory: InodeNumber) {
-        match self.attributes.kind {
-            FileKind::Directory => self.trim_cursor = directory.0,
-            _ => self.attributes.parent = directory,
-        }
+        attributes
     }
 }
 
@@ -159,10 +155,10 @@ pub struct SessionRecord {
 }
 
 /// The last mutation that a lane decided.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LaneRecord {
     pub(crate) sequence: u64,
-    pub(crate) result: ApplyResult,
+    pub(crate) result: Result<Outcome, FsError>,
 }
 
 /// An inode without a name below feature level 3.
@@ -194,4 +190,13 @@ pub(crate) struct QuotaRecord {
     pub(crate) used: QuotaUse,
     /// The directory of the next quota outwards; 0 if there is none.
     pub(crate) around: InodeNumber,
+}
+
+/// State shared by all snapshots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotCounter {
+    /// The most recently created snapshot, which may have been deleted since.
+    pub(crate) last: SnapshotId,
+    /// The automatic snapshot since which nothing has changed, if there is one.
+    pub(crate) like_present: Option<SnapshotId>,
 }

@@ -1,141 +1,170 @@
-//! The versions of records: what was written once stays readable for good.
+//! The on-disk layouts of records, and the conversions between them and the types that the state machine works with.
 //!
-//! Each row begins with the version of its record. Who adds a field gives the record a new version, keeps the old layout as a type of
-//! its own, and converts it in [`Record::of_earlier`]. Types inside a record belong to its layout: a change of
-//! [`Attributes`](quorumfs_proto::Attributes) is one of `InodeRecord`.
+//! Every row starts with the version of its layout. `node/docs/format-metadata.md` explains how to add one.
 //!
-//! Nodes compare their rows, and send them to each other. So a new version is written from a feature level on, like everything that
-//! programs of before do not know.
+//! Invariants:
+//!
+//! - A released layout never changes and stays readable forever. An upgrade rewrites no rows: a row moves to the current layout
+//!   when it is next modified.
+//! - The cluster's feature level selects the layout that is written. Raft snapshots carry rows as they are stored, so every member
+//!   must be able to read them.
 
 use bytes::Bytes;
-use quorumfs_proto::SymlinkTarget;
-use quorumfs_proto::codec::{self, DecodeError};
+use quorumfs_proto::codec::{DecodeError, decode_fields, encode_checked_as, open_checked};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::PathLock;
 use quorumfs_proto::snapshot::{Schedule, Snapshot};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use quorumfs_proto::{
+    Attributes, FileKind, FsError, InodeNumber, OperationResult, Outcome, SymlinkTarget, Timestamp, level,
+};
+use serde::{Deserialize, Serialize};
 
-use super::past::SnapshotCounter;
 use super::records::{
-    ChunkRecord, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, OrphanRecord, QuotaRecord,
-    SessionRecord, UnlinkedRecord,
+    ChunkRecord, Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, OrphanRecord,
+    QuotaRecord, SessionRecord, SnapshotCounter, UnlinkedRecord,
 };
 use crate::command::SessionKey;
 use crate::tokens::Token;
 
 /// A value in a table.
-pub trait Record: Serialize + DeserializeOwned {
-    /// The version that is written.
-    const VERSION: u8 = codec::VERSION;
+pub(crate) trait Record: Sized {
+    /// Encodes the record in the newest layout that `feature_level` allows, with its version and checksum.
+    fn encode(&self, feature_level: u32) -> Bytes;
 
-    /// Converts a record of an earlier version, whose encoded fields are `fields`.
-    ///
-    /// # Errors
-    /// [`DecodeError::UnknownVersion`] if this program never had one of that number.
-    fn of_earlier(version: u8, _fields: &[u8]) -> Result<Self, DecodeError> {
-        Err(DecodeError::UnknownVersion { found: version })
-    }
+    /// Decodes the `fields` of a row that has the layout `version`.
+    fn from_layout(version: u8, fields: &[u8]) -> Result<Self, DecodeError>;
 }
 
-macro_rules! records_in_their_first_version {
-    ($($record:ty),+ $(,)?) => { $(impl Record for $record {})+ };
-}
-
-records_in_their_first_version!(
-    (),
-    u32,
-    u64,
-    Bytes,
-    ChunkRecord,
-    DirentRecord,
-    ExtentRecord,
-    FileLocks,
-    InodeRecord,
-    LaneRecord,
-    MetaRecord,
-    OrphanRecord,
-    QuotaRecord,
-    Option<Bytes>,
-    quorumfs_proto::Durability,
-    Schedule,
-    Snapshot,
-    SnapshotCounter,
-    SessionKey,
-    SessionRecord,
-    SymlinkTarget,
-    Token,
-    UnlinkedRecord,
-    Vec<PathLock>,
-    Vec<quorumfs_proto::InodeNumber>,
-    quorumfs_proto::durability::WriteBackSettings,
-);
-
-/// Returns the value of a row.
-pub(crate) fn encode<R: Record>(record: &R) -> Bytes {
-    codec::encode_checked_as(R::VERSION, record)
-}
-
-/// Reads the value of a row, of whichever version it is.
+/// Verifies the checksum of a row's value and decodes it from any known layout.
 pub(crate) fn decode<R: Record>(value: &[u8]) -> Result<R, DecodeError> {
-    let (version, fields) = codec::open_checked::<R>(value)?;
-    match version == R::VERSION {
-        true => codec::decode_fields(fields),
-        false => R::of_earlier(version, fields),
-    }
+    let (version, fields) = open_checked::<R>(value)?;
+    R::from_layout(version, fields)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-    struct Before {
-        name: String,
-    }
-
-    impl Record for Before {}
-
-    #[derive(Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-    struct Now {
-        name: String,
-        count: u32,
-    }
-
-    impl Record for Now {
-        const VERSION: u8 = 2;
-
-        fn of_earlier(version: u8, fields: &[u8]) -> Result<Now, DecodeError> {
-            match version {
-                1 => codec::decode_fields(fields).map(|Before { name }| Now { name, count: 7 }),
-                _ => Err(DecodeError::UnknownVersion { found: version }),
+/// Implements [`Record`] for types whose only layout so far is their own serde encoding.
+macro_rules! single_layout {
+    ($($record:ty),+ $(,)?) => {$(
+        impl Record for $record {
+            fn encode(&self, _: u32) -> Bytes {
+                encode_checked_as(1, self)
             }
+
+            fn from_layout(version: u8, fields: &[u8]) -> Result<Self, DecodeError> {
+                match version {
+                    1 => decode_fields(fields),
+                    found => Err(DecodeError::UnknownVersion { found }),
+                }
+            }
+        }
+    )+};
+}
+
+single_layout! {
+    (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
+    MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
+    UnlinkedRecord, quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings,
+}
+
+/// Attributes in their on-disk layout, which is independent of their encoding on the wire.
+#[derive(Serialize, Deserialize)]
+struct StoredAttributes(#[serde(with = "AttributeFields")] Attributes);
+
+/// The stored fields, in order. A new field of [`Attributes`] does not compile until it is listed here. Mark it `#[serde(skip)]`,
+/// and store it in a new layout of the enclosing record.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Attributes")]
+struct AttributeFields {
+    inode: InodeNumber,
+    kind: FileKind,
+    mode: u16,
+    uid: u32,
+    gid: u32,
+    links: u32,
+    size: u64,
+    allocated_bytes: u64,
+    rdev: u32,
+    atime: Timestamp,
+    mtime: Timestamp,
+    ctime: Timestamp,
+    birth_time: Timestamp,
+    content_version: u64,
+    xattr_count: u32,
+    has_capability: bool,
+    parent: InodeNumber,
+}
+
+/// Layout 2 has the fields of [`InodeRecord`] in order. Layout 1 has only the first three, and reuses them: a directory stores its
+/// quota directory as the trim cursor and its removal cursor as a cut, and other inodes store their quota directory as the parent.
+impl Record for InodeRecord {
+    fn encode(&self, feature_level: u32) -> Bytes {
+        let mut attributes = StoredAttributes(self.attributes.clone());
+        if feature_level >= level::RECORDS {
+            let added = (self.quota_directory, self.removal_cursor);
+            encode_checked_as(2, &(attributes, &self.cuts, self.trim_cursor, added))
+        } else if self.attributes.kind == FileKind::Directory {
+            let cut = self.removal_cursor.map(|from| Cut { from, version: 0 });
+            encode_checked_as(1, &(attributes, cut.as_slice(), self.quota_directory))
+        } else {
+            attributes.0.parent = self.quota_directory;
+            encode_checked_as(1, &(attributes, &self.cuts, self.trim_cursor))
         }
     }
 
-    #[test]
-    fn a_record_with_one_more_field_is_read_in_both_versions() {
-        let name = "a".to_string();
-        let before = encode(&Before { name: name.clone() });
-        assert_eq!(
-            decode::<Now>(&before),
-            Ok(Now {
-                name: name.clone(),
-                count: 7
-            })
-        );
-        let now = Now { name, count: 8 };
-        assert_eq!(decode::<Now>(&encode(&now)), Ok(now));
-        let later = codec::encode_checked_as(3, &7u32);
-        assert_eq!(
-            decode::<Now>(&later),
-            Err(DecodeError::UnknownVersion { found: 3 })
-        );
-        let mut damaged = before.to_vec();
-        damaged[1] ^= 1;
-        assert!(matches!(
-            decode::<Now>(&damaged),
-            Err(DecodeError::Checksum { .. })
-        ));
+    fn from_layout(version: u8, fields: &[u8]) -> Result<InodeRecord, DecodeError> {
+        match version {
+            1 => {
+                let (StoredAttributes(attributes), cuts, cursor): (_, Vec<Cut>, u64) = decode_fields(fields)?;
+                let mut record = InodeRecord::new(attributes);
+                if record.attributes.kind == FileKind::Directory {
+                    record.quota_directory = InodeNumber(cursor);
+                    record.removal_cursor = cuts.first().map(|cut| cut.from);
+                } else {
+                    record.quota_directory = std::mem::replace(&mut record.attributes.parent, InodeNumber(0));
+                    (record.cuts, record.trim_cursor) = (cuts, cursor);
+                }
+                Ok(record)
+            }
+            2 => {
+                let (StoredAttributes(attributes), cuts, trim_cursor, (quota_directory, removal_cursor)) =
+                    decode_fields(fields)?;
+                Ok(InodeRecord {
+                    attributes,
+                    cuts,
+                    trim_cursor,
+                    quota_directory,
+                    removal_cursor,
+                })
+            }
+            found => Err(DecodeError::UnknownVersion { found }),
+        }
+    }
+}
+
+/// A lane's result in layout 1: operation results, touched inodes and log index, or the error. The enum tag is part of the layout.
+#[derive(Serialize, Deserialize)]
+enum StoredResult<Results> {
+    Decided(Result<(Results, Vec<StoredAttributes>, u64), FsError>),
+}
+
+impl Record for LaneRecord {
+    fn encode(&self, _: u32) -> Bytes {
+        let result = self.result.as_ref().map_err(|error| *error).map(|outcome| {
+            let touched = outcome.touched.iter().cloned().map(StoredAttributes);
+            (&outcome.results, touched.collect(), outcome.index)
+        });
+        encode_checked_as(1, &(self.sequence, StoredResult::Decided(result)))
+    }
+
+    fn from_layout(version: u8, fields: &[u8]) -> Result<LaneRecord, DecodeError> {
+        if version != 1 {
+            return Err(DecodeError::UnknownVersion { found: version });
+        }
+        let (sequence, StoredResult::<Vec<OperationResult>>::Decided(result)) = decode_fields(fields)?;
+        let result = result.map(|(results, touched, index)| Outcome {
+            results,
+            touched: touched.into_iter().map(|stored| stored.0).collect(),
+            index,
+        });
+        Ok(LaneRecord { sequence, result })
     }
 }

@@ -7,7 +7,7 @@ use quorumfs_proto::command::*;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::*;
 
-use super::super::tables::{DirentKey, DirentRecord, Dirents, Rows as _, Table, encode};
+use super::super::tables::{DirentKey, DirentRecord, Dirents, Record as _, Rows as _, Table};
 use super::support::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
@@ -30,7 +30,7 @@ fn entries_of_one_cookie_come_in_one_answer() {
             inode: file,
             kind: FileKind::File,
         };
-        let value = Arc::from(&encode(&entry)[..]);
+        let value = Arc::from(&entry.encode(level::FIRST)[..]);
         Arc::make_mut(&mut view.layers.active).set(Table::Dirents, Dirents::key(&key), Some(value));
     }
     let page = |after| {

@@ -36,6 +36,7 @@ mod model_attributes;
 mod model_sessions;
 mod quotas;
 mod ranges;
+mod records;
 mod rewriting;
 mod scripts;
 mod signatures;

@@ -73,7 +73,7 @@ fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
         if record.attributes.links == 0 {
             continue;
         }
-        let mut at = record.counts_towards();
+        let mut at = record.quota_directory;
         while at != NO_DIRECTORY {
             let used = counted.entry(at).or_default();
             used.bytes += record.attributes.allocated_bytes;
@@ -104,7 +104,7 @@ fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
             continue;
         }
         let record = view.inode(entry.inode).unwrap();
-        assert_eq!(record.counts_towards(), expected, "of {}", entry.inode);
+        assert_eq!(record.quota_directory, expected, "of {}", entry.inode);
     }
 }
 

@@ -331,7 +331,11 @@ fn dump_table<R: Rows>(view: &View, prefix: &[u8], into: &mut Vec<(u8, Vec<u8>, 
     let range = KeyRange::prefix(prefix);
     for row in view.layers.scan::<R>(range, Direction::Up).unwrap() {
         let (key, value) = row.unwrap();
-        into.push((R::TABLE.number(), R::key(&key).to_vec(), encode(&value).to_vec()));
+        into.push((
+            R::TABLE.number(),
+            R::key(&key).to_vec(),
+            value.encode(view.feature_level()).to_vec(),
+        ));
     }
 }
 

@@ -174,3 +174,51 @@ fn a_directory_made_apart_goes_with_its_session() {
     settle(&mut node, &[]);
     assert_eq!(node.view().inode_count(), 1);
 }
+
+#[test]
+fn a_detached_file_inherits_its_group_and_counts_for_the_quota_once_it_is_linked() {
+    let mut node = Node::with_sessions(1);
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::RECORDS - 1,
+    });
+    let directory = node.entry(create(ROOT, "limited", NewKind::Directory));
+    let setgid = AttributeChanges {
+        mode: Some(0o2775),
+        gid: Some(77),
+        ..AttributeChanges::default()
+    };
+    node.operate(set(directory, setgid)).unwrap();
+    let limits = Some(QuotaLimits {
+        bytes: Some(15),
+        inodes: None,
+    });
+    node.operate(Operation::SetQuota { directory, limits }).unwrap();
+    let detached = Operation::CreateDetached {
+        parent: Target::Inode(directory),
+        inode: new_inode(NewKind::File),
+    };
+    assert_eq!(node.operate(detached.clone()), Err(FsError::InvalidArgument));
+
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::RECORDS,
+    });
+    let [first, second] = [1, 2].map(|counter| {
+        let file = node.entry(detached.clone());
+        assert_eq!((node.attributes(file).gid, node.attributes(file).links), (77, 0));
+        node.call(1, write_chunks(Target::Inode(file), 1, counter, &[0], 10))
+            .0
+            .unwrap();
+        file
+    });
+    node.operate(link(first, directory, "first")).unwrap();
+    assert_eq!(
+        node.operate(link(second, directory, "second")),
+        Err(FsError::QuotaExceeded)
+    );
+    node.apply(LogBody::EndSession {
+        session: SessionId(1),
+    });
+    assert_eq!(settle(&mut node, &[]), [chunk(1, 2, 10).id]);
+    let used = node.view().quotas(directory).unwrap()[0].used;
+    assert_eq!((used.bytes, used.inodes), (10, 1));
+}

@@ -1,0 +1,228 @@
+//! Record layouts: released bytes stay as they are, the feature level selects the layout, and the digest ignores it.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorumfs_proto::codec::DecodeError;
+use quorumfs_proto::command::NewKind;
+use quorumfs_proto::quota::QuotaLimits;
+use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
+use quorumfs_proto::*;
+
+use super::super::overlay::{Direction, KeyRange};
+use super::super::tables::*;
+use super::super::{LogBody, Row, View};
+use super::support::*;
+
+const ROOT: InodeNumber = InodeNumber::ROOT;
+const EARLIER_LEVEL: u32 = level::RECORDS - 1;
+
+/// Returns attributes in which every field has a different value, and their released encoding.
+fn sample(kind: FileKind, parent: u8) -> (Attributes, Vec<u8>) {
+    let time = |seconds, nanoseconds| Timestamp { seconds, nanoseconds };
+    let attributes = Attributes {
+        inode: InodeNumber(2),
+        kind,
+        mode: 0o644,
+        uid: 3,
+        gid: 4,
+        links: 5,
+        size: 6,
+        allocated_bytes: 7,
+        rdev: 8,
+        atime: time(5, 11),
+        mtime: time(6, 13),
+        ctime: time(7, 15),
+        birth_time: time(8, 17),
+        content_version: 18,
+        xattr_count: 19,
+        has_capability: true,
+        parent: InodeNumber(parent.into()),
+    };
+    let kind = u8::from(kind == FileKind::Directory);
+    (
+        attributes,
+        vec![
+            2, kind, 0xa4, 3, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 1, parent,
+        ],
+    )
+}
+
+#[track_caller]
+fn assert_layout<R: Record + Debug + PartialEq>(record: &R, level: u32, parts: &[&[u8]]) {
+    let mut row = parts.concat();
+    row.extend(crc32c::crc32c(&row).to_le_bytes());
+    assert_eq!(record.encode(level), row);
+    assert_eq!(&decode::<R>(&row).unwrap(), record);
+    row[1] ^= 1;
+    assert!(matches!(decode::<R>(&row), Err(DecodeError::Checksum { .. })));
+    let future = codec::encode_checked_as(3, &());
+    assert_eq!(
+        decode::<R>(&future),
+        Err(DecodeError::UnknownVersion { found: 3 })
+    );
+}
+
+#[test]
+fn inode_rows_keep_their_released_bytes() {
+    let (attributes, bytes) = sample(FileKind::File, 0);
+    let file = InodeRecord {
+        cuts: vec![Cut {
+            from: 30,
+            version: 31,
+        }],
+        trim_cursor: 32,
+        quota_directory: InodeNumber(33),
+        ..InodeRecord::new(attributes)
+    };
+    assert_layout(
+        &file,
+        EARLIER_LEVEL,
+        &[&[1], &sample(FileKind::File, 33).1, &[1, 30, 31, 32]],
+    );
+    assert_layout(&file, level::RECORDS, &[&[2], &bytes, &[1, 30, 31, 32, 33, 0]]);
+
+    let (attributes, bytes) = sample(FileKind::Directory, 20);
+    let directory = InodeRecord {
+        quota_directory: InodeNumber(33),
+        removal_cursor: Some(34),
+        ..InodeRecord::new(attributes)
+    };
+    assert_layout(&directory, EARLIER_LEVEL, &[&[1], &bytes, &[1, 34, 0, 33]]);
+    assert_layout(&directory, level::RECORDS, &[&[2], &bytes, &[0, 0, 33, 1, 34]]);
+}
+
+#[test]
+fn stored_results_and_replies_keep_their_released_bytes() {
+    let (attributes, bytes) = sample(FileKind::File, 33);
+    let outcome = Outcome {
+        results: vec![OperationResult::Entry {
+            inode: InodeNumber(2),
+            created: true,
+        }],
+        touched: vec![attributes.clone()],
+        index: 41,
+    };
+    let lane = |result| LaneRecord { sequence: 40, result };
+    for level in [level::FIRST, level::RECORDS] {
+        assert_layout(
+            &lane(Ok(outcome.clone())),
+            level,
+            &[&[1, 40, 0, 0, 1, 1, 2, 1, 1], &bytes, &[41]],
+        );
+        assert_layout(&lane(Err(FsError::NotEmpty)), level, &[&[1, 40, 0, 1, 4]]);
+    }
+    let reply = ClientResponse::Reply(Ok(Reply::Attributes(attributes)));
+    assert_eq!(codec::encode(&reply), [&[1, 1, 0, 0], &bytes[..]].concat());
+}
+
+/// Returns a node below [`level::RECORDS`], and a file that is under a quota and has changed since a snapshot.
+fn earlier_node() -> (Node, InodeNumber) {
+    let mut node = Node::with_sessions(1);
+    node.apply(LogBody::RaiseFeatureLevel { level: EARLIER_LEVEL });
+    let limits = Some(QuotaLimits::default());
+    node.operate(Operation::SetQuota {
+        directory: ROOT,
+        limits,
+    })
+    .unwrap();
+    let directory = node.entry(create(ROOT, "directory", NewKind::Directory));
+    let file = node.entry(create(directory, "file", NewKind::File));
+    node.apply(LogBody::Snapshot(SnapshotAction::Create(
+        name("before"),
+        SnapshotKind::Manual,
+    )));
+    node.operate(truncate(file, 10)).unwrap();
+    (node, file)
+}
+
+fn raft_snapshot(node: &Node) -> Vec<Row> {
+    node.store.freeze();
+    node.store.flush().unwrap();
+    node.store
+        .snapshot()
+        .unwrap()
+        .rows()
+        .map(Result::unwrap)
+        .collect()
+}
+
+#[test]
+fn a_row_gets_the_new_layout_when_it_changes_at_the_new_level() {
+    let (mut node, file) = earlier_node();
+    let newer_rows = |node: &Node| raft_snapshot(node).iter().filter(|row| row.value[0] != 1).count();
+    let before = node.attributes(file);
+    assert_eq!(newer_rows(&node), 0);
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::RECORDS,
+    });
+    assert_eq!(newer_rows(&node), 0);
+    let outcome = node.operate(truncate(file, 20)).unwrap();
+    assert_eq!(newer_rows(&node), 1);
+
+    let view = node.view();
+    for reply in [
+        outcome.touched[0].clone(),
+        node.attributes(file),
+        view.named(file).unwrap(),
+        view.resolve(ROOT, &[name("directory"), name("file")]).unwrap(),
+        view.extents(file, 0, 1, 1).unwrap().attributes,
+    ] {
+        assert_eq!((reply.birth_time, reply.parent), (before.birth_time, ROOT));
+    }
+    let past = node.attributes(file.in_snapshot(view.snapshots().next().unwrap().id));
+    assert_eq!((past.birth_time, past.size), (before.birth_time, 0));
+}
+
+#[test]
+fn below_the_new_level_the_digest_is_that_of_the_raw_rows() {
+    let (node, _) = earlier_node();
+    let mut hashed = codec::encode(&node.view().counters()).to_vec();
+    for row in raft_snapshot(&node).iter().filter(|row| row.table != 0) {
+        hashed.push(row.table);
+        for part in [&row.key, &row.value] {
+            hashed.extend((part.len() as u64).to_le_bytes());
+            hashed.extend_from_slice(part);
+        }
+    }
+    assert_eq!(node.view().digest(|| {}).unwrap(), Sha256::of(&hashed));
+}
+
+/// Returns the digest that `view` would have with one row replaced.
+fn digest_with<R: Rows>(view: &View, key: &R::Key, value: &R::Value) -> Sha256 {
+    let (mut view, key, value) = (view.clone(), R::key(key), value.encode(level::RECORDS));
+    assert_ne!(view.layers.encoded(R::TABLE, &key).unwrap().unwrap(), value);
+    Arc::make_mut(&mut view.layers.active).set(R::TABLE, key, Some(Arc::from(&value[..])));
+    view.digest(|| {}).unwrap()
+}
+
+#[test]
+fn the_digest_depends_on_the_content_of_a_record_and_not_on_its_layout() {
+    let (mut node, file) = earlier_node();
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::RECORDS,
+    });
+    let view = node.view();
+    let digest = view.digest(|| {}).unwrap();
+    let mut record = view.inode(file).unwrap();
+    assert_eq!(digest_with::<Inodes>(&view, &file, &record), digest);
+    record.quota_directory = InodeNumber(0);
+    assert_ne!(digest_with::<Inodes>(&view, &file, &record), digest);
+
+    let mut history = view
+        .layers
+        .scan::<History>(KeyRange::prefix(&[]), Direction::Up)
+        .unwrap();
+    let (key, saved): (_, Option<Bytes>) = history.next().unwrap().unwrap();
+    let mut saved: InodeRecord = decode(&saved.unwrap()).unwrap();
+    assert_eq!(
+        digest_with::<History>(&view, &key, &Some(saved.encode(level::RECORDS))),
+        digest
+    );
+    saved.attributes.birth_time.seconds += 1;
+    assert_ne!(
+        digest_with::<History>(&view, &key, &Some(saved.encode(level::RECORDS))),
+        digest
+    );
+}
