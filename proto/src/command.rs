@@ -121,13 +121,6 @@ impl Command {
         Ok(())
     }
 
-    /// Whether the command only states which inodes a session does not have open: no client can see a change.
-    pub fn releases_only(&self) -> bool {
-        self.operations
-            .iter()
-            .all(|operation| matches!(operation, Operation::ReleaseUnlinked { .. }))
-    }
-
     /// Returns the number of bytes of content inside the command.
     pub fn inline_bytes(&self) -> usize {
         let inline = |chunk: &NewChunk| match &chunk.body {

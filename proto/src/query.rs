@@ -215,12 +215,15 @@ impl<A> TypedQuery<A> {
     }
 }
 
-/// Makes the function that takes an answer of one variant.
-macro_rules! take {
-    ($variant:ident) => {
-        |answer| match answer {
-            Reply::$variant(value) => Ok(value),
-            other => Err(Box::new(other)),
+/// Pairs a query with the variant of [`Reply`] that it expects.
+macro_rules! typed {
+    ($variant:ident, $query:expr) => {
+        TypedQuery {
+            query: $query,
+            take: |reply| match reply {
+                Reply::$variant(value) => Ok(value),
+                other => Err(Box::new(other)),
+            },
         }
     };
 }
@@ -243,66 +246,42 @@ impl Query {
 
     /// Asks for the durability of mounts that do not choose one.
     pub fn durability() -> TypedQuery<Durability> {
-        TypedQuery {
-            query: Query::Durability,
-            take: take!(Durability),
-        }
+        typed!(Durability, Query::Durability)
     }
 
     /// Asks for the settings for deferred changes.
     pub fn write_back() -> TypedQuery<WriteBackSettings> {
-        TypedQuery {
-            query: Query::WriteBack,
-            take: take!(WriteBack),
-        }
+        typed!(WriteBack, Query::WriteBack)
     }
 
     /// Asks for all snapshots.
     pub fn snapshots() -> TypedQuery<SnapshotList> {
-        TypedQuery {
-            query: Query::Past(PastQuery::List),
-            take: take!(Snapshots),
-        }
+        typed!(Snapshots, Query::Past(PastQuery::List))
     }
 
     /// Asks what `path` was in each snapshot; see [`PastQuery::Versions`].
     pub fn versions(path: Vec<Name>, depth_min: u16) -> TypedQuery<Vec<Version>> {
-        TypedQuery {
-            query: Query::Past(PastQuery::Versions { path, depth_min }),
-            take: take!(Versions),
-        }
+        typed!(Versions, Query::Past(PastQuery::Versions { path, depth_min }))
     }
 
     /// Asks for the names that `directory` has lost.
     pub fn deleted(directory: InodeNumber) -> TypedQuery<DeletedEntries> {
-        TypedQuery {
-            query: Query::Past(PastQuery::Deleted(directory)),
-            take: take!(Deleted),
-        }
+        typed!(Deleted, Query::Past(PastQuery::Deleted(directory)))
     }
 
     /// Asks for the attributes of the inode called `name` in `parent`.
     pub fn lookup(parent: InodeNumber, name: Name) -> TypedQuery<Attributes> {
-        TypedQuery {
-            query: Query::Lookup { parent, name },
-            take: take!(Attributes),
-        }
+        typed!(Attributes, Query::Lookup { parent, name })
     }
 
     /// Asks for the attributes of `inode`.
     pub fn attributes(inode: InodeNumber) -> TypedQuery<Attributes> {
-        TypedQuery {
-            query: Query::Attributes { inode },
-            take: take!(Attributes),
-        }
+        typed!(Attributes, Query::Attributes { inode })
     }
 
     /// Asks for the attributes of the inode at `path`, starting at `from`. Symbolic links are not followed.
     pub fn resolve(from: InodeNumber, path: Vec<Name>) -> TypedQuery<Attributes> {
-        TypedQuery {
-            query: Query::Resolve { from, path },
-            take: take!(Attributes),
-        }
+        typed!(Attributes, Query::Resolve { from, path })
     }
 
     /// Asks for the entries of the directory `inode` after the cookie `after` (0 for the first), about `bytes_max`
@@ -313,84 +292,63 @@ impl Query {
         bytes_max: u32,
         detail: EntryDetail,
     ) -> TypedQuery<DirectoryPage> {
-        TypedQuery {
-            query: Query::ReadDirectory {
+        typed!(
+            Entries,
+            Query::ReadDirectory {
                 inode,
                 after,
                 bytes_max,
                 detail,
-            },
-            take: take!(Entries),
-        }
+            }
+        )
     }
 
     /// Asks for the target of the symbolic link `inode`.
     pub fn read_link(inode: InodeNumber) -> TypedQuery<SymlinkTarget> {
-        TypedQuery {
-            query: Query::ReadLink { inode },
-            take: take!(Target),
-        }
+        typed!(Target, Query::ReadLink { inode })
     }
 
     /// Asks for the value of an extended attribute of `inode`.
     pub fn xattr(inode: InodeNumber, name: XattrName) -> TypedQuery<Bytes> {
-        TypedQuery {
-            query: Query::GetXattr { inode, name },
-            take: take!(XattrValue),
-        }
+        typed!(XattrValue, Query::GetXattr { inode, name })
     }
 
     /// Asks for the names of all extended attributes of `inode`.
     pub fn xattr_names(inode: InodeNumber) -> TypedQuery<Vec<XattrName>> {
-        TypedQuery {
-            query: Query::ListXattrs { inode },
-            take: take!(XattrNames),
-        }
+        typed!(XattrNames, Query::ListXattrs { inode })
     }
 
     /// Asks for the extents of the file `inode` between two offsets, at most `extents_max` of them.
     pub fn extents(inode: InodeNumber, from: u64, to: u64, extents_max: u32) -> TypedQuery<ExtentsPage> {
-        TypedQuery {
-            query: Query::Extents {
+        typed!(
+            Extents,
+            Query::Extents {
                 inode,
                 from,
                 to,
                 extents_max,
-            },
-            take: take!(Extents),
-        }
+            }
+        )
     }
 
     /// Asks for the locks on the file `inode`.
     pub fn locks(inode: InodeNumber) -> TypedQuery<FileLocks> {
-        TypedQuery {
-            query: Query::Locks { inode },
-            take: take!(Locks),
-        }
+        typed!(Locks, Query::Locks { inode })
     }
 
     /// Asks for the quotas towards which `inode` counts.
     pub fn quotas(inode: InodeNumber) -> TypedQuery<Vec<Quota>> {
-        TypedQuery {
-            query: Query::Quotas { inode },
-            take: take!(Quotas),
-        }
+        typed!(Quotas, Query::Quotas { inode })
     }
 
     /// Asks for the locks that concern the path with these names from the root, or anything below it.
     pub fn path_locks(path: Vec<Name>) -> TypedQuery<Vec<LockedPath>> {
-        TypedQuery {
-            query: Query::PathLocks { path },
-            take: take!(PathLocks),
-        }
+        typed!(PathLocks, Query::PathLocks { path })
     }
 
     /// Asks for the space and the counts of the cluster.
     pub fn space() -> TypedQuery<Space> {
-        TypedQuery {
-            query: Query::Space,
-            take: take!(Space),
-        }
+        typed!(Space, Query::Space)
     }
 }
 

@@ -100,7 +100,7 @@ impl Database {
         cache_bytes: usize,
         damage: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
-        let file = open_file(OpenOptions::new().read(true).write(true), path);
+        let file = OpenOptions::new().read(true).write(true).open(path);
         let file = file.map_err(cannot_open("open the metadata database"))?;
         let kind = kind_of(&file).map_err(cannot_open("read the beginning of the metadata database"))?;
         let plain = kind == Kind::Plain && !take_over(path, &file, cache_bytes)?;
@@ -111,7 +111,10 @@ impl Database {
             if plain {
                 return Ok(builder.open(path)?);
             }
-            let file = open_file(OpenOptions::new().read(true).write(true), path)
+            let file = OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(path)
                 .map_err(StorageFault::io("open the metadata database"))?;
             let blocks = BlockFile::open(file, damage.for_blocks()).map_err(redb::StorageError::Io)?;
             Ok(builder.create_with_backend(blocks)?)
@@ -146,7 +149,11 @@ impl Database {
         damage: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let mut options = OpenOptions::new();
-        let file = open_file(options.read(true).write(true).create_new(true), path)
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(path)
             .map_err(StorageFault::io("create a metadata database"))?;
         let redb = guarded(&damage, || {
             let blocks = BlockFile::create(file, damage.for_blocks());
@@ -236,10 +243,6 @@ fn cannot_open(doing: &'static str) -> impl FnOnce(std::io::Error) -> StorageFau
     }
 }
 
-fn open_file(options: &OpenOptions, path: &Path) -> std::io::Result<File> {
-    options.open(path)
-}
-
 /// Replaces a plain file by a copy in blocks, if the file is intact. Returns false if there is no space for the copy
 /// yet.
 fn take_over(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, StorageFault> {
@@ -266,10 +269,11 @@ fn take_over(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, Stor
             "the metadata database of an earlier version does not match its checksums",
         ));
     }
-    let into = open_file(
-        OpenOptions::new().read(true).write(true).create_new(true),
-        &beside,
-    );
+    let into = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(&beside);
     into.and_then(|into| convert(plain, into))
         .and_then(|()| std::fs::rename(&beside, path))
         .map_err(StorageFault::io(DOING))?;

@@ -36,7 +36,6 @@ mod fault;
 mod files;
 mod fragments;
 mod limits;
-mod listing;
 mod marks;
 mod names;
 mod options;

@@ -9,7 +9,7 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use quorumfs_proto::{ChunkId, FileKind, InodeNumber, Name};
 
 use super::fault::StorageFault;
-use super::overlay::{Direction, KeyRange, parse_key};
+use super::overlay::{KeyRange, parse_key};
 use super::past::Moment;
 use super::tables::{Dirents, Extents, Inodes, Rows, Table, decode};
 use super::view::View;
@@ -61,10 +61,7 @@ impl View {
         let (mut inodes, mut unseen) = (BTreeSet::new(), chunks.clone());
         let mut complete = true;
         if !chunks.is_empty() {
-            for row in self
-                .layers
-                .scan::<Extents>(KeyRange::prefix(&[]), Direction::Up)?
-            {
+            for row in self.layers.scan_all::<Extents>()? {
                 let ((inode, _), extent) = row?;
                 unseen.remove(&extent.chunk);
                 let wanted = chunks.contains(&extent.chunk) && !inodes.contains(&inode);

@@ -275,6 +275,13 @@ impl Layers {
         self.scan_with(R::TABLE, range, direction, decode_row::<R>)
     }
 
+    /// Returns all rows of a table in key order.
+    pub(super) fn scan_all<R: Rows>(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<RowOf<R>, StorageFault>> + use<'_, R>, StorageFault> {
+        self.scan::<R>(KeyRange::prefix(&[]), Direction::Up)
+    }
+
     /// Returns the keys of `range` in order. Values, which may be large, are not decoded.
     pub(super) fn scan_keys<R: Rows>(
         &self,

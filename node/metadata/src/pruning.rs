@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorumfs_proto::snapshot::SnapshotId;
 
 use super::fault::StorageFault;
-use super::overlay::{Direction, KeyRange, Layers};
+use super::overlay::{KeyRange, Layers};
 use super::past::{Moment, RowHistory};
 use super::summary::Summary;
 use super::tables::{Chunks, ExtentRecord, History, HistoryKey, Table, decode};
@@ -103,10 +103,7 @@ impl View {
     /// Returns the number of entries of the history, and the bytes of the chunks that only they refer to. Reads all of them.
     pub fn kept_by_snapshots(&self) -> Result<(u64, u64), StorageFault> {
         let (mut entries, mut bytes, mut shared) = (0, 0, HashMap::new());
-        for entry in self
-            .layers
-            .scan::<History>(KeyRange::prefix(&[]), Direction::Up)?
-        {
+        for entry in self.layers.scan_all::<History>()? {
             let (key, value) = entry?;
             entries += 1;
             let Some(ExtentRecord { chunk: id, .. }) = kept_extent(key.table, value.as_deref())? else {

@@ -40,6 +40,9 @@ impl StoreState {
     }
 
     pub(super) fn view(&self) -> View {
-        View::new(self.layers.clone(), self.summary.clone())
+        View {
+            layers: self.layers.clone(),
+            summary: self.summary.clone(),
+        }
     }
 }

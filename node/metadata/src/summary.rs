@@ -8,7 +8,7 @@ use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 use super::fault::StorageFault;
 use super::limits::check_feature_level;
 use super::marks::MarkTable;
-use super::overlay::{Direction, KeyRange, Layers};
+use super::overlay::Layers;
 use super::tables::{
     FORMAT, Format, Marks, Meta, MetaRecord, Quarantine, QuotaCount, QuotaRecord, Quotas, Replicas, Sessions,
     Silences, SnapshotCounter, SnapshotState, Snapshots,
@@ -75,18 +75,18 @@ impl Summary {
         let meta = read_meta(layers)?;
         check_feature_level(meta.feature_level)?;
         let (mut living, mut marks) = (OrdMap::new(), MarkTable::default());
-        for row in layers.scan::<Sessions>(KeyRange::prefix(&[]), Direction::Up)? {
+        for row in layers.scan_all::<Sessions>()? {
             let (session, record) = row?;
             if record.ended.is_none() {
                 living.insert(session, record.chunk_low_water);
                 marks.opened(session, layers.get::<Marks>(&session)?);
             }
         }
-        let silences = layers.scan::<Silences>(KeyRange::prefix(&[]), Direction::Up)?;
+        let silences = layers.scan_all::<Silences>()?;
         let silences = silences.collect::<Result<OrdMap<_, _>, _>>()?;
-        let quotas = layers.scan::<Quotas>(KeyRange::prefix(&[]), Direction::Up)?;
+        let quotas = layers.scan_all::<Quotas>()?;
         let quotas = quotas.collect::<Result<OrdMap<_, _>, _>>()?;
-        let snapshots = layers.scan::<Snapshots>(KeyRange::prefix(&[]), Direction::Up)?;
+        let snapshots = layers.scan_all::<Snapshots>()?;
         Ok(Summary {
             position: position_of(&meta),
             last_stamp: meta.last_stamp,

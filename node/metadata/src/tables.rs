@@ -19,7 +19,6 @@ use super::tokens::{Token, TokenId};
 mod past;
 mod records;
 mod versions;
-mod write_leases;
 
 pub(super) use past::{History, HistoryKey, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
@@ -28,7 +27,6 @@ pub(super) use records::{
     QuotaRecord, SnapshotCounter, UnlinkedRecord,
 };
 pub(super) use versions::{Record, decode};
-pub(super) use write_leases::WriteLeases;
 
 /// The version of the tables as a whole; stored in the first row of `meta`.
 pub(super) const FORMAT: u32 = 2;
@@ -36,118 +34,67 @@ pub(super) const FORMAT: u32 = 2;
 /// A key as stored in a table.
 pub(super) type RowKey = Arc<[u8]>;
 
-/// The tables, in the order of a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u8)]
-pub(super) enum Table {
-    Meta = 0,
-    Inodes = 1,
-    Dirents = 2,
-    Extents = 3,
-    Xattrs = 4,
-    Symlinks = 5,
-    Sessions = 6,
-    Lanes = 7,
-    Orphans = 8,
-    Pins = 9,
-    Reclaimable = 10,
-    Chunks = 11,
-    Fragmented = 12,
-    Unlinked = 13,
-    UnlinkedQueue = 14,
-    Holds = 15,
-    Marks = 16,
-    Departed = 17,
-    SessionKeys = 18,
-    Silences = 19,
-    Locks = 20,
-    LockSessions = 21,
-    LockWaits = 22,
-    Quotas = 23,
-    Tokens = 24,
-    PathLocks = 25,
-    Snapshots = 26,
-    History = 27,
-    WriteLeases = 28,
-    Evictions = 29,
+/// Declares [`Table`] from the number and the redb name of each table.
+macro_rules! tables {
+    ($($number:literal $table:ident $name:literal,)+) => {
+        /// The tables, in the order in which a Raft snapshot sends them.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[repr(u8)]
+        pub(super) enum Table {
+            $($table = $number,)+
+        }
+
+        impl Table {
+            pub(super) const COUNT: usize = [$($number),+].len();
+            pub(super) const ALL: [Table; Table::COUNT] = [$(Table::$table),+];
+
+            pub(super) fn definition(self) -> redb::TableDefinition<'static, &'static [u8], &'static [u8]> {
+                redb::TableDefinition::new([$($name),+][self as usize])
+            }
+        }
+    };
+}
+
+tables! {
+    0 Meta "meta",
+    1 Inodes "inodes",
+    2 Dirents "dirents",
+    3 Extents "extents",
+    4 Xattrs "xattrs",
+    5 Symlinks "symlinks",
+    6 Sessions "sessions",
+    7 Lanes "lanes",
+    8 Orphans "orphans",
+    9 Pins "pins",
+    10 Reclaimable "reclaimable",
+    11 Chunks "chunks",
+    12 Fragmented "fragmented",
+    13 Unlinked "unlinked",
+    14 UnlinkedQueue "unlinked_queue",
+    15 Holds "holds",
+    16 Marks "marks",
+    17 Departed "departed",
+    18 SessionKeys "session_keys",
+    19 Silences "silences",
+    20 Locks "locks",
+    21 LockSessions "lock_sessions",
+    22 LockWaits "lock_waits",
+    23 Quotas "quotas",
+    24 Tokens "tokens",
+    25 PathLocks "path_locks",
+    26 Snapshots "snapshots",
+    27 History "history",
+    28 WriteLeases "write_leases",
+    29 Evictions "evictions",
 }
 
 impl Table {
-    pub(super) const COUNT: usize = 30;
-    pub(super) const ALL: [Table; Table::COUNT] = [
-        Table::Meta,
-        Table::Inodes,
-        Table::Dirents,
-        Table::Extents,
-        Table::Xattrs,
-        Table::Symlinks,
-        Table::Sessions,
-        Table::Lanes,
-        Table::Orphans,
-        Table::Pins,
-        Table::Reclaimable,
-        Table::Chunks,
-        Table::Fragmented,
-        Table::Unlinked,
-        Table::UnlinkedQueue,
-        Table::Holds,
-        Table::Marks,
-        Table::Departed,
-        Table::SessionKeys,
-        Table::Silences,
-        Table::Locks,
-        Table::LockSessions,
-        Table::LockWaits,
-        Table::Quotas,
-        Table::Tokens,
-        Table::PathLocks,
-        Table::Snapshots,
-        Table::History,
-        Table::WriteLeases,
-        Table::Evictions,
-    ];
-
     pub(super) fn number(self) -> u8 {
         self as u8
     }
 
     pub(super) fn from_number(number: u8) -> Option<Table> {
         Table::ALL.get(usize::from(number)).copied()
-    }
-
-    pub(super) fn definition(self) -> redb::TableDefinition<'static, &'static [u8], &'static [u8]> {
-        redb::TableDefinition::new(match self {
-            Table::Meta => "meta",
-            Table::Inodes => "inodes",
-            Table::Dirents => "dirents",
-            Table::Extents => "extents",
-            Table::Xattrs => "xattrs",
-            Table::Symlinks => "symlinks",
-            Table::Sessions => "sessions",
-            Table::Lanes => "lanes",
-            Table::Orphans => "orphans",
-            Table::Pins => "pins",
-            Table::Reclaimable => "reclaimable",
-            Table::Chunks => "chunks",
-            Table::Fragmented => "fragmented",
-            Table::Unlinked => "unlinked",
-            Table::UnlinkedQueue => "unlinked_queue",
-            Table::Holds => "holds",
-            Table::Marks => "marks",
-            Table::Departed => "departed",
-            Table::SessionKeys => "session_keys",
-            Table::Silences => "silences",
-            Table::Locks => "locks",
-            Table::LockSessions => "lock_sessions",
-            Table::LockWaits => "lock_waits",
-            Table::Quotas => "quotas",
-            Table::Tokens => "tokens",
-            Table::PathLocks => "path_locks",
-            Table::Snapshots => "snapshots",
-            Table::History => "history",
-            Table::WriteLeases => "write_leases",
-            Table::Evictions => "evictions",
-        })
     }
 }
 
@@ -548,6 +495,23 @@ impl Rows for Chunks {
             session: SessionId(session),
             counter,
         })
+    }
+}
+
+/// The inodes on which a session may hold write leases: (session, log index at which they were recorded). One row has all leases of
+/// one command, so that a burst of new directories costs one row and not one each.
+pub(super) struct WriteLeases;
+
+impl Rows for WriteLeases {
+    const TABLE: Table = Table::WriteLeases;
+    type Key = (SessionId, u64);
+    type Value = Vec<InodeNumber>;
+    fn key((session, index): &(SessionId, u64)) -> RowKey {
+        Arc::new(pair(session.0, *index))
+    }
+    fn parse(key: &[u8]) -> Option<(SessionId, u64)> {
+        let (session, index) = unpair(key)?;
+        Some((SessionId(session), index))
     }
 }
 

@@ -128,11 +128,7 @@ impl View {
                 .scan::<Reclaimable>(self.summary.reclaimable(), Direction::Up)?
                 .next()
                 .is_some()
-            || self
-                .layers
-                .scan::<Departed>(KeyRange::prefix(&[]), Direction::Up)?
-                .next()
-                .is_some())
+            || self.layers.scan_all::<Departed>()?.next().is_some())
     }
 
     /// Whether a removed tree is being freed: more and more of its inodes have no name.
@@ -160,10 +156,7 @@ impl View {
         if is_asked || self.has_reclaimable()? {
             return Ok(Freeing::InFlight);
         }
-        let held = self
-            .layers
-            .scan::<Holds>(KeyRange::prefix(&[]), Direction::Up)?
-            .next();
+        let held = self.layers.scan_all::<Holds>()?.next();
         Ok(match held.transpose()? {
             Some(_) => Freeing::WhenClosed,
             None => Freeing::Complete,
@@ -172,10 +165,7 @@ impl View {
 
     /// Whether there are inodes that were unlinked below feature level 3.
     pub fn has_orphans(&self) -> Result<bool, Failure> {
-        let first = self
-            .layers
-            .scan::<Orphans>(KeyRange::prefix(&[]), Direction::Up)?
-            .next();
+        let first = self.layers.scan_all::<Orphans>()?.next();
         Ok(first.transpose()?.is_some())
     }
 

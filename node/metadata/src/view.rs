@@ -42,10 +42,6 @@ pub struct View {
 }
 
 impl View {
-    pub(super) fn new(layers: Layers, summary: Summary) -> View {
-        View { layers, summary }
-    }
-
     /// Answers any query except [`Query::Space`], which depends on the disks: only [`View::inode_count`] is known here,
     /// so the verdict is [`FsError::NotSupported`].
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
@@ -205,7 +201,8 @@ impl View {
         let target = self
             .layers
             .get_at::<Symlinks>(self.summary.moment_of(inode)?, &inode.in_present())?;
-        Ok(target.ok_or_else(|| inconsistent(format!("symbolic link {inode} has no target")))?)
+        Ok(target
+            .ok_or_else(|| StorageFault::inconsistent(format!("symbolic link {inode} has no target")))?)
     }
 
     /// Returns the value of an extended attribute.
@@ -323,15 +320,13 @@ impl View {
     /// Returns the number of files with locks that the cluster knows; those of a session that alone has locks on a file it keeps to
     /// itself.
     pub fn locked_files(&self) -> Result<usize, Failure> {
-        let rows = self.layers.scan::<Locks>(KeyRange::prefix(&[]), Direction::Up)?;
+        let rows = self.layers.scan_all::<Locks>()?;
         Ok(rows.count())
     }
 
     /// Returns all known sessions.
     pub fn sessions(&self) -> Result<Vec<(SessionId, SessionRecord)>, Failure> {
-        let rows = self
-            .layers
-            .scan::<Sessions>(KeyRange::prefix(&[]), Direction::Up)?;
+        let rows = self.layers.scan_all::<Sessions>()?;
         Ok(rows.collect::<Result<Vec<_>, _>>()?)
     }
 
@@ -345,9 +340,7 @@ impl View {
 
     /// Returns inodes for which a [`super::LogBody::ReclaimUnlinked`] has work to do.
     pub fn reclaimable(&self, max: usize) -> Result<Vec<InodeNumber>, Failure> {
-        let rows = self
-            .layers
-            .scan::<Reclaimable>(KeyRange::prefix(&[]), Direction::Up)?;
+        let rows = self.layers.scan_all::<Reclaimable>()?;
         let mut inodes = rows
             .take(max)
             .map(|row| row.map(|(inode, ())| inode))
@@ -421,7 +414,7 @@ impl View {
 
     /// Returns all tokens of the REST interface.
     pub fn tokens(&self) -> Result<Vec<(TokenId, Token)>, Failure> {
-        let rows = self.layers.scan::<Tokens>(KeyRange::prefix(&[]), Direction::Up)?;
+        let rows = self.layers.scan_all::<Tokens>()?;
         Ok(rows.collect::<Result<Vec<_>, _>>()?)
     }
 
@@ -446,7 +439,10 @@ impl View {
     pub(super) fn named(&self, inode: InodeNumber) -> Result<Attributes, Failure> {
         match Failure::split(self.inode(inode))? {
             Ok(record) => Ok(record.reply()),
-            Err(_) => Err(inconsistent(format!("an entry names inode {inode}, which is missing")).into()),
+            Err(_) => Err(StorageFault::inconsistent(format!(
+                "an entry names inode {inode}, which is missing"
+            ))
+            .into()),
         }
     }
 
@@ -458,8 +454,4 @@ impl View {
             self.layers.list_attributes(&self.summary, inode)?,
         ))
     }
-}
-
-fn inconsistent(what: String) -> StorageFault {
-    StorageFault::inconsistent(what)
 }

@@ -5,7 +5,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{InodeNumber, SessionId};
 
 use super::fault::StorageFault;
-use super::overlay::{Direction, KeyRange, Layers};
+use super::overlay::Layers;
 use super::tables::{Evictions, WriteBack, WriteLeases};
 use super::view::View;
 
@@ -26,9 +26,7 @@ impl Layers {
 impl View {
     /// Returns the recorded write leases, oldest first. If several sessions are recorded for an inode, only the last can hold it.
     pub fn write_leases(&self) -> Result<Vec<RecordedLeases>, StorageFault> {
-        let rows = self
-            .layers
-            .scan::<WriteLeases>(KeyRange::prefix(&[]), Direction::Up)?;
+        let rows = self.layers.scan_all::<WriteLeases>()?;
         let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
         rows.sort_by_key(|((_, index), _)| *index);
         Ok(Vec::from_iter(
