@@ -29,7 +29,7 @@ pub enum Found {
     /// A header written by a newer program.
     UnknownVersion(u32),
     /// Damage: neither slot is whole.
-    Damaged,
+    Corrupt,
 }
 
 /// The header in memory.
@@ -85,7 +85,7 @@ impl Header {
         Ok(match (newest, unknown) {
             (_, Some(version)) => Found::UnknownVersion(version),
             (Some(header), None) => Found::Header(Box::new(header)),
-            (None, None) => Found::Damaged,
+            (None, None) => Found::Corrupt,
         })
     }
 

@@ -181,7 +181,7 @@ impl BlockFile {
         let bytes = file.metadata()?.len();
         // An empty file was never completed.
         if layout::logical_bytes(bytes).is_none_or(|logical| logical == 0) {
-            return Err(damaged(&format!("a file of {bytes} bytes was cut or lengthened")));
+            return Err(corrupt(&format!("a file of {bytes} bytes was cut or lengthened")));
         }
         match Header::read(&file)? {
             Found::Header(header) => {
@@ -199,7 +199,7 @@ impl BlockFile {
                 ErrorKind::Unsupported,
                 format!("layout {version} of the database file is not known; use a newer program"),
             )),
-            Found::Damaged => Err(damaged("both copies of the header are damaged")),
+            Found::Corrupt => Err(corrupt("both copies of the header are damaged")),
         }
     }
 
@@ -215,13 +215,13 @@ impl BlockFile {
         {
             let sum = Sum::from_bytes(sum);
             if sum.header == 0 {
-                return Err(damaged(&format!("block {block} was never written")));
+                return Err(corrupt(&format!("block {block} was never written")));
             }
             if sum.header > newest {
-                return Err(damaged(&format!("block {block} is newer than the header")));
+                return Err(corrupt(&format!("block {block} is newer than the header")));
             }
             if Sum::of(block, sum.header, bytes) != sum {
-                return Err(damaged(&format!("block {block} does not match its checksum")));
+                return Err(corrupt(&format!("block {block} does not match its checksum")));
             }
         }
         Ok(())
@@ -241,7 +241,7 @@ impl BlockFile {
     /// the error.
     fn reported(&self, error: io::Error) -> io::Error {
         let error = match is_unreadable(&error) {
-            true => damaged(&error.to_string()),
+            true => corrupt(&error.to_string()),
             false => error,
         };
         if error.kind() == ErrorKind::InvalidData {
@@ -257,7 +257,7 @@ impl redb::StorageBackend for BlockFile {
         if bytes == 0 {
             return Ok(0);
         }
-        let reported = |()| self.reported(damaged(&format!("a file of {bytes} bytes was cut or lengthened")));
+        let reported = |()| self.reported(corrupt(&format!("a file of {bytes} bytes was cut or lengthened")));
         Ok(layout::logical_bytes(bytes).ok_or(()).map_err(reported)?)
     }
 
@@ -352,7 +352,7 @@ fn is_unreadable(error: &io::Error) -> bool {
     is_medium_error(error) || error.kind() == ErrorKind::UnexpectedEof
 }
 
-fn damaged(what: &str) -> io::Error {
+fn corrupt(what: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("the database is damaged: {what}"))
 }
 

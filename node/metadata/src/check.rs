@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use super::fault::StorageFault;
-use super::snapshot::ends_in_its_checksum;
+use super::snapshot::has_valid_checksum;
 use super::store::MetadataStore;
 use super::tables::Table;
 use quorumfs_proto::codec::DecodeError;
@@ -45,7 +45,7 @@ impl MetadataStore {
                 let rows = base.table(*table).range_owned((begin, Bound::Unbounded))?;
                 for row in rows {
                     let (key, value) = row?;
-                    if !ends_in_its_checksum(value.value()) {
+                    if !has_valid_checksum(value.value()) {
                         return Err(DecodeError::Checksum { what: "a row" }.into());
                     }
                     checked.rows += 1;

@@ -39,15 +39,15 @@ impl CorruptionSignal {
     /// Reports `what`, unless damage was reported before: later damage may be a consequence of the first.
     pub(super) fn raise(&self, what: &str) {
         let hook = {
-            let mut damage = self.0.lock();
-            if damage.found.is_some() {
+            let mut corruption = self.0.lock();
+            if corruption.found.is_some() {
                 return;
             }
-            damage.found = Some(what.to_string());
-            damage.hook.clone()
+            corruption.found = Some(what.to_string());
+            corruption.hook.clone()
         };
         if let Some(hook) = hook {
-            hook(StorageFault::damaged(what));
+            hook(StorageFault::corrupt(what));
         }
     }
 
@@ -55,17 +55,17 @@ impl CorruptionSignal {
     pub(super) fn listen(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
         let hook: Arc<Hook> = Arc::new(Box::new(hook));
         let found = {
-            let mut damage = self.0.lock();
-            damage.hook = Some(hook.clone());
-            damage.found.clone()
+            let mut corruption = self.0.lock();
+            corruption.hook = Some(hook.clone());
+            corruption.found.clone()
         };
         if let Some(found) = found {
-            hook(StorageFault::damaged(found));
+            hook(StorageFault::corrupt(found));
         }
     }
 
     /// Forwards reports of this signal to `other`, including an earlier one.
-    pub(super) fn joins(&self, other: &CorruptionSignal) {
+    pub(super) fn forward_to(&self, other: &CorruptionSignal) {
         let other = other.clone();
         self.listen(move |fault| match fault {
             StorageFault::Damaged { what } => other.raise(&what),
@@ -74,7 +74,7 @@ impl CorruptionSignal {
     }
 
     /// Returns `fault`, and raises the signal if it is damage.
-    pub(super) fn noted(&self, fault: StorageFault) -> StorageFault {
+    pub(super) fn report(&self, fault: StorageFault) -> StorageFault {
         if fault.is_corruption() {
             self.raise(&fault.to_string());
         }
@@ -90,7 +90,7 @@ impl CorruptionSignal {
 /// An open database.
 pub(super) struct Database {
     redb: redb::Database,
-    damage: CorruptionSignal,
+    corruption: CorruptionSignal,
 }
 
 impl Database {
@@ -98,14 +98,14 @@ impl Database {
     pub(super) fn open(
         path: &Path,
         cache_bytes: usize,
-        damage: CorruptionSignal,
+        corruption: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let file = OpenOptions::new().read(true).write(true).open(path);
         let file = file.map_err(cannot_open("open the metadata database"))?;
         let kind = kind_of(&file).map_err(cannot_open("read the beginning of the metadata database"))?;
-        let plain = kind == Kind::Plain && !take_over(path, &file, cache_bytes)?;
+        let plain = kind == Kind::Plain && !convert_plain_file(path, &file, cache_bytes)?;
         drop(file);
-        let redb = guarded(&damage, || {
+        let redb = guarded(&corruption, || {
             let mut builder = redb::Builder::new();
             builder.set_cache_size(cache_bytes);
             if plain {
@@ -116,10 +116,10 @@ impl Database {
                 .write(true)
                 .open(path)
                 .map_err(StorageFault::io("open the metadata database"))?;
-            let blocks = BlockFile::open(file, damage.for_blocks()).map_err(redb::StorageError::Io)?;
+            let blocks = BlockFile::open(file, corruption.for_blocks()).map_err(redb::StorageError::Io)?;
             Ok(builder.create_with_backend(blocks)?)
         })?;
-        let database = Database { redb, damage };
+        let database = Database { redb, corruption };
         database.create_missing_tables()?;
         Ok(database)
     }
@@ -128,16 +128,16 @@ impl Database {
     pub(super) fn look_at(
         path: &Path,
         cache_bytes: usize,
-        damage: CorruptionSignal,
+        corruption: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let file = File::open(path).map_err(cannot_open("open the metadata database"))?;
-        let redb = guarded(&damage, || {
+        let redb = guarded(&corruption, || {
             let file = UnchangedFile::open(file).map_err(redb::StorageError::Io)?;
             Ok(redb::Builder::new()
                 .set_cache_size(cache_bytes)
                 .create_with_backend(file)?)
         })?;
-        let database = Database { redb, damage };
+        let database = Database { redb, corruption };
         database.create_missing_tables()?;
         Ok(database)
     }
@@ -146,7 +146,7 @@ impl Database {
     pub(super) fn create(
         path: &Path,
         cache_bytes: usize,
-        damage: CorruptionSignal,
+        corruption: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let mut options = OpenOptions::new();
         let file = options
@@ -155,21 +155,21 @@ impl Database {
             .create_new(true)
             .open(path)
             .map_err(StorageFault::io("create a metadata database"))?;
-        let redb = guarded(&damage, || {
-            let blocks = BlockFile::create(file, damage.for_blocks());
+        let redb = guarded(&corruption, || {
+            let blocks = BlockFile::create(file, corruption.for_blocks());
             redb::Builder::new()
                 .set_cache_size(cache_bytes)
                 .create_with_backend(blocks)
                 .map_err(StorageFault::from)
         })?;
-        let database = Database { redb, damage };
+        let database = Database { redb, corruption };
         database.create_missing_tables()?;
         Ok(database)
     }
 
     /// Returns the signal on which damage is reported.
-    pub(super) fn damage(&self) -> &CorruptionSignal {
-        &self.damage
+    pub(super) fn corruption(&self) -> &CorruptionSignal {
+        &self.corruption
     }
 
     /// Returns the bytes of pages in its cache.
@@ -198,7 +198,7 @@ impl Database {
         &self,
         work: impl FnOnce() -> Result<T, StorageFault>,
     ) -> Result<T, StorageFault> {
-        guarded(&self.damage, work)
+        guarded(&self.corruption, work)
     }
 
     /// Creates tables that a newer program has and the program that made the file did not.
@@ -219,14 +219,14 @@ impl Database {
 }
 
 fn guarded<T>(
-    damage: &CorruptionSignal,
+    corruption: &CorruptionSignal,
     work: impl FnOnce() -> Result<T, StorageFault>,
 ) -> Result<T, StorageFault> {
     let result = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
         let reason = panic_message(&*panic);
-        Err(StorageFault::damaged(format!("redb panicked: {reason}")))
+        Err(StorageFault::corrupt(format!("redb panicked: {reason}")))
     });
-    result.map_err(|fault| damage.noted(fault))
+    result.map_err(|fault| corruption.report(fault))
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
@@ -238,14 +238,14 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// Converts the error of opening a database that exists: an error of the medium is damage.
 fn cannot_open(doing: &'static str) -> impl FnOnce(std::io::Error) -> StorageFault {
     move |error| match is_medium_error(&error) {
-        true => StorageFault::damaged(format!("cannot {doing}: {error}")),
+        true => StorageFault::corrupt(format!("cannot {doing}: {error}")),
         false => StorageFault::io(doing)(error),
     }
 }
 
 /// Replaces a plain file by a copy in blocks, if the file is intact. Returns false if there is no space for the copy
 /// yet.
-fn take_over(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, StorageFault> {
+fn convert_plain_file(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, StorageFault> {
     const DOING: &str = "convert the metadata database of an earlier version";
     let beside = path_beside(path, CONVERSION);
     remove_leftover(&beside)?;
@@ -265,7 +265,7 @@ fn take_over(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, Stor
         Ok(database.check_integrity()?)
     })?;
     if !is_sound {
-        return Err(StorageFault::damaged(
+        return Err(StorageFault::corrupt(
             "the metadata database of an earlier version does not match its checksums",
         ));
     }

@@ -93,7 +93,7 @@ impl Layers {
 impl View {
     /// Returns the bytes that are set aside in all files: they have no content yet, and will need space.
     pub fn set_aside_bytes(&self) -> u64 {
-        self.summary.set_aside_bytes
+        self.summary.reserved_bytes
     }
 
     /// Whether the space for what is written to `range` of a file is set aside.

@@ -87,7 +87,7 @@ impl StorageFault {
     }
 
     /// Whether a later program could go on.
-    pub(super) fn is_of_later_program(&self) -> bool {
+    pub(super) fn needs_newer_version(&self) -> bool {
         match self {
             StorageFault::Decode(DecodeError::UnknownVersion { .. })
             | StorageFault::UnknownFormat { .. }
@@ -99,7 +99,7 @@ impl StorageFault {
         }
     }
 
-    pub(super) fn damaged(what: impl Into<String>) -> StorageFault {
+    pub(super) fn corrupt(what: impl Into<String>) -> StorageFault {
         StorageFault::Damaged { what: what.into() }
     }
 
@@ -160,7 +160,7 @@ impl Failure {
     pub fn split<T>(result: Result<T, Failure>) -> Result<Result<T, FsError>, StorageFault> {
         match result {
             Ok(value) => Ok(Ok(value)),
-            Err(Failure::Rejected(verdict)) => Ok(Err(verdict)),
+            Err(Failure::Rejected(error)) => Ok(Err(error)),
             Err(Failure::Fault(fault)) => Err(fault),
         }
     }

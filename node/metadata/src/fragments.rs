@@ -25,7 +25,7 @@ use super::view::View;
 /// Extents up to this length are combined with their neighbours: two of them fit one chunk.
 pub(super) const SMALL_EXTENT_BYTES_MAX: u32 = CHUNK_BYTES_MAX / 2;
 /// Most extents examined by one call: a few milliseconds.
-const LOOKED_EXTENTS_MAX: usize = 16 << 10;
+const EXAMINED_EXTENTS_MAX: usize = 16 << 10;
 /// Time for which extents that have come into a snapshot are not combined.
 const RECENT_FOR: Duration = Duration::from_hours(1);
 /// Fewer extents are not worth a chunk and a command.
@@ -133,14 +133,14 @@ impl View {
         let mut gathered = Gathered::default();
         for row in self.layers.scan::<Extents>(range, Direction::Up)? {
             let row = row?;
-            if found.extents == LOOKED_EXTENTS_MAX {
+            if found.extents == EXAMINED_EXTENTS_MAX {
                 // A run has fewer extents than one search examines, so this is always an advance.
                 found.goes_on_at = Some(gathered.first_offset().unwrap_or(row.0.1));
                 return Ok(found);
             }
             found.extents += 1;
             let is_recent = recent.contains(&row.1.version) && row.1.length <= SMALL_EXTENT_BYTES_MAX;
-            if (row.1.is_set_aside() || is_recent) && terms == RunTerms::Worthwhile {
+            if (row.1.is_reserved() || is_recent) && terms == RunTerms::Worthwhile {
                 found.has_recent |= is_recent;
                 found.runs.extend(gathered.close(terms));
                 continue;
@@ -227,7 +227,7 @@ impl Gathered {
         let rows = Vec::from(rows);
         let (digest, replaced) = (run_digest(&rows), rows.len() as u32);
         let range = rows.first()?.0.1..end_of(rows.last()?);
-        let with_content = rows.into_iter().filter(|(_, extent)| !extent.is_set_aside());
+        let with_content = rows.into_iter().filter(|(_, extent)| !extent.is_reserved());
         let extents = with_content.map(|((_, offset), extent)| Extent {
             file_offset: offset,
             length: extent.length,

@@ -236,7 +236,7 @@ impl Layers {
         let key = R::key(key);
         self.read(R::TABLE, &key, decode)?
             .transpose()
-            .map_err(|error| self.base.database.damage().noted(error.into()))
+            .map_err(|error| self.base.database.corruption().report(error.into()))
     }
 
     /// Whether there is a row of `key`.

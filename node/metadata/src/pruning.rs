@@ -71,7 +71,7 @@ pub(super) fn kept_extent(table: Table, value: Option<&[u8]>) -> Result<Option<E
     let extent = value
         .filter(|_| table == Table::Extents)
         .map(decode::<ExtentRecord>);
-    Ok(extent.transpose()?.filter(|extent| !extent.is_set_aside()))
+    Ok(extent.transpose()?.filter(|extent| !extent.is_reserved()))
 }
 
 impl View {

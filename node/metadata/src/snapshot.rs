@@ -72,7 +72,7 @@ impl RaftSnapshot {
 }
 
 fn copy_row(table: Table, key: &[u8], value: &[u8]) -> Result<Row, StorageFault> {
-    if !ends_in_its_checksum(value) {
+    if !has_valid_checksum(value) {
         return Err(DecodeError::Checksum { what: "a row" }.into());
     }
     Ok(Row {
@@ -110,9 +110,9 @@ impl Installation {
     pub(super) fn begin(
         path: PathBuf,
         options: MetadataOptions,
-        damage: CorruptionSignal,
+        corruption: CorruptionSignal,
     ) -> Result<Installation, StorageFault> {
-        let database = Database::create(&path, options.cache_bytes, damage)?;
+        let database = Database::create(&path, options.cache_bytes, corruption)?;
         let transaction = database.begin_durable()?;
         Ok(Installation {
             transaction,
@@ -176,7 +176,7 @@ fn add_rows(transaction: &redb::WriteTransaction, rows: &[Row]) -> Result<(), St
         let mut into = transaction.open_table(table.definition())?;
         let mut end = into.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
         for row in of_one_table {
-            if !ends_in_its_checksum(&row.value) {
+            if !has_valid_checksum(&row.value) {
                 return Err(StorageFault::BadSnapshot {
                     reason: format!("a row of {table:?} is damaged"),
                 });
@@ -194,7 +194,7 @@ fn add_rows(transaction: &redb::WriteTransaction, rows: &[Row]) -> Result<(), St
     Ok(())
 }
 
-pub(super) fn ends_in_its_checksum(value: &[u8]) -> bool {
+pub(super) fn has_valid_checksum(value: &[u8]) -> bool {
     value
         .split_last_chunk::<4>()
         .is_some_and(|(body, crc)| crc32c::crc32c(body) == u32::from_le_bytes(*crc))

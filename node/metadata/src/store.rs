@@ -49,7 +49,7 @@ pub struct MetadataStore {
     flushing: Mutex<()>,
     /// Number for the next file name of an installation.
     installations: AtomicU64,
-    damage: CorruptionSignal,
+    corruption: CorruptionSignal,
 }
 
 impl MetadataStore {
@@ -86,7 +86,7 @@ impl MetadataStore {
     /// What this program does not know.
     pub fn require_known_format(path: &Path) -> Result<(), StorageFault> {
         match MetadataStore::look_at(path) {
-            Err(fault) if fault.is_of_later_program() => Err(fault),
+            Err(fault) if fault.needs_newer_version() => Err(fault),
             _ => Ok(()),
         }
     }
@@ -96,21 +96,21 @@ impl MetadataStore {
         path: &Path,
         options: MetadataOptions,
     ) -> Result<MetadataStore, StorageFault> {
-        let damage = database.damage().clone();
+        let corruption = database.corruption().clone();
         Ok(MetadataStore {
             path: path.to_path_buf(),
             options,
             state: Mutex::new(StoreState::open(Arc::new(database))?),
             flushing: Mutex::new(()),
             installations: AtomicU64::new(0),
-            damage,
+            corruption,
         })
     }
 
     /// Sets a hook that is called once, when a reader finds damage on the disk. From then on the state cannot be relied
     /// on. The reader gets an error as well.
     pub fn on_corruption(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
-        self.damage.listen(hook);
+        self.corruption.listen(hook);
     }
 
     /// Returns the present state; the view never changes. Never waits for an apply or a flush.
@@ -269,7 +269,11 @@ impl MetadataStore {
         std::fs::rename(file.path(), &self.path).map_err(StorageFault::io("put the snapshot in place"))?;
         sync_directory_of(&self.path)?;
         let position = next.durable_position.clone();
-        next.layers.base.database().damage().joins(&self.damage);
+        next.layers
+            .base
+            .database()
+            .corruption()
+            .forward_to(&self.corruption);
         let replaced = {
             let mut state = self.state.lock();
             let mut next = next;
@@ -290,7 +294,7 @@ impl MetadataStore {
             // The rows that existed when the batch began are in the frozen overlay (or the database) by now: only the
             // rows that the batch wrote belong into the new active overlay.
             let mut active = Overlay::clone(&state.layers.active);
-            for change in &writer.queue {
+            for change in &writer.undo_log {
                 if let Some(cell) = writer.layers.active.get(change.table, &change.key) {
                     active.set(change.table, change.key.clone(), cell.clone());
                 }

@@ -10,8 +10,8 @@ use super::limits::check_feature_level;
 use super::marks::MarkTable;
 use super::overlay::Layers;
 use super::tables::{
-    FORMAT, Format, Marks, Meta, MetaRecord, Quarantine, QuotaCount, QuotaRecord, Quotas, Replicas, Sessions,
-    Silences, SnapshotCounter, SnapshotState, Snapshots,
+    FORMAT, Format, Marks, Meta, MetaRecord, QuotaCount, QuotaRecord, Quotas, Replicas, ReservedBytes,
+    Sessions, Silences, SnapshotCounter, SnapshotState, Snapshots,
 };
 
 /// The log position of a state. The consensus layer's part is stored as opaque bytes.
@@ -55,7 +55,7 @@ pub(super) struct Summary {
     pub(super) silences: OrdMap<SessionId, u64>,
     pub(super) named_change: NamedChange,
     /// Bytes that are set aside in all files.
-    pub(super) set_aside_bytes: u64,
+    pub(super) reserved_bytes: u64,
     /// The quotas, by directory.
     pub(super) quotas: OrdMap<InodeNumber, QuotaRecord>,
     /// Whether inodes are being counted for quotas: meanwhile some count towards another one than they state.
@@ -98,7 +98,7 @@ impl Summary {
             marks,
             silences,
             named_change: NamedChange::default(),
-            set_aside_bytes: layers.get::<Quarantine>(&())?.unwrap_or(0),
+            reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             quotas,
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,
             snapshots: snapshots.collect::<Result<OrdMap<_, _>, _>>()?,
@@ -136,9 +136,9 @@ fn read_meta(layers: &Layers) -> Result<MetaRecord, StorageFault> {
         Some(found) => {
             return Err(StorageFault::UnknownFormat { found, known: FORMAT });
         }
-        None => return Err(StorageFault::damaged("the row with the format is missing")),
+        None => return Err(StorageFault::corrupt("the row with the format is missing")),
     }
     layers
         .get::<Meta>(&())?
-        .ok_or_else(|| StorageFault::damaged("the row with the position is missing"))
+        .ok_or_else(|| StorageFault::corrupt("the row with the position is missing"))
 }

@@ -247,7 +247,7 @@ row_of_meta!(
 );
 row_of_meta!(
     /// Bytes set aside in all files: extents without content. Absent if there never were any.
-    Quarantine,
+    ReservedBytes,
     b"set_aside",
     u64
 );

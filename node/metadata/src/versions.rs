@@ -21,7 +21,7 @@ const DELETED_MAX: usize = 1000;
 const NEAREST_MAX: usize = 8;
 
 impl View {
-    pub(super) fn answer_past(&self, query: &PastQuery) -> Result<Reply, Failure> {
+    pub(super) fn query_snapshots(&self, query: &PastQuery) -> Result<Reply, Failure> {
         Ok(match query {
             PastQuery::List => Reply::Snapshots(SnapshotList {
                 snapshots: self.snapshots().cloned().collect(),
@@ -47,7 +47,7 @@ impl View {
     /// Whether an automatic snapshot would show something that the last one does not.
     pub fn has_changed_since_snapshot(&self) -> Result<bool, Failure> {
         let is_blank = self.summary.snapshots.is_empty() && self.attributes(InodeNumber::ROOT)?.size == 0;
-        Ok(self.summary.snapshot_counter.like_present.is_none() && !is_blank)
+        Ok(self.summary.snapshot_counter.unchanged_since.is_none() && !is_blank)
     }
 
     /// What had the same path counts first. Where nothing had, a directory on the way may have had another name: then the rest

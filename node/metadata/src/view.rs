@@ -71,7 +71,7 @@ impl View {
             Query::Quotas { inode } if inode.is_past() => Ok(Reply::Quotas(Vec::new())),
             Query::Quotas { inode } => Ok(Reply::Quotas(self.quotas(*inode)?)),
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
-            Query::Past(query) => self.answer_past(query),
+            Query::Past(query) => self.query_snapshots(query),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),
             Query::WriteBack => Ok(Reply::WriteBack(self.write_back()?)),
         }

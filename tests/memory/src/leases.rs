@@ -41,7 +41,7 @@ pub(crate) struct OpenRecall {
 pub(crate) struct Leases {
     table: Mutex<LeaseTable>,
     holders: Mutex<BTreeMap<SessionId, Box<dyn LeaseHolder>>>,
-    journals: Mutex<BTreeMap<SessionId, Box<dyn WriteBackHolder>>>,
+    write_back: Mutex<BTreeMap<SessionId, Box<dyn WriteBackHolder>>>,
     writes: Mutex<BTreeMap<SessionId, WriteLeases>>,
     began: Instant,
 }
@@ -62,7 +62,7 @@ impl Default for Leases {
         Leases {
             table: Mutex::new(table),
             holders: Mutex::default(),
-            journals: Mutex::default(),
+            write_back: Mutex::default(),
             writes: Mutex::default(),
             began: Instant::now(),
         }
@@ -94,13 +94,13 @@ impl Leases {
     }
 
     pub(crate) fn take_writes(&self, session: SessionId, holder: Box<dyn WriteBackHolder>) {
-        self.journals.lock().insert(session, holder);
+        self.write_back.lock().insert(session, holder);
         self.writes.lock().insert(session, WriteLeases::default());
     }
 
     /// Returns what `session` holds back.
     pub(crate) fn holding(&self, session: SessionId) -> Holding {
-        match self.journals.lock().get(&session) {
+        match self.write_back.lock().get(&session) {
             None => Holding::Nothing,
             Some(holder) if holder.holds_all_changes() => Holding::Appends,
             Some(_) => Holding::NewFiles,
@@ -168,7 +168,7 @@ impl Leases {
                 if let Some(own) = self.writes.lock().get_mut(&holder) {
                     own.recalled(recall.number, inodes);
                 }
-                let committed = self.journals.lock()[&holder].commit();
+                let committed = self.write_back.lock()[&holder].commit();
                 committed.await;
                 self.table.lock().returned(holder, recall.number, &[]);
             }

@@ -304,11 +304,11 @@ impl MemoryCluster {
                 }
             }
         }
-        let (verdict, recalls) = self.apply_mutation(session, command.clone());
-        if verdict.is_ok() {
+        let (result, recalls) = self.apply_mutation(session, command.clone());
+        if result.is_ok() {
             self.commands.lock().push(command);
         }
-        (verdict, recalls)
+        (result, recalls)
     }
 
     fn apply_mutation(
@@ -334,7 +334,7 @@ impl MemoryCluster {
             recalls = self.leases.applied(index, effects);
         });
         self.remove_dead_chunks(&applied);
-        self.tell_of_locks(state);
+        self.notify_lock_changes(state);
         match applied.result {
             ApplyResult::Outcome(outcome) => (outcome, recalls),
             ApplyResult::UnknownSession | ApplyResult::NeverDecided => (Err(FsError::Io), recalls),
@@ -343,7 +343,7 @@ impl MemoryCluster {
     }
 
     /// Tells the sessions whose locks have changed, without holding the state.
-    fn tell_of_locks(&self, mut state: MutexGuard<'_, State>) {
+    fn notify_lock_changes(&self, mut state: MutexGuard<'_, State>) {
         let news = std::mem::take(&mut state.lock_news);
         drop(state);
         let handlers = self.lock_handlers.lock();
@@ -374,7 +374,7 @@ impl MemoryCluster {
         let session = SessionId(session);
         state.apply(LogBody::EndSession { session });
         self.ended.lock().insert(session);
-        self.tell_of_locks(state);
+        self.notify_lock_changes(state);
     }
 
     /// Returns the answer and the index of the state that it shows.
@@ -390,7 +390,7 @@ impl MemoryCluster {
         }
         let answer = match view.answer(query) {
             Ok(answer) => Ok(answer),
-            Err(Failure::Rejected(verdict)) => Err(verdict),
+            Err(Failure::Rejected(error)) => Err(error),
             Err(Failure::Fault(fault)) => panic!("the database is not in order: {fault}"),
         };
         (answer, view.index())

@@ -42,9 +42,9 @@ const POLL_INTERVAL_MS: u64 = 200;
 /// Number of digests kept for questions of other nodes.
 const DIGESTS_KEPT: usize = 4;
 /// Interval at which the other voters are asked until they answer.
-const ASK_INTERVAL_MS: u64 = 500;
+const QUERY_INTERVAL_MS: u64 = 500;
 /// Longest time for which they are asked: they may be slower, or away.
-const ASK_MS_MAX: u64 = 600_000;
+const QUERY_TIMEOUT_MS: u64 = 600_000;
 /// Most time for an answer, which comes from memory.
 const REPLY_TIMEOUT_MS: u64 = 2_000;
 
@@ -84,7 +84,7 @@ pub struct Auditor {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     transport: Arc<Transport>,
-    stamps: Arc<CommandClock>,
+    clock: Arc<CommandClock>,
     interval: Duration,
     digests: Mutex<VecDeque<(u64, Sha256)>>,
     last: Mutex<Option<AuditReport>>,
@@ -105,7 +105,7 @@ impl Auditor {
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
         transport: Arc<Transport>,
-        stamps: Arc<CommandClock>,
+        clock: Arc<CommandClock>,
         interval: Duration,
         note: impl Fn(u64) + Send + Sync + 'static,
     ) -> Arc<Auditor> {
@@ -113,7 +113,7 @@ impl Auditor {
             consensus,
             metadata,
             transport,
-            stamps,
+            clock,
             interval,
             digests: Mutex::default(),
             last: Mutex::default(),
@@ -153,7 +153,7 @@ impl Auditor {
             ));
         }
         let command = LogCommand {
-            stamp: self.stamps.stamp().await,
+            stamp: self.clock.stamp().await,
             body: LogBody::Audit,
         };
         self.consensus.propose(command).await.map(drop)
@@ -191,12 +191,12 @@ impl Auditor {
                 .lock()
                 .as_ref()
                 .map(|report| (report.index, report.digest_ms));
-            let standing = AuditState {
+            let state = AuditState {
                 leads_in: self.consensus.is_leader().then(|| self.consensus.term()),
                 last,
                 is_comparing: self.is_comparing.load(Ordering::Relaxed),
             };
-            let begun = match schedule.next(standing, Instant::now()) {
+            let begun = match schedule.next(state, Instant::now()) {
                 None => continue,
                 Some(Step::Begin) => self.begin().await.map_err(|error| error.to_string()),
                 Some(Step::AskLeader) => self.ask_leader().await,
@@ -275,12 +275,12 @@ impl Auditor {
             }
             // Nodes that have left do not count; a learner compares itself and does not count for others.
             answers.retain(|node, _| voters.contains(node) || *node == self.consensus.id());
-            let outcome = judge(&answers, own, voters.len());
+            let outcome = outcome_of(&answers, own, voters.len());
             let all_answered = voters.iter().all(|voter| answers.contains_key(voter));
             // Outstanding answers cannot make this node's metadata right.
             let is_over = all_answered
                 || outcome == AuditOutcome::Contradicted
-                || began.elapsed() >= Duration::from_millis(ASK_MS_MAX);
+                || began.elapsed() >= Duration::from_millis(QUERY_TIMEOUT_MS);
             let slots = |same: bool| -> Vec<u16> {
                 let alike = answers.iter().filter(|(_, digest)| (**digest == own) == same);
                 alike.map(|(node, _)| node.slot).collect()
@@ -302,7 +302,7 @@ impl Auditor {
                 }
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(ASK_INTERVAL_MS)).await;
+            tokio::time::sleep(Duration::from_millis(QUERY_INTERVAL_MS)).await;
             // A newer audit replaces this one.
             if self.consensus.has_audited() {
                 return;
@@ -356,7 +356,7 @@ fn majority(answers: &BTreeMap<NodeId, Sha256>, voters: usize) -> BTreeSet<NodeI
 }
 
 /// Returns the result for a node whose digest is `own`, among `voters` voters.
-fn judge(answers: &BTreeMap<NodeId, Sha256>, own: Sha256, voters: usize) -> AuditOutcome {
+fn outcome_of(answers: &BTreeMap<NodeId, Sha256>, own: Sha256, voters: usize) -> AuditOutcome {
     let majority = majority(answers, voters);
     let is_of_it = answers
         .iter()
@@ -391,13 +391,13 @@ mod tests {
             });
             nodes.collect()
         };
-        let judge = |digests: &[&str], voters| judge(&said(digests), digest(digests[0]), voters);
-        assert_eq!(judge(&["a", "a", "a"], 3), AuditOutcome::Agreed);
-        assert_eq!(judge(&["a", "a", "b"], 3), AuditOutcome::Agreed);
-        assert_eq!(judge(&["a", "b", "b"], 3), AuditOutcome::Contradicted);
-        assert_eq!(judge(&["a", "b", "c"], 3), AuditOutcome::Undecided);
-        assert_eq!(judge(&["a", "b"], 3), AuditOutcome::Undecided);
-        assert_eq!(judge(&["a", "b", "b"], 5), AuditOutcome::Undecided);
-        assert_eq!(judge(&["a"], 1), AuditOutcome::Agreed);
+        let judge = |digests: &[&str], voters| outcome_of(&said(digests), digest(digests[0]), voters);
+        assert_eq!(outcome_of(&["a", "a", "a"], 3), AuditOutcome::Agreed);
+        assert_eq!(outcome_of(&["a", "a", "b"], 3), AuditOutcome::Agreed);
+        assert_eq!(outcome_of(&["a", "b", "b"], 3), AuditOutcome::Contradicted);
+        assert_eq!(outcome_of(&["a", "b", "c"], 3), AuditOutcome::Undecided);
+        assert_eq!(outcome_of(&["a", "b"], 3), AuditOutcome::Undecided);
+        assert_eq!(outcome_of(&["a", "b", "b"], 5), AuditOutcome::Undecided);
+        assert_eq!(outcome_of(&["a"], 1), AuditOutcome::Agreed);
     }
 }

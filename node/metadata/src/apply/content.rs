@@ -82,7 +82,7 @@ impl Transaction<'_> {
         }
         let cuts = self.inode(inode)?.cuts.len();
         if cuts >= CUTS_MAX && self.bounded_work() {
-            return Err(self.crowded(TooFragmented {
+            return Err(self.too_fragmented(TooFragmented {
                 inode,
                 from: size,
                 to: size,
@@ -199,7 +199,7 @@ impl Transaction<'_> {
         self.cut_extent_across(inode, from, to)?;
         let (removed, next) = self.remove_extents(inode, from, to, self.replaced_left)?;
         if next.is_some() {
-            return Err(self.crowded(TooFragmented { inode, from, to }));
+            return Err(self.too_fragmented(TooFragmented { inode, from, to }));
         }
         self.replaced_left -= removed;
         Ok(())
@@ -264,7 +264,7 @@ impl Transaction<'_> {
         extent: &ExtentRecord,
     ) -> Result<(), Failure> {
         self.writer.put::<Extents>(&(inode, offset), extent);
-        self.refer(extent);
+        self.add_reference(extent);
         self.inode_mut(inode)?.attributes.allocated_bytes += u64::from(extent.length);
         Ok(())
     }
@@ -276,7 +276,7 @@ impl Transaction<'_> {
         extent: &ExtentRecord,
     ) -> Result<(), Failure> {
         self.writer.remove::<Extents>(&(inode, offset));
-        self.unrefer(extent);
+        self.drop_reference(extent);
         self.inode_mut(inode)?.attributes.allocated_bytes -= u64::from(extent.length);
         Ok(())
     }

@@ -24,7 +24,7 @@ impl Transaction<'_> {
         other: Option<InodeNumber>,
     ) -> Result<OperationResult, Failure> {
         self.deferred = Some(Deferred { at, inode, other });
-        self.was_shown = true;
+        self.has_deferred = true;
         Ok(OperationResult::Done)
     }
 
@@ -192,7 +192,7 @@ impl Transaction<'_> {
         if !is_unused {
             return Err(FsError::Stale.into());
         }
-        self.end_orphanhood(inode)?;
+        self.prepare_first_link(inode)?;
         self.inode_mut(inode)?.attributes = attributes;
         Ok(())
     }

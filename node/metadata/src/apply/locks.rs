@@ -104,7 +104,7 @@ impl RowWriter {
             if !waits {
                 return Err(FsError::WouldBlock.into());
             }
-            if self.closes_circle(inode, file, lock)? {
+            if self.would_deadlock(inode, file, lock)? {
                 return Err(FsError::Deadlock.into());
             }
             queue(file, lock, waits)?;
@@ -130,7 +130,7 @@ impl RowWriter {
         let mut at = 0;
         while let Some(QueuedLock { lock, waits }) = file.queue.get(at).copied() {
             let is_free = file.held.conflicts(&lock).next().is_none() && file.held.len() < FILE_LOCKS_MAX;
-            if !is_free && waits && !self.closes_circle(inode, file, &lock)? {
+            if !is_free && waits && !self.would_deadlock(inode, file, &lock)? {
                 at += 1;
                 continue;
             }
@@ -145,7 +145,7 @@ impl RowWriter {
 
     /// Whether a program that holds what `wanted` waits for waits for the owner of `wanted`, directly or not. `file` has the
     /// locks on `inode`. As on Linux, only processes are looked at: an open file is no one's alone.
-    fn closes_circle(
+    fn would_deadlock(
         &self,
         inode: InodeNumber,
         file: &FileLocks,

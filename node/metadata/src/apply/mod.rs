@@ -83,8 +83,8 @@ impl RowWriter {
                     Ok((outcome, effects)) => (Ok(outcome), effects),
                     Err(verdict) => {
                         writer.roll_back(mark);
-                        if let Some(crowded) = writer.crowded.take() {
-                            return Ok(Decision::TooFragmented(crowded));
+                        if let Some(too_fragmented) = writer.too_fragmented.take() {
+                            return Ok(Decision::TooFragmented(too_fragmented));
                         }
                         (Err(verdict), Effects::default())
                     }
@@ -135,7 +135,7 @@ impl RowWriter {
                     self.put::<WriteBack>(&(), &WriteBackSettings::NEW);
                 }
                 if before < level::AUDITS && *level >= level::AUDITS {
-                    self.give_root_its_times(now)?;
+                    self.initialize_root_times(now)?;
                 }
                 Ok(without_effects(ApplyResult::Done))
             }
@@ -176,7 +176,7 @@ impl RowWriter {
                 .open_content_session(now, *session, description, key)
                 .map(without_effects),
             LogBody::UnlinkedReplies { answers } => {
-                self.answer_unlinked(answers)?;
+                self.apply_unlinked_replies(answers)?;
                 Ok(without_effects(ApplyResult::Done))
             }
             LogBody::Reclaim { work_max } => Ok(Applied {

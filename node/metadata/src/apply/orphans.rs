@@ -31,7 +31,7 @@ impl Transaction<'_> {
         inode: InodeNumber,
         extents_max: u32,
     ) -> Result<Effects, StorageFault> {
-        let mut step = Transaction::of_the_cluster(writer, now, extents_max.max(1));
+        let mut step = Transaction::for_maintenance(writer, now, extents_max.max(1));
         let done = step.reclaim(inode);
         step.finish_step(done, index, format_args!("reclaiming {inode}"))
     }
@@ -44,7 +44,7 @@ impl Transaction<'_> {
         let inode = self.make_inode(new, None)?;
         self.inode_mut(inode)?.attributes.links = 0;
         if self.writer.summary.feature_level >= level::BOUNDED_WORK {
-            self.make_nameless(inode, maker);
+            self.hold_unnamed(inode, maker);
             return Ok(OperationResult::Entry { inode, created: true });
         }
         self.put_orphan(
@@ -87,9 +87,9 @@ impl Transaction<'_> {
     /// # Errors
     /// [`FsError::NotFound`] if the inode's last name was removed, or if another session made it: for link(2) such an
     /// inode does not exist.
-    pub(super) fn end_orphanhood(&mut self, inode: InodeNumber) -> Result<(), Failure> {
+    pub(super) fn prepare_first_link(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         if let Some(record) = self.writer.get::<Unlinked>(&inode)? {
-            return self.end_namelessness(inode, &record);
+            return self.link_unnamed(inode, &record);
         }
         let orphan = self.writer.get::<Orphans>(&inode)?.ok_or_else(|| {
             StorageFault::inconsistent(format!("inode {inode} has no name and is no orphan"))
@@ -155,7 +155,7 @@ impl Transaction<'_> {
             return self.trim(inode);
         }
         self.writer.saving.kept_for = kept_for;
-        let dissolved = self.dissolve(inode);
+        let dissolved = self.free_inode(inode);
         self.writer.saving.kept_for = KeptFor::All;
         dissolved
     }
@@ -178,7 +178,7 @@ impl Transaction<'_> {
     }
 
     /// Frees everything that belongs to an orphan, and the inode last.
-    fn dissolve(&mut self, inode: InodeNumber) -> Result<(), Failure> {
+    fn free_inode(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         if !self.free_all_extents(inode)? {
             return Ok(());
         }
@@ -252,7 +252,7 @@ impl Transaction<'_> {
             cursor = offset + 1;
             if record.is_cut_off(offset, &extent) {
                 self.writer.remove::<Extents>(&(inode, offset));
-                self.unrefer(&extent);
+                self.drop_reference(&extent);
                 freed_bytes += u64::from(extent.length);
             }
         }

@@ -192,7 +192,7 @@ impl Transaction<'_> {
             };
             // A deferred creation may share its command with data that was not deferred.
             if exceeds(quota.used.bytes, used_before.bytes, limits.bytes)
-                || (!self.was_shown && exceeds(quota.used.inodes, used_before.inodes, limits.inodes))
+                || (!self.has_deferred && exceeds(quota.used.inodes, used_before.inodes, limits.inodes))
             {
                 return Err(FsError::QuotaExceeded.into());
             }
@@ -212,7 +212,7 @@ impl Transaction<'_> {
             return Ok(Effects::default());
         };
         writer.saving.kept_for = KeptFor::None;
-        let mut step = Transaction::of_the_cluster(writer, now, 0);
+        let mut step = Transaction::for_maintenance(writer, now, 0);
         let done = step.count_some(&after, entries_max.max(1) as usize);
         step.finish_step(done, index, "counting for quotas")
     }

@@ -16,7 +16,7 @@ use super::transaction::Transaction;
 /// Most extents that one command copies: those of 1 GiB that was written sequentially, some 10 ms of work.
 const COPIED_EXTENTS_MAX: usize = if cfg!(test) { 3 } else { 1024 };
 /// Most bytes of an extent without content.
-const SET_ASIDE_BYTES_MAX: u32 = if cfg!(test) { 20 } else { 1 << 30 };
+const RESERVED_BYTES_MAX: u32 = if cfg!(test) { 20 } else { 1 << 30 };
 
 impl Transaction<'_> {
     pub(super) fn allocate(
@@ -37,7 +37,7 @@ impl Transaction<'_> {
                 *size = (*size).max(if extends { end } else { 0 });
                 // Beyond the end of a file there are no extents.
                 let within = end.min(*size).max(offset);
-                match self.set_aside(inode, offset, within)? {
+                match self.reserve(inode, offset, within)? {
                     done if done < within => done,
                     _ => end,
                 }
@@ -48,7 +48,7 @@ impl Transaction<'_> {
     }
 
     /// Sets space aside where `from..to` has no extents, as much as one command may. Returns the offset up to which it did.
-    fn set_aside(&mut self, inode: InodeNumber, from: u64, to: u64) -> Result<u64, Failure> {
+    fn reserve(&mut self, inode: InodeNumber, from: u64, to: u64) -> Result<u64, Failure> {
         let record = self.inode(inode)?.clone();
         let version = record.attributes.content_version;
         let layers = &self.writer.layers;
@@ -63,11 +63,11 @@ impl Transaction<'_> {
                     return Ok(at);
                 }
                 added += 1;
-                let length = (begin - at).min(u64::from(SET_ASIDE_BYTES_MAX)) as u32;
+                let length = (begin - at).min(u64::from(RESERVED_BYTES_MAX)) as u32;
                 let next = at + u64::from(length);
                 // Extents that a truncation has cut off may be left.
                 self.clear_range(inode, at, next)?;
-                self.add_extent(inode, at, &ExtentRecord::set_aside(length, version))?;
+                self.add_extent(inode, at, &ExtentRecord::reserved(length, version))?;
                 at = next;
             }
             at = at.max(end);

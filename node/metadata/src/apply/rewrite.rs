@@ -37,7 +37,7 @@ impl Transaction<'_> {
         replaced: Replaced,
         chunk: &NewChunk,
     ) -> Result<Applied, StorageFault> {
-        let refused = |verdict| Ok(without_effects(ApplyResult::Outcome(Err(verdict))));
+        let refused = |error| Ok(without_effects(ApplyResult::Outcome(Err(error))));
         if writer.summary.feature_level < level::BOUNDED_WORK {
             return refused(FsError::NotSupported);
         }
@@ -45,14 +45,14 @@ impl Transaction<'_> {
             return Ok(without_effects(ApplyResult::UnknownSession));
         };
         let mark = writer.mark();
-        let mut step = Transaction::of_the_cluster(writer, now, 0);
-        if let Err(verdict) = Failure::split(step.bring(chunk, low_water))? {
-            return refused(verdict);
+        let mut step = Transaction::for_maintenance(writer, now, 0);
+        if let Err(error) = Failure::split(step.register_chunk(chunk, low_water))? {
+            return refused(error);
         }
         let done = step.rewrite(&replaced, chunk).and_then(|()| step.finish(index));
         let (result, effects) = match Failure::split(done)? {
             Ok((_, effects)) => (ApplyResult::Done, effects),
-            Err(verdict) => {
+            Err(error) => {
                 writer.roll_back(mark);
                 // The proposer never refers to the chunk again.
                 let dead = vec![chunk.id];
@@ -60,7 +60,7 @@ impl Transaction<'_> {
                     dead,
                     ..Effects::default()
                 };
-                (ApplyResult::Outcome(Err(verdict)), effects)
+                (ApplyResult::Outcome(Err(error)), effects)
             }
         };
         Ok(Applied { result, effects })

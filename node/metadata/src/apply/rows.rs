@@ -52,7 +52,7 @@ impl Rows for Transaction<'_> {
         match accounting {
             Accounting::NewName(name) => Ok(self.require_unreserved(name)?),
             Accounting::LinkedDirectory(inode) => self.require_detached(inode),
-            Accounting::FirstName(inode) => self.end_orphanhood(inode),
+            Accounting::FirstName(inode) => self.prepare_first_link(inode),
             Accounting::LastName(inode, held) => self.make_orphan(inode, held),
             Accounting::CountsIn {
                 inode,

@@ -67,9 +67,9 @@ impl RowWriter {
         self.summary.snapshots.insert(id, snapshot.clone());
         self.put_counter(SnapshotCounter {
             last: id,
-            like_present: (kind == SnapshotKind::Automatic)
+            unchanged_since: (kind == SnapshotKind::Automatic)
                 .then_some(id)
-                .or(counter.like_present),
+                .or(counter.unchanged_since),
         });
         Ok(snapshot)
     }
@@ -82,7 +82,7 @@ impl RowWriter {
             .clone();
         self.remove::<Snapshots>(&snapshot.id);
         self.summary.snapshots.remove(&snapshot.id);
-        if self.summary.snapshot_counter.like_present == Some(snapshot.id) {
+        if self.summary.snapshot_counter.unchanged_since == Some(snapshot.id) {
             self.note_change();
         }
         Ok(snapshot)
@@ -91,7 +91,7 @@ impl RowWriter {
     /// Notes that no automatic snapshot is like the present.
     pub(super) fn note_change(&mut self) {
         let mut counter = self.summary.snapshot_counter;
-        if counter.like_present.take().is_some() {
+        if counter.unchanged_since.take().is_some() {
             self.put_counter(counter);
         }
     }
@@ -108,7 +108,7 @@ impl Transaction<'_> {
     pub(super) fn require_unreserved(&self, name: &Name) -> Result<(), FsError> {
         match name.is_of_snapshots()
             && (level::SNAPSHOTS..level::UNRESERVED_NAMES).contains(&self.writer.summary.feature_level)
-            && !self.was_shown
+            && !self.has_deferred
         {
             true => Err(FsError::Exists),
             false => Ok(()),
@@ -122,7 +122,7 @@ impl Transaction<'_> {
         now: Timestamp,
         rows: &[Bytes],
     ) -> Result<Effects, StorageFault> {
-        let mut step = Transaction::of_the_cluster(writer, now, 0);
+        let mut step = Transaction::for_maintenance(writer, now, 0);
         rows.iter().try_for_each(|row| step.prune(row))?;
         step.finish_step(Ok(()), index, "pruning the history")
     }
@@ -144,7 +144,7 @@ impl Transaction<'_> {
                 until: *until,
             });
             if let Some(extent) = kept_extent(history.table, value.as_deref())? {
-                self.unrefer(&extent);
+                self.drop_reference(&extent);
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use super::super::fault::{Failure, StorageFault};
 use super::super::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use super::super::quotas::Counted;
 use super::super::tables::{
-    ChunkRecord, Chunks, DefaultDurability, ExtentRecord, InodeRecord, Inodes, Quarantine,
+    ChunkRecord, Chunks, DefaultDurability, ExtentRecord, InodeRecord, Inodes, ReservedBytes,
 };
 use super::writer::RowWriter;
 
@@ -105,13 +105,13 @@ pub(super) struct Transaction<'w> {
     /// For each chunk, the change of the number of extents that refer to it.
     references: BTreeMap<ChunkId, i64>,
     /// Change of the bytes that are set aside.
-    set_aside_change: i64,
+    reserved_change: i64,
     fresh: BTreeMap<ChunkId, &'w NewChunk>,
     results: Vec<OperationResult>,
     /// What the last operation states about the next one.
     pub(super) deferred: Option<Deferred>,
     /// Whether programs have seen the effect of an operation before: it is too late for a refusal.
-    pub(super) was_shown: bool,
+    pub(super) has_deferred: bool,
     /// Whether the command's growth was granted with write leases, so that quotas do not reject it.
     pub(super) is_within_allowance: bool,
     /// The present tenure of the session, once it has been read. Each deferred removal is compared with it.
@@ -136,7 +136,7 @@ impl<'w> Transaction<'w> {
         let session = mutation.request.session;
         let command = &mutation.command;
         command.validate(session)?;
-        let mut transaction = Transaction::of_the_cluster(writer, now, COMMAND_FREED_EXTENTS_MAX);
+        let mut transaction = Transaction::for_maintenance(writer, now, COMMAND_FREED_EXTENTS_MAX);
         transaction.session = Some(session);
         transaction.is_within_allowance =
             transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();
@@ -151,7 +151,7 @@ impl<'w> Transaction<'w> {
             transaction.ancestors_left = COMMAND_ANCESTORS_MAX;
         }
         for chunk in &command.chunks {
-            transaction.bring(chunk, low_water)?;
+            transaction.register_chunk(chunk, low_water)?;
         }
         for operation in &command.operations {
             // Some nodes might not know it.
@@ -175,7 +175,7 @@ impl<'w> Transaction<'w> {
     }
 
     /// Makes a transaction for a step that belongs to no client.
-    pub(super) fn of_the_cluster(
+    pub(super) fn for_maintenance(
         writer: &'w mut RowWriter,
         now: Timestamp,
         extents_left: u32,
@@ -187,11 +187,11 @@ impl<'w> Transaction<'w> {
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
             references: BTreeMap::new(),
-            set_aside_change: 0,
+            reserved_change: 0,
             fresh: BTreeMap::new(),
             results: Vec::new(),
             deferred: None,
-            was_shown: false,
+            has_deferred: false,
             is_within_allowance: false,
             tenure: None,
             extents_left,
@@ -206,8 +206,8 @@ impl<'w> Transaction<'w> {
     }
 
     /// Ends a mutation that would replace too many extents: see [`super::super::command::ApplyResult::TooFragmented`].
-    pub(super) fn crowded(&mut self, place: TooFragmented) -> Failure {
-        self.writer.crowded = Some(place);
+    pub(super) fn too_fragmented(&mut self, place: TooFragmented) -> Failure {
+        self.writer.too_fragmented = Some(place);
         // This verdict is not returned to a client.
         FsError::TooBig.into()
     }
@@ -239,14 +239,14 @@ impl<'w> Transaction<'w> {
             }
             touched.push(loaded.record.reply());
         }
-        if self.set_aside_change != 0 {
-            let before = self.writer.summary.set_aside_bytes;
-            let bytes = before.saturating_add_signed(self.set_aside_change);
-            self.writer.summary.set_aside_bytes = bytes;
-            self.writer.put::<Quarantine>(&(), &bytes);
+        if self.reserved_change != 0 {
+            let before = self.writer.summary.reserved_bytes;
+            let bytes = before.saturating_add_signed(self.reserved_change);
+            self.writer.summary.reserved_bytes = bytes;
+            self.writer.put::<ReservedBytes>(&(), &bytes);
         }
         for saved in std::mem::take(&mut self.writer.saving.extents) {
-            self.refer(&saved);
+            self.add_reference(&saved);
         }
         for (chunk, change) in std::mem::take(&mut self.references) {
             // An extent that has moved to the history changes no count.
@@ -283,7 +283,7 @@ impl<'w> Transaction<'w> {
                 effects.changed.retain(|change| !unseen.contains(&change.inode));
                 Ok(effects)
             }
-            Err(verdict) => Err(StorageFault::inconsistent(format!("{name}: {verdict}"))),
+            Err(error) => Err(StorageFault::inconsistent(format!("{name}: {error}"))),
         }
     }
 
@@ -464,18 +464,18 @@ impl<'w> Transaction<'w> {
     }
 
     /// Counts an extent that is added.
-    pub(super) fn refer(&mut self, extent: &ExtentRecord) {
-        self.refer_by(extent, 1);
+    pub(super) fn add_reference(&mut self, extent: &ExtentRecord) {
+        self.change_references(extent, 1);
     }
 
     /// Counts an extent that is removed.
-    pub(super) fn unrefer(&mut self, extent: &ExtentRecord) {
-        self.refer_by(extent, -1);
+    pub(super) fn drop_reference(&mut self, extent: &ExtentRecord) {
+        self.change_references(extent, -1);
     }
 
-    fn refer_by(&mut self, extent: &ExtentRecord, change: i64) {
-        match extent.is_set_aside() {
-            true => self.set_aside_change += change * i64::from(extent.length),
+    fn change_references(&mut self, extent: &ExtentRecord, change: i64) {
+        match extent.is_reserved() {
+            true => self.reserved_change += change * i64::from(extent.length),
             false => *self.references.entry(extent.chunk).or_insert(0) += change,
         }
     }
@@ -504,7 +504,7 @@ impl<'w> Transaction<'w> {
     }
 
     /// Registers a chunk that the command brings.
-    pub(super) fn bring(&mut self, chunk: &'w NewChunk, low_water: u64) -> Result<(), Failure> {
+    pub(super) fn register_chunk(&mut self, chunk: &'w NewChunk, low_water: u64) -> Result<(), Failure> {
         if chunk.id.counter < low_water {
             return Err(FsError::ChunkDead.into());
         }

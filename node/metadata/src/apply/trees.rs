@@ -56,7 +56,7 @@ impl Transaction<'_> {
             let record = self.inode_mut(inode)?;
             (record.attributes.links, record.quota_directory) = (0, InodeNumber(0));
         }
-        self.make_nameless(inode, maker);
+        self.hold_unnamed(inode, maker);
         Ok(OperationResult::Entry { inode, created: true })
     }
 
@@ -66,8 +66,8 @@ impl Transaction<'_> {
     /// [`FsError::NotPermitted`] for any other: directories have one name only.
     pub(super) fn require_detached(&mut self, directory: InodeNumber) -> Result<(), Failure> {
         let record = self.writer.get::<Unlinked>(&directory)?;
-        let is_apart = self.inode(directory)?.attributes.links > 0;
-        match record.is_some_and(|record| is_apart && record.maker == self.session) {
+        let is_detached = self.inode(directory)?.attributes.links > 0;
+        match record.is_some_and(|record| is_detached && record.maker == self.session) {
             true => Ok(()),
             false => Err(FsError::NotPermitted.into()),
         }

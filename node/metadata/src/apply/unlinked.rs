@@ -52,7 +52,7 @@ impl Transaction<'_> {
     }
 
     /// Records an inode that `maker` created without a name: no other session can have it open.
-    pub(super) fn make_nameless(&mut self, inode: InodeNumber, maker: SessionId) {
+    pub(super) fn hold_unnamed(&mut self, inode: InodeNumber, maker: SessionId) {
         let record = UnlinkedRecord {
             since: self.writer.index,
             maker: Some(maker),
@@ -62,8 +62,8 @@ impl Transaction<'_> {
         self.writer.put::<Holds>(&(maker, inode), &());
     }
 
-    /// Gives a name to an inode that never had one, if its maker asks; see [`Transaction::end_orphanhood`].
-    pub(super) fn end_namelessness(
+    /// Gives a name to an inode that never had one, if its maker asks; see [`Transaction::prepare_first_link`].
+    pub(super) fn link_unnamed(
         &mut self,
         inode: InodeNumber,
         record: &UnlinkedRecord,
@@ -110,7 +110,7 @@ impl Transaction<'_> {
         work_max: u32,
     ) -> Result<Effects, StorageFault> {
         let work_left = writer.drop_departed(work_max.max(1))?;
-        let mut step = Transaction::of_the_cluster(writer, now, work_left);
+        let mut step = Transaction::for_maintenance(writer, now, work_left);
         let done = step.reclaim_ready().and_then(|()| step.reclaim_answered());
         step.finish_step(done, index, "reclaiming")
     }
@@ -241,7 +241,7 @@ impl RowWriter {
     }
 
     /// Applies [`super::LogBody::UnlinkedReplies`].
-    pub(super) fn answer_unlinked(&mut self, answers: &[UnlinkedReply]) -> Result<(), StorageFault> {
+    pub(super) fn apply_unlinked_replies(&mut self, answers: &[UnlinkedReply]) -> Result<(), StorageFault> {
         for answer in answers {
             let session = answer.session;
             if !self.summary.living.contains_key(&session) {

@@ -25,9 +25,9 @@ pub(crate) struct RowWriter {
     /// The index of the entry that is being applied.
     pub(crate) index: u64,
     /// All writes since the batch began, in order.
-    pub(crate) queue: Vec<Change>,
+    pub(crate) undo_log: Vec<Change>,
     /// Set by a mutation that stopped because it would replace too many extents.
-    pub(crate) crowded: Option<TooFragmented>,
+    pub(crate) too_fragmented: Option<TooFragmented>,
     /// Sessions that must look at the locks on a file: theirs was granted or refused, or another session wants one.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
     /// What the present entry keeps for snapshots.
@@ -36,7 +36,7 @@ pub(crate) struct RowWriter {
 
 /// A moment of a [`RowWriter`] to which it can be rolled back.
 pub(in crate::apply) struct Mark {
-    queue_length: usize,
+    undo_length: usize,
     lock_news_length: usize,
     summary: Summary,
 }
@@ -47,8 +47,8 @@ impl RowWriter {
             layers,
             summary,
             index: 0,
-            queue: Vec::new(),
-            crowded: None,
+            undo_log: Vec::new(),
+            too_fragmented: None,
             lock_news: Vec::new(),
             saving: Saving::default(),
         }
@@ -96,12 +96,12 @@ impl RowWriter {
             self.put::<History>(&key, &before);
         }
         let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
-        self.queue.push(Change { table, key, previous });
+        self.undo_log.push(Change { table, key, previous });
     }
 
     /// Sets the times of the root directory. It is created before a time is known, and gets its times as soon as all
     /// members can set them.
-    pub(in crate::apply) fn give_root_its_times(&mut self, now: Timestamp) -> Result<(), StorageFault> {
+    pub(in crate::apply) fn initialize_root_times(&mut self, now: Timestamp) -> Result<(), StorageFault> {
         let Some(mut root) = self.get::<Inodes>(&InodeNumber::ROOT)? else {
             return Err(StorageFault::inconsistent("there is no root directory"));
         };
@@ -120,7 +120,7 @@ impl RowWriter {
 
     pub(in crate::apply) fn mark(&self) -> Mark {
         Mark {
-            queue_length: self.queue.len(),
+            undo_length: self.undo_log.len(),
             lock_news_length: self.lock_news.len(),
             summary: self.summary.clone(),
         }
@@ -128,7 +128,7 @@ impl RowWriter {
 
     pub(in crate::apply) fn roll_back(&mut self, mark: Mark) {
         let active = Arc::make_mut(&mut self.layers.active);
-        for change in self.queue.drain(mark.queue_length..).rev() {
+        for change in self.undo_log.drain(mark.undo_length..).rev() {
             active.restore(change.table, change.key, change.previous);
         }
         self.lock_news.truncate(mark.lock_news_length);

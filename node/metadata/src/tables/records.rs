@@ -115,7 +115,7 @@ pub(crate) struct ExtentRecord {
 
 impl ExtentRecord {
     /// Returns an extent of `length` bytes whose space is set aside, and that has no content: it reads as zeros.
-    pub(crate) fn set_aside(length: u32, version: u64) -> ExtentRecord {
+    pub(crate) fn reserved(length: u32, version: u64) -> ExtentRecord {
         ExtentRecord {
             length,
             chunk: NO_CHUNK,
@@ -125,7 +125,7 @@ impl ExtentRecord {
     }
 
     /// Whether the extent has no content.
-    pub(crate) fn is_set_aside(&self) -> bool {
+    pub(crate) fn is_reserved(&self) -> bool {
         self.chunk == NO_CHUNK
     }
 }
@@ -198,5 +198,5 @@ pub(crate) struct SnapshotCounter {
     /// The most recently created snapshot, which may have been deleted since.
     pub(crate) last: SnapshotId,
     /// The automatic snapshot since which nothing has changed, if there is one.
-    pub(crate) like_present: Option<SnapshotId>,
+    pub(crate) unchanged_since: Option<SnapshotId>,
 }

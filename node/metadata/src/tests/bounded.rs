@@ -53,13 +53,13 @@ fn a_write_over_many_extents_is_not_done_and_not_remembered_until_there_is_room(
     let file = fragmented(&mut node, 40);
     let before = dump(&node.view());
     let write = || write_chunks(Target::Inode(file), 1, 1000, &[5], 30);
-    let crowded = node.result_of(write());
+    let too_fragmented = node.result_of(write());
     let place = TooFragmented {
         inode: file,
         from: 5,
         to: 35,
     };
-    assert_eq!(crowded, ApplyResult::TooFragmented(place));
+    assert_eq!(too_fragmented, ApplyResult::TooFragmented(place));
     let unchanged =
         |rows: Vec<(u8, Vec<u8>, Vec<u8>)>| -> Vec<_> { rows.into_iter().filter(|row| row.0 != 0).collect() };
     assert_eq!(
@@ -116,7 +116,7 @@ fn below_the_level_a_write_replaces_whatever_lies_under_it() {
 fn a_file_that_is_cut_again_and_again_waits_for_its_steps() {
     let mut node = Node::at_newest_level(1);
     let file = fragmented(&mut node, 60);
-    let mut crowded = None;
+    let mut too_fragmented = None;
     for size in 1..20 {
         let longer = set(
             file,
@@ -128,13 +128,13 @@ fn a_file_that_is_cut_again_and_again_waits_for_its_steps() {
         node.operate(longer).unwrap();
         match node.result_of(Command::single(truncate(file, size))) {
             ApplyResult::TooFragmented(place) => {
-                crowded = Some(place);
+                too_fragmented = Some(place);
                 break;
             }
             other => assert!(matches!(other, ApplyResult::Outcome(Ok(_)))),
         }
     }
-    let place = crowded.expect("cuts without bound");
+    let place = too_fragmented.expect("cuts without bound");
     assert_eq!((place.inode, place.from), (file, place.to));
     assert!(
         node.view()

@@ -322,7 +322,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<SnapshotState>(view, b"snapshots", &mut rows);
     dump_table::<QuotaCount>(view, b"quota_count", &mut rows);
     dump_table::<crate::tables::DefaultDurability>(view, b"durability", &mut rows);
-    dump_table::<Quarantine>(view, b"set_aside", &mut rows);
+    dump_table::<ReservedBytes>(view, b"set_aside", &mut rows);
     dump_table::<OpenUntilToken>(view, b"open_until_token", &mut rows);
     rows
 }
@@ -355,7 +355,7 @@ pub fn check_invariants(view: &View) {
             );
         }
         last = Some((inode, offset + u64::from(extent.length)));
-        match extent.is_set_aside() {
+        match extent.is_reserved() {
             true => set_aside += u64::from(extent.length),
             false => *references.entry(extent.chunk).or_default() += 1,
         }
@@ -396,13 +396,13 @@ pub fn check_invariants(view: &View) {
         let named = names.remove(&inode).unwrap_or(0);
         let orphan = view.layers.get::<Orphans>(&inode).unwrap();
         let unlinked = view.layers.get::<Unlinked>(&inode).unwrap();
-        let is_apart = attributes.kind == FileKind::Directory
+        let is_detached = attributes.kind == FileKind::Directory
             && attributes.links > 0
             && unlinked
                 .as_ref()
                 .is_some_and(|record| record.maker.is_some() && record.holds > 0);
         let links = match attributes.kind {
-            FileKind::Directory if named == 0 && inode != InodeNumber::ROOT && !is_apart => 0,
+            FileKind::Directory if named == 0 && inode != InodeNumber::ROOT && !is_detached => 0,
             FileKind::Directory => 2 + subdirectories.get(&inode).unwrap_or(&0),
             _ => named,
         };
@@ -418,7 +418,7 @@ pub fn check_invariants(view: &View) {
         let xattrs = view.xattr_names(inode).unwrap().len();
         assert_eq!(attributes.xattr_count as usize, xattrs);
         let has_no_name = orphan.is_some() != unlinked.is_some();
-        assert_eq!(has_no_name, links == 0 || is_apart, "orphanhood of {inode}");
+        assert_eq!(has_no_name, links == 0 || is_detached, "orphanhood of {inode}");
         let queued = unlinked.as_ref().is_some_and(|record| {
             let place = (record.since, inode);
             view.layers.contains::<UnlinkedQueue>(&place).unwrap()

@@ -68,12 +68,12 @@ impl Schedule {
     }
 
     /// Returns the action that is due at `now`.
-    pub fn next(&mut self, standing: AuditState, now: Instant) -> Option<Step> {
+    pub fn next(&mut self, state: AuditState, now: Instant) -> Option<Step> {
         let AuditState {
             leads_in,
             last,
             is_comparing,
-        } = standing;
+        } = state;
         self.leads_since = leads_in.map(|term| match self.leads_since {
             Some((same, since)) if same == term => (same, since),
             _ => (term, now),
@@ -118,7 +118,7 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
-    fn standing(leads_in: Option<u64>, last: Option<(u64, u64)>) -> AuditState {
+    fn state(leads_in: Option<u64>, last: Option<(u64, u64)>) -> AuditState {
         AuditState {
             leads_in,
             last,
@@ -142,18 +142,18 @@ mod tests {
     fn a_new_leader_is_compared_once_and_then_at_the_interval() {
         let start = Instant::now();
         let mut schedule = Schedule::new(INTERVAL, start);
-        let leads = standing(Some(3), None);
+        let leads = state(Some(3), None);
         assert_eq!(steps(&mut schedule, start, 0..31, leads), [(30, Step::Begin)]);
-        let compared = standing(Some(3), Some((7, 10)));
+        let compared = state(Some(3), Some((7, 10)));
         let hours = steps(&mut schedule, start, 31..40_000, compared);
         assert_eq!(hours, [(31 + 6 * 3600, Step::Begin)]);
-        let again = standing(Some(5), Some((9, 10)));
+        let again = state(Some(5), Some((9, 10)));
         assert_eq!(
             steps(&mut schedule, start, 40_000..40_200, again),
             [],
             "the audit that was seen when the term began is new enough"
         );
-        let third = standing(Some(6), Some((9, 10)));
+        let third = state(Some(6), Some((9, 10)));
         assert_eq!(
             steps(&mut schedule, start, 40_200..40_290, third),
             [(40_230, Step::Begin)]
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn a_node_that_begins_asks_unless_it_was_compared() {
         let start = Instant::now();
-        let follows = standing(None, None);
+        let follows = state(None, None);
         let mut schedule = Schedule::new(INTERVAL, start);
         let asked = steps(&mut schedule, start, 0..125, follows);
         assert_eq!(
@@ -182,7 +182,7 @@ mod tests {
             [],
             "one at a time"
         );
-        let compared = standing(None, Some((7, 10)));
+        let compared = state(None, Some((7, 10)));
         assert_eq!(steps(&mut schedule, start, 5_000..100_000, compared), []);
     }
 
@@ -190,12 +190,12 @@ mod tests {
     fn contradicting_rows_are_a_reason_that_leaves_time_for_other_work() {
         let start = Instant::now();
         let mut schedule = Schedule::new(INTERVAL, start);
-        let compared = standing(None, Some((7, 10_000)));
+        let compared = state(None, Some((7, 10_000)));
         assert_eq!(steps(&mut schedule, start, 0..1, compared), []);
         schedule.suspect();
         let asked = steps(&mut schedule, start, 1..500, compared);
         assert_eq!(asked, [(200, Step::AskLeader), (400, Step::AskLeader)]);
-        let again = standing(None, Some((8, 10_000)));
+        let again = state(None, Some((8, 10_000)));
         assert_eq!(
             steps(&mut schedule, start, 500..2_000, again),
             [],
