@@ -1,7 +1,7 @@
-//! POSIX access control lists (IEEE 1003.1e draft 17, acl(5)), as Linux passes them in extended attributes.
+//! POSIX access control lists (IEEE 1003.1e draft 17, acl(5)), in the form in which Linux passes them as extended attributes.
 //!
-//! The kernel of a mount checks them. They are kept in step with the mode here: the rules are those of Linux' own
-//! filesystems (`fs/posix_acl.c`).
+//! The kernel on each mount's machine enforces ACLs. This module keeps them consistent with the mode, using the same rules as local
+//! Linux filesystems (`fs/posix_acl.c`).
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -14,20 +14,20 @@ const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
 /// Largest encoded list: the kernel reads at most a page.
 const BYTES_MAX: usize = 4096;
-/// The bits of a mode that a list replaces.
+/// The mode bits that an ACL determines.
 const PERMISSION_BITS: u16 = 0o777;
 
-/// Which list of an inode an extended attribute has.
+/// The two ACLs that an inode can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AclKind {
-    /// Who may access the inode.
+    /// Controls access to the inode.
     Access,
-    /// What new inodes in a directory get.
+    /// Inherited by inodes created in a directory.
     Default,
 }
 
 impl AclKind {
-    /// Returns the kind of the list in the extended attribute `name`, if it has one.
+    /// Returns the kind of ACL stored in the extended attribute `name`, or `None` for other attributes.
     pub fn of(name: &XattrName) -> Option<AclKind> {
         [AclKind::Access, AclKind::Default]
             .into_iter()
@@ -47,20 +47,20 @@ impl AclKind {
     }
 }
 
-/// To whom an entry applies. The order is that in a valid list.
+/// The subject of an ACL entry. The variants are in the order that a valid ACL requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Tag {
     Owner,
     User(u32),
     OwningGroup,
     Group(u32),
-    /// The most that `User`, `OwningGroup` and `Group` may do.
+    /// The upper bound on the permissions of `User`, `OwningGroup` and `Group`.
     Mask,
     Other,
 }
 
 impl Tag {
-    /// Returns the number of the tag, and the id, as Linux encodes them.
+    /// Returns the number of the tag, and the ID, as Linux encodes them.
     fn encoded(self) -> (u16, u32) {
         const NO_ID: u32 = u32::MAX;
         match self {
@@ -119,11 +119,11 @@ impl std::fmt::Display for Acl {
 }
 
 impl Acl {
-    /// Decodes the value of an extended attribute. `None` is a list without entries, which means no list.
+    /// Decodes the value of an extended attribute. Returns `None` for an empty ACL, which is equivalent to having none.
     ///
     /// # Errors
-    /// [`FsError::NotSupported`] for an unknown encoding, [`FsError::InvalidArgument`] for an invalid list,
-    /// [`FsError::TooBig`] above 4 KiB.
+    /// [`FsError::NotSupported`] for an unknown encoding, [`FsError::InvalidArgument`] for an invalid list, [`FsError::TooBig`]
+    /// above 4 KiB.
     pub fn decode(value: &[u8]) -> Result<Option<Acl>, FsError> {
         if value.len() > BYTES_MAX {
             return Err(FsError::TooBig);
@@ -151,7 +151,7 @@ impl Acl {
 
     fn is_valid(&self) -> bool {
         let has = |tag: Tag| self.0.iter().any(|entry| entry.tag == tag);
-        // Entries of several users or groups may have any order, and Linux accepts an id twice.
+        // Entries of several users or groups may have any order, and Linux accepts an ID twice.
         let rank = |entry: &Entry| entry.tag.encoded().0;
         self.0.is_sorted_by_key(rank)
             && self
@@ -175,7 +175,7 @@ impl Acl {
         value.freeze()
     }
 
-    /// Whether the low nine bits of a mode say the same.
+    /// Whether the nine permission bits of a mode can express this ACL.
     pub fn is_plain(&self) -> bool {
         self.0.len() == 3
     }
@@ -197,12 +197,12 @@ impl Acl {
         }
     }
 
-    /// Returns `mode` with the permissions of this list, as the mode of an inode that has it.
+    /// Returns `mode` with its permission bits replaced by those of this ACL.
     pub fn merged_into(&self, mode: u16) -> u16 {
         mode & !PERMISSION_BITS | self.mode()
     }
 
-    /// Returns the low nine bits of the mode of an inode with this list: its group's are those of the mask.
+    /// Returns the nine permission bits that correspond to this ACL. The group bits come from the mask, if there is one.
     fn mode(&self) -> u16 {
         let shifted = self.0.iter().map(|entry| match self.shift(entry.tag) {
             Some(shift) => entry.permissions << shift,
@@ -217,8 +217,7 @@ impl Acl {
         self.map(|_, bits| bits, mode)
     }
 
-    /// Returns the access list of a new inode that a program creates with `mode` in a directory with this default list. A
-    /// umask does not count there.
+    /// Returns the access ACL of an inode created with `mode` in a directory that has this default ACL. The umask does not apply.
     #[must_use]
     pub fn inherited(&self, mode: u16) -> Acl {
         self.map(|own, bits| own & bits, mode)
@@ -236,7 +235,7 @@ impl Acl {
         Acl(changed.collect())
     }
 
-    /// Returns where the mode has the permissions of `tag`, if it has them.
+    /// Returns the position of the mode bits that correspond to `tag`, if any.
     fn shift(&self, tag: Tag) -> Option<u16> {
         match tag {
             Tag::Owner => Some(6),

@@ -1,4 +1,4 @@
-//! The attributes of an inode.
+//! Inode attributes and timestamps.
 
 use std::time::Duration;
 
@@ -111,23 +111,25 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// The attributes that stat(2) returns, and those that the caches need.
+/// The attributes that stat(2) returns, plus those that caches need.
+///
+/// The derived encoding is the wire format, which released mounts depend on. Nodes store attributes in a separate layout; see
+/// `node/docs/format-metadata.md` before adding a field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
     /// The inode's number.
     pub inode: InodeNumber,
     /// The inode's kind. It never changes.
     pub kind: FileKind,
-    /// The low twelve bits of the mode: permissions, set-user-id, set-group-id, sticky.
+    /// The low twelve bits of the mode: permissions, setuid, setgid, sticky.
     pub mode: u16,
-    /// User id of the owner.
+    /// User ID of the owner.
     pub uid: u32,
-    /// Id of the group.
+    /// The group ID.
     pub gid: u32,
-    /// Number of hard links; for a directory 2 plus the number of its sub-directories. 0 means unlinked, but maybe
-    /// still open.
+    /// Number of hard links; for a directory 2 plus the number of its subdirectories. 0 means unlinked, but maybe still open.
     pub links: u32,
-    /// Bytes of content; for a directory the number of its entries; for a symbolic link the bytes of its target.
+    /// File size in bytes. For a directory this is the number of entries, and for a symbolic link the length of its target.
     pub size: u64,
     /// Bytes that extents cover (holes do not count).
     pub allocated_bytes: u64,
@@ -135,17 +137,17 @@ pub struct Attributes {
     pub rdev: u32,
     /// Time of the last access.
     pub atime: Timestamp,
-    /// Time of the last change of content.
+    /// Time of the last change of file data.
     pub mtime: Timestamp,
     /// Time of the last change of the inode.
     pub ctime: Timestamp,
-    /// Time of creation.
+    /// Time of creation. It never changes.
     pub birth_time: Timestamp,
-    /// Number that grows with every change of the content. Equal versions mean equal bytes.
+    /// Increases with every change to the file's data. Equal versions imply equal data.
     pub content_version: u64,
     /// Number of extended attributes. If 0, a client need not ask for them.
     pub xattr_count: u32,
-    /// Whether `security.capability` is one of them.
+    /// Whether the inode has the extended attribute `security.capability`.
     pub has_capability: bool,
     /// The parent of a directory; the root is its own parent. For other kinds of inodes, replies carry the quota directory (or 0)
     /// here, which only mounts of an earlier release read.

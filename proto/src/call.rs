@@ -1,4 +1,4 @@
-//! The calls of a client to the leader: the contents of the envelopes of the `Calls` stream.
+//! The requests and responses that clients and the leader exchange inside the envelopes of the `Calls` stream.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,81 +10,80 @@ use crate::member::Member;
 use crate::outcome::Outcome;
 use crate::query::{Query, Reply};
 
-/// A request of a client. Mutations and queries are separate types; only mutations carry a request id.
+/// A request of a client. Mutations and queries are separate types; only mutations carry a request ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientRequest {
-    /// Changes metadata once, however often it is sent.
+    /// Changes metadata exactly once, even if the request is retried.
     Mutate(Mutation),
     /// Reads metadata that includes every change acknowledged before (P5).
     Query(Query),
     /// Registers the session. Sending it again has no further effect.
     OpenSession {
-        /// Random id drawn by the client.
+        /// Random ID chosen by the client.
         session: SessionId,
-        /// Description for people: host, process, mount point.
+        /// Human-readable description: host, process, mount point.
         description: String,
     },
-    /// States that the session is alive.
+    /// Declares that the session is alive.
     KeepAlive {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
     },
     /// Ends the session and releases what it held.
     CloseSession {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
     },
-    /// Like [`ClientRequest::OpenSession`], with a secret: from now on only streams that show the secret may act for
-    /// the session. A secret that differs from an earlier one is refused.
+    /// Like [`ClientRequest::OpenSession`], but only streams that present the secret may act for the session afterwards. The
+    /// request is rejected if the session already has a different secret.
     OpenSessionWithKey {
-        /// Random id drawn by the client.
+        /// Random ID chosen by the client.
         session: SessionId,
-        /// Description for people: host, process, mount point.
+        /// Human-readable description: host, process, mount point.
         description: String,
-        /// Random secret drawn by the client.
+        /// Random secret chosen by the client.
         secret: SessionSecret,
     },
-    /// States that the session is alive, and answers the question that came with the last keep-alive. Sending it again
-    /// has no further effect.
+    /// Acts as a keep-alive, and replies to the query about unlinked inodes that came with the previous one. Idempotent.
     UnlinkedReplies {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
-        /// `from` of the question.
+        /// `from` of the query.
         from: u64,
-        /// `through` of the question.
+        /// `through` of the query.
         through: u64,
-        /// The inodes in the question that the session holds. It does not hold the others, and never will again.
+        /// The queried inodes that the session has open. It guarantees that it will never open the others again.
         held: Vec<InodeNumber>,
     },
     /// Ends a session whose process is known to be gone. The response is that of [`ClientRequest::CloseSession`].
     CloseSessionWithKey {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
         /// The secret with which the session was opened.
         secret: SessionSecret,
     },
-    /// Answers a [`crate::lease::Recall`]: the session and its kernel have forgotten what it named.
+    /// Acknowledges a [`crate::lease::Recall`]: the session and its kernel have invalidated the recalled state.
     ReturnLeases {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
         /// Number of the recall.
         number: u64,
-        /// Directories of the recall whose other names the session has forgotten, too.
+        /// Recalled directories whose unchanged names the session has also dropped from its cache.
         released: Vec<InodeNumber>,
     },
     /// Extends the leases of the session, and has no other effect.
     RenewLeases {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
     },
 }
 
-/// A command with its request id.
+/// A command with its request ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mutation {
     /// Identifies the mutation, so that it takes effect once.
     pub request: RequestId,
-    /// Chunks of this session with a smaller counter that no file names are dead.
+    /// The session's chunks with a smaller counter are dead unless a file references them.
     pub chunk_low_water: u64,
     /// The operations to apply.
     pub command: Command,
@@ -93,31 +92,29 @@ pub struct Mutation {
 /// A response to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientResponse {
-    /// The result of a mutation, or why it was refused. It is final: every retry gets the same.
+    /// The result of a mutation, or why it was rejected. It is final: every retry gets the same.
     Outcome(Result<Outcome, FsError>),
-    /// The answer to a query.
+    /// The reply to a query.
     Reply(Result<Reply, FsError>),
     /// The session is known and alive.
     Session(SessionState),
-    /// Nothing was decided; the client tries again as the reason says.
+    /// The request was not executed. The reason tells the client whether and how to retry.
     Refused(Refusal),
 }
 
-/// What the leader reports to a client about its session.
+/// The leader's report to a client about its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionState {
-    /// Unlinked inodes for which the leader waits until this session states that it does not have them open
-    /// ([`crate::command::Operation::ReleaseUnlinked`]): at most [`crate::limits::HELD_ASKED_MAX`] at a time; the
-    /// others follow with later responses.
+    /// Unlinked inodes that are kept until this session releases them ([`crate::command::Operation::ReleaseUnlinked`]). A response
+    /// lists at most [`crate::limits::HELD_ASKED_MAX`]; the rest follow in later responses.
     pub unlinked: Vec<InodeNumber>,
 }
 
 impl ClientResponse {
-    /// The place of `Refused` among the variants, as the encoding names it.
+    /// The encoded variant index of `Refused`.
     const REFUSED: u8 = 3;
 
-    /// The refusal that `reply` is in the encoding of [`codec`]; `None` for every other reply, which is not decoded, and
-    /// for what is malformed.
+    /// Decodes `reply` if it is a well-formed refusal. Other responses return `None` without being decoded.
     pub fn encoded_refusal(reply: &[u8]) -> Option<Refusal> {
         if *reply.get(1)? != ClientResponse::REFUSED {
             return None;
@@ -135,15 +132,15 @@ impl From<Refusal> for ClientResponse {
     }
 }
 
-/// Why nothing was decided.
+/// The reason why a request was not executed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// This node is not the leader. The client asks `leader`, or looks for it.
+    /// This node is not the leader. The client retries at `leader`, or searches for the leader.
     NotLeader {
         /// gRPC address of the leader, if it is known.
         leader: Option<String>,
     },
-    /// No node can decide now; the client tries again a little later.
+    /// The cluster cannot serve the request now. The client retries after a short delay.
     Unavailable {
         /// Explanation for `/status` and the log.
         reason: String,
@@ -154,14 +151,14 @@ pub enum Refusal {
         /// Ids of the chunks.
         chunks: Vec<ChunkId>,
     },
-    /// The session is not known or has ended. Its mutations without a response have an unknown outcome and must not be
-    /// sent again under another session (EIO).
+    /// The session is unknown or has ended. Its unacknowledged mutations may or may not have been applied, so they fail with EIO
+    /// and must not be retried under another session.
     UnknownSession,
     /// A later mutation of the lane was already decided; the sender's sequence numbers are wrong.
     StaleSequence,
     /// The call could not be decoded or is out of bounds.
     Invalid {
-        /// What is wrong with the call.
+        /// Description of the problem.
         reason: String,
     },
     /// The session has ended, and its lanes prove that this mutation was not decided: it never will be, and may be sent
@@ -177,7 +174,7 @@ impl Refusal {
         }
     }
 
-    /// Returns a refusal that says that no node can decide now, because of `reason`.
+    /// Returns [`Refusal::Unavailable`] with the given reason.
     pub fn unavailable(reason: impl std::fmt::Display) -> Refusal {
         Refusal::Unavailable {
             reason: reason.to_string(),

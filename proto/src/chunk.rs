@@ -1,4 +1,4 @@
-//! Content: immutable chunks, and the extents of files that refer to them.
+//! File data: immutable, checksummed chunks, and the extents that map files onto them.
 
 use std::fmt;
 use std::ops::Range;
@@ -42,20 +42,20 @@ impl Sha256 {
         digests.into_iter().map(Sha256).collect()
     }
 
-    /// Like [`Sha256::of`], for processors without instructions for SHA-256, where it takes two thirds of the time.
+    /// Like [`Sha256::of`], but takes a third less time than `sha2` on CPUs without SHA instructions.
     fn of_by_vectors(payload: &[u8]) -> Sha256 {
         let mut digest = [0; 32];
         digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, payload).as_ref());
         Sha256(digest)
     }
 
-    /// The digest that 64 hexadecimal digits stand for; `None` for anything else.
+    /// Parses a digest from 64 hexadecimal digits.
     pub fn from_hex(digits: &[u8]) -> Option<Sha256> {
         <[u8; 32]>::from_hex(digits).ok().map(Sha256)
     }
 }
 
-/// Whether the processor has instructions for SHA-256, which `sha2` uses. Many servers' do not.
+/// Whether the CPU has the SHA-256 instructions that `sha2` uses. Many server CPUs lack them.
 fn has_sha_instructions() -> bool {
     #[cfg(target_arch = "x86_64")]
     return std::is_x86_feature_detected!("sha");
@@ -71,7 +71,7 @@ fn has_wide_vectors() -> bool {
     false
 }
 
-/// 64 hexadecimal digits, in small letters.
+/// Formats the digest as 64 lowercase hexadecimal digits.
 impl fmt::Display for Sha256 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&hex::encode(self.0))
@@ -93,7 +93,7 @@ pub fn blocks_match(payload: &[u8], block_crcs: &[u32]) -> bool {
             .all(|(block, crc)| crc32c::crc32c(block) == *crc)
 }
 
-/// Why bytes are not a valid chunk or part of one.
+/// An error from validating a chunk or a part of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadChunk {
     /// It has no bytes, or more than [`CHUNK_BYTES_MAX`].
@@ -110,8 +110,8 @@ pub enum BadChunk {
     Crc,
 }
 
-/// A whole chunk: 1 to [`CHUNK_BYTES_MAX`] bytes, their SHA-256, and the CRC-32C of each block. The bytes matched the
-/// CRCs when the value was made. The SHA-256 is what the chunk's writer stated; it is not checked here.
+/// A complete chunk: 1 to [`CHUNK_BYTES_MAX`] bytes, their SHA-256, and the CRC-32C of each block. The constructors guarantee that
+/// the CRCs match. The SHA-256 comes from the chunk's writer and is not verified here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
     id: ChunkId,
@@ -121,7 +121,7 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// Makes a chunk of `payload` and computes all checksums.
+    /// Creates a chunk of `payload` and computes all checksums.
     ///
     /// # Errors
     /// [`BadChunk::Length`].
@@ -130,7 +130,7 @@ impl Chunk {
         Chunk::with_sha256(id, sha256, payload)
     }
 
-    /// Makes a chunk of trusted bytes whose SHA-256 is known, such as the bytes inside a command.
+    /// Creates a chunk of trusted bytes whose SHA-256 is known, such as the bytes inside a command.
     ///
     /// # Errors
     /// [`BadChunk::Length`].
@@ -145,8 +145,7 @@ impl Chunk {
         })
     }
 
-    /// Makes a chunk of bytes that came over a network or from a disk, and checks them against the CRCs that came with
-    /// them.
+    /// Creates a chunk of bytes that came over a network or from a disk, and checks them against the CRCs that came with them.
     ///
     /// # Errors
     /// Any [`BadChunk`].
@@ -159,7 +158,7 @@ impl Chunk {
         ChunkRange::checked(0, payload, block_crcs)?.into_chunk(id, sha256)
     }
 
-    /// Returns the chunk's id.
+    /// Returns the chunk's ID.
     pub fn id(&self) -> ChunkId {
         self.id
     }
@@ -185,7 +184,7 @@ impl Chunk {
     }
 }
 
-/// Whole blocks of a chunk. They matched their CRCs when the value was made.
+/// Consecutive blocks of a chunk, verified against their CRCs on construction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkRange {
     offset: u32,
@@ -194,8 +193,8 @@ pub struct ChunkRange {
 }
 
 impl ChunkRange {
-    /// Makes a range of the blocks `payload`, which begin at `offset` in their chunk, and checks them against the CRCs
-    /// that came with them. A range may be empty.
+    /// Creates a range of the blocks `payload`, which begin at `offset` in their chunk, and checks them against the CRCs that came
+    /// with them. A range may be empty.
     ///
     /// # Errors
     /// Any [`BadChunk`].
@@ -266,19 +265,19 @@ fn check_length(payload: &Bytes) -> Result<(), BadChunk> {
     }
 }
 
-/// Where the bytes of a chunk are when a command names it for the first time.
+/// The location of a chunk's data when a command first references the chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkBody {
     /// On the disks of f + 1 voters, where the client put them before it sent the command (P2).
     Stored,
-    /// In the command. Each node moves them to its content store when it applies the command.
+    /// In the command. Each node moves them to its chunk store when it applies the command.
     Inline(Bytes),
 }
 
-/// A chunk that a command names for the first time.
+/// A chunk that a command references for the first time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewChunk {
-    /// The chunk's id; its session is the one that sends the command.
+    /// The chunk's ID; its session is the one that sends the command.
     pub id: ChunkId,
     /// Number of bytes: 1 to [`CHUNK_BYTES_MAX`].
     pub length: u32,
@@ -303,7 +302,7 @@ impl NewChunk {
     }
 }
 
-/// Where new content will be in a file.
+/// The position in a file at which new data will be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilePlace {
     /// The file.

@@ -1,29 +1,28 @@
-//! The one encoding of domain types: a version byte, then postcard (<https://postcard.jamesmunns.com/wire-format>).
+//! The encoding of domain types: a version byte followed by postcard (<https://postcard.jamesmunns.com/wire-format>).
 //!
-//! Why these types are not protobuf: their constructors check them when they are decoded, the log and the tables store
-//! them in the form in which they travel, and no third party reads them. The envelopes that carry them are protobuf, so
-//! that streams, peers and future callers have a described interface.
+//! Domain types do not use protobuf, because decoding must run their validating constructors, the log stores commands as they are
+//! sent, and no third party reads them. The envelopes around them are protobuf, which gives streams and peers a documented
+//! interface.
 //!
-//! A reader refuses versions that it does not know. The rows of tables have versions of their own, and stay readable for good
-//! (`node/metadata/src/tables/versions.rs`).
+//! Decoders reject unknown versions. Table rows are versioned separately, in `node/metadata/src/tables/versions.rs`.
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The version that this program writes.
+/// The encoding version of messages and log entries.
 pub const VERSION: u8 = 1;
 
-/// Why bytes could not be decoded.
+/// An error from decoding a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes were written by a version that this program does not know.
-    #[error("encoding version {found} is not known (this program knows {VERSION}); use a newer program")]
+    /// The bytes have an encoding version that is not supported.
+    #[error("encoding version {found} is not supported; upgrade QuorumFS")]
     UnknownVersion {
         /// The version in the bytes.
         found: u8,
     },
-    /// The bytes are cut short, damaged or out of bounds.
+    /// The bytes are truncated or corrupt, or a value is out of bounds.
     #[error("malformed {what}: {reason}")]
     Malformed {
         /// The type that was expected.
@@ -31,7 +30,7 @@ pub enum DecodeError {
         /// The decoder's message.
         reason: String,
     },
-    /// The bytes were damaged in transit or on disk.
+    /// The bytes were corrupted in transit or on disk.
     #[error("checksum of {what} does not match")]
     Checksum {
         /// The type that was expected.
@@ -39,7 +38,7 @@ pub enum DecodeError {
     },
 }
 
-/// Most rows and answers are shorter, so that their buffer is allocated once.
+/// Initial buffer capacity. Typical rows and replies fit, so they need only one allocation.
 const USUAL_BYTES: usize = 256;
 
 /// Encodes `value`.
@@ -56,8 +55,8 @@ pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     postcard::serialize_with_flavor(value, Buffer(out)).expect("encoding to memory");
 }
 
-/// Where postcard writes. Its own writers allocate repeatedly or copy byte by byte, and every node encodes several rows
-/// for each command.
+/// An output buffer for postcard. Postcard's own writers reallocate or copy byte by byte, which matters because every node encodes
+/// several rows per command.
 struct Buffer<'a>(&'a mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Buffer<'_> {
@@ -84,7 +83,7 @@ pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
     postcard::serialize_with_flavor(value, size).expect("counting bytes cannot fail")
 }
 
-/// Decodes bytes made by [`encode`].
+/// Decodes bytes created by [`encode`].
 ///
 /// # Errors
 /// [`DecodeError`] if the version is not known, the bytes are malformed, or bytes are left over.
@@ -92,7 +91,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     decode_fields(fields_of::<T>(bytes)?)
 }
 
-/// Decodes only the first field, a `T`, of bytes made by [`encode`].
+/// Decodes only the first field, a `T`, of bytes created by [`encode`].
 ///
 /// # Errors
 /// [`DecodeError`] if the version is not known or that field is malformed.
@@ -108,10 +107,10 @@ fn fields_of<T>(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     }
 }
 
-/// Decodes what follows the version.
+/// Decodes the fields that follow the version byte.
 ///
 /// # Errors
-/// [`DecodeError::Malformed`] if the bytes are no `T`, or too many.
+/// [`DecodeError::Malformed`] if the bytes are not a valid `T`, or bytes are left over.
 pub fn decode_fields<T: DeserializeOwned>(fields: &[u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes::<T>(fields) {
         Ok((value, [])) => Ok(value),
@@ -127,7 +126,7 @@ fn malformed<T>(reason: &str) -> DecodeError {
     }
 }
 
-/// Encodes `value` with a version of its own and a CRC-32C: the form of values in tables.
+/// Encodes `value` as a table row: the given version, the fields, and a CRC-32C.
 pub fn encode_checked_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     let mut out = Vec::with_capacity(USUAL_BYTES);
     encode_into(value, &mut out);
@@ -137,7 +136,7 @@ pub fn encode_checked_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     Bytes::from(out)
 }
 
-/// Checks bytes made by [`encode_checked_as`]; returns the version and the encoded fields. `T` is what was expected.
+/// Verifies the output of [`encode_checked_as`], and returns the version and the encoded fields. `T` is used only in the error.
 ///
 /// # Errors
 /// [`DecodeError::Checksum`] if the checksum does not match.

@@ -1,4 +1,4 @@
-//! Changes of metadata: one [`Command`] is one Raft log entry and takes effect as a whole or not at all.
+//! Metadata mutations. A [`Command`] is one Raft log entry and is applied atomically.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -33,17 +33,17 @@ pub use conditions::{Condition, SeenInode, SeenState};
 pub use new_inode::{NewInode, NewKind};
 pub use signature::{ContentUse, NameUse, Signature};
 
-/// A short list of operations that take effect together, in order; if one is refused, none takes effect.
+/// A short list of operations that take effect together, in order; if one is rejected, none takes effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// Chunks that the operations name for the first time.
+    /// The chunks that the operations reference for the first time.
     pub chunks: Vec<NewChunk>,
     /// 1 to [`limits::COMMAND_OPERATIONS_MAX`] operations.
     pub operations: Vec<Operation>,
 }
 
 impl Command {
-    /// Makes a command of one operation without content.
+    /// Creates a command with one operation and no chunks.
     pub fn single(operation: Operation) -> Command {
         Command {
             chunks: Vec::new(),
@@ -54,7 +54,7 @@ impl Command {
     /// Checks every bound that can be checked without the filesystem's state. `session` is the sender.
     ///
     /// # Errors
-    /// The [`FsError`] with which the command is refused.
+    /// The [`FsError`] with which the command is rejected.
     pub fn validate(&self, session: SessionId) -> Result<(), FsError> {
         if self.operations.is_empty()
             || self.operations.len() > limits::COMMAND_OPERATIONS_MAX
@@ -88,7 +88,7 @@ impl Command {
             chunk.id == extent.chunk
                 && u64::from(extent.chunk_offset) + u64::from(extent.length) <= u64::from(chunk.length)
         };
-        // An extent may only refer to a chunk that the same command brings: its bounds are checked against nothing else.
+        // An extent may reference only a chunk of the same command, because its bounds are not checked anywhere else.
         for extent in self.operations.iter().flat_map(|operation| operation.extents()) {
             if !self.chunks.iter().any(|chunk| covers(chunk, extent)) {
                 return Err(FsError::InvalidArgument);
@@ -107,11 +107,11 @@ impl Command {
         Ok(())
     }
 
-    /// Checks that the entry of the log fits a message to the followers. Edges call it when a command arrives; `apply`,
-    /// which calls [`Command::validate`], does not: a command that is in the log was accepted.
+    /// Checks that the command's log entry fits into a replication message. The API layer calls this on receipt. `apply` calls only
+    /// [`Command::validate`], because a command that is in the log has already been accepted.
     ///
     /// # Errors
-    /// The [`FsError`] with which the command is refused.
+    /// The [`FsError`] with which the command is rejected.
     pub fn validate_bytes(&self) -> Result<(), FsError> {
         if self.inline_bytes() > limits::COMMAND_INLINE_BYTES_MAX
             || codec::encoded_bytes(self) > limits::COMMAND_BYTES_MAX
@@ -121,7 +121,7 @@ impl Command {
         Ok(())
     }
 
-    /// Returns the number of bytes of content inside the command.
+    /// Returns the number of bytes of file data inside the command.
     pub fn inline_bytes(&self) -> usize {
         let inline = |chunk: &NewChunk| match &chunk.body {
             ChunkBody::Inline(bytes) => bytes.len(),
@@ -141,7 +141,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// Returns the number of the inode; `None` if only the command itself makes or finds it.
+    /// Returns the inode number, or `None` if it is known only once the command is applied.
     pub fn number(self) -> Option<InodeNumber> {
         match self {
             Target::Inode(inode) => Some(inode),
@@ -153,99 +153,95 @@ impl Target {
 /// One change. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// Creates an inode and names it. Answers [`crate::outcome::OperationResult::Entry`].
+    /// Creates an inode and names it. Returns [`crate::outcome::OperationResult::Entry`].
     Create {
-        /// The directory that has the name.
+        /// The parent directory.
         parent: Target,
         /// The entry's name.
         name: Name,
         /// The new inode.
         inode: NewInode,
-        /// What happens if the name exists.
+        /// The behavior if the name exists.
         existing: IfExists,
     },
-    /// Creates a regular file without a name. The session holds it open until it ends or releases it (O_TMPFILE, and
-    /// REST uploads in progress). Answers `Entry`.
+    /// Creates a regular file without a name. The session holds it open until it ends or releases it (O_TMPFILE, and REST uploads
+    /// in progress). Returns `Entry`.
     CreateUnlinked {
         /// The new inode; its kind must be [`NewKind::File`].
         inode: NewInode,
     },
-    /// Adds a name to an inode (link(2)). The first name of a `CreateUnlinked` inode is given this way. Answers
-    /// `Entry`.
+    /// Adds a name to an inode (link(2)). The first name of a `CreateUnlinked` inode is given this way. Returns `Entry`.
     Link {
-        /// The inode; not a directory.
+        /// The inode to link. A directory is allowed only if the sender created it with `CreateDetached`.
         inode: Target,
-        /// The directory that has the name.
+        /// The parent directory.
         parent: Target,
         /// The new name.
         name: Name,
-        /// What happens if the name exists: here [`IfExists::Open`] means that a file of that name is replaced, as by
-        /// rename(2).
+        /// The behavior if the name exists. Here [`IfExists::Open`] replaces the existing file, like rename(2).
         existing: IfExists,
     },
-    /// Removes a name of a file (unlink(2)). Answers `Removed`.
+    /// Removes a name of a file (unlink(2)). Returns `Removed`.
     Unlink {
-        /// The directory that has the name.
+        /// The parent directory.
         parent: Target,
         /// Name of the entry.
         name: Name,
         /// Whether the sending session has the inode open, so that it must be kept.
         held: Held,
     },
-    /// Removes an empty directory (rmdir(2)). Answers `Removed`.
+    /// Removes an empty directory (rmdir(2)). Returns `Removed`.
     RemoveDirectory {
         /// The parent directory.
         parent: Target,
         /// The directory's name.
         name: Name,
     },
-    /// Renames or exchanges, as renameat2(2). Answers `Renamed`.
+    /// Renames or exchanges, as renameat2(2). Returns `Renamed`.
     Rename {
-        /// The present directory.
+        /// The source directory.
         from_parent: Target,
-        /// The present name.
+        /// The source name.
         from_name: Name,
         /// The new directory.
         to_parent: Target,
         /// The new name.
         to_name: Name,
-        /// What happens if the new name exists.
+        /// The behavior if the new name exists.
         mode: RenameMode,
         /// Whether the sending session has the replaced inode open.
         held: Held,
     },
-    /// Changes attributes and size. Answers `Entry`.
+    /// Changes attributes and size. Returns `Entry`.
     SetAttributes {
         /// The inode to change.
         inode: Target,
         /// The attributes to change.
         changes: AttributeChanges,
     },
-    /// Writes extents of this command's chunks to a file. The size becomes max(size, end of the last extent). Answers
-    /// `Entry`.
+    /// Writes extents of this command's chunks to a file. The size becomes max(size, end of the last extent). Returns `Entry`.
     Write {
         /// The file to change.
         inode: Target,
-        /// The extents. Where they overlap, the later one counts.
+        /// The extents to write. Where they overlap, the later one wins.
         extents: Vec<Extent>,
-        /// Time of the program's write, which becomes mtime; `None` leaves mtime as it is (a `utimens` came after the
-        /// write).
+        /// The time of the application's write, which becomes mtime. `None` keeps mtime, because `utimens` was called after the
+        /// write.
         mtime: Option<Timestamp>,
-        /// Whether set-user-id, set-group-id and `security.capability` are dropped, as by a write of an unprivileged
-        /// program.
+        /// Whether setuid, setgid and `security.capability` are dropped, as by a write of an unprivileged process.
         privileges: Privileges,
     },
-    /// Adds extents at the end that the file has when the command is applied; their `file_offset`s count from that end.
-    /// Answers `Appended`.
+    /// Appends extents to a file. Each `file_offset` is relative to the file's size when the command is applied. Returns
+    /// `Appended`.
     Append {
         /// The file to change.
         inode: Target,
         /// The extents to add.
         extents: Vec<Extent>,
-        /// What happens to privileges, as for `Write`.
+        /// Whether privileges are dropped, as for `Write`.
         privileges: Privileges,
     },
-    /// Sets an extended attribute (setxattr(2)). Answers `Entry`.
+    /// Sets an extended attribute (setxattr(2)). Returns `Entry`.
     SetXattr {
         /// The inode to change.
         inode: Target,
@@ -253,41 +249,41 @@ pub enum Operation {
         name: XattrName,
         /// The value: at most [`limits::XATTR_VALUE_BYTES_MAX`] bytes.
         value: Bytes,
-        /// What happens if the attribute exists, or does not.
+        /// Whether the attribute is required to exist or to be absent.
         mode: XattrMode,
     },
-    /// Removes an extended attribute (removexattr(2)). Answers `Entry`.
+    /// Removes an extended attribute (removexattr(2)). Returns `Entry`.
     RemoveXattr {
         /// The inode to change.
         inode: Target,
         /// The attribute's name.
         name: XattrName,
     },
-    /// States that this session does not, or no longer, have these unlinked inodes open. Answers `Done`.
+    /// Declares that this session does not have these unlinked inodes open. Returns `Done`.
     ReleaseUnlinked {
         /// The inodes. Unknown numbers are ignored.
         inodes: Vec<InodeNumber>,
     },
-    /// Takes, gives up or states locks on a file. Answers `Locks`.
+    /// Acquires, releases or reports locks on a file. Returns `Locks`.
     Locks {
         /// The file.
         inode: InodeNumber,
         /// The action.
         action: LockAction,
     },
-    /// States that the session has shown the effect of the next operation to its programs before, under write leases. The
-    /// next operation creates, links, removes or renames, or changes attributes other than the size. Answers `Done`.
+    /// Marks the next operation as deferred: the session has already made its effect visible to applications, under write leases.
+    /// That operation creates, links, removes or renames, or changes attributes other than the size. Returns `Done`.
     Deferred {
-        /// When it took effect for the programs. It counts as that time, but not as later than the command.
+        /// The time at which applications saw the change. The operation uses this time, capped at the time of the command.
         at: Timestamp,
-        /// The number of the inode that a creation makes, from `ReserveInodes` (or `CreateUnlinked`, as earlier mounts have it);
-        /// otherwise the inode to which the operation's (first) name refers. If it refers to another, which only happens after
-        /// the leases have lapsed, the command is refused with [`FsError::Stale`].
+        /// For a creation, the new inode's number, obtained from `ReserveInodes` (older mounts use `CreateUnlinked`). Otherwise,
+        /// the inode that the operation's first name must refer to. A mismatch, which is possible only after the leases were lost,
+        /// fails the command with [`FsError::Stale`].
         inode: InodeNumber,
         /// The inode to which the new name of a rename refers.
         other: Option<InodeNumber>,
     },
-    /// Changes a range of a file as a whole, as fallocate(2) does. Answers `Processed`.
+    /// Reserves or clears a range of a file, like fallocate(2). Returns `Processed`.
     Allocate {
         /// The file to change.
         inode: Target,
@@ -297,95 +293,94 @@ pub enum Operation {
         clears: bool,
         /// Whether a file that ends within the range is extended to its end (without FALLOC_FL_KEEP_SIZE).
         extends: bool,
-        /// What happens to privileges, as for `Write`.
+        /// Whether privileges are dropped, as for `Write`.
         privileges: Privileges,
     },
-    /// Makes a range of a file share the content of another range (copy_file_range(2)). What lies beyond the end of the
-    /// source is left out. Answers `Processed`.
+    /// Copies a range by sharing its chunks (copy_file_range(2)). The copy stops at the end of the source. Returns `Processed`.
     CopyRange {
-        /// The file with the content; it may be in a snapshot.
+        /// The source file, which may be in a snapshot.
         from: Target,
-        /// The range of the content.
+        /// The source range.
         range: FileRange,
         /// The file to change. In the same file the ranges must not overlap.
         to: Target,
         /// The offset of the copy.
         to_offset: u64,
-        /// What happens to privileges, as for `Write`.
+        /// Whether privileges are dropped, as for `Write`.
         privileges: Privileges,
     },
-    /// States when files were read: sets atime where that is later, and nothing else. It is alone in its command. Answers
-    /// `Done`.
+    /// Advances the atime of files, and changes nothing else. Must be the only operation of its command. Returns `Done`.
     Accessed {
         /// The files with their times, at most [`limits::COMMAND_ACCESSED_MAX`]. Unknown ones are ignored.
         files: Vec<(InodeNumber, Timestamp)>,
     },
-    /// Limits what a directory may hold, with everything below it. Answers `Done`.
+    /// Sets the quota of a directory tree. Returns `Done`.
     SetQuota {
         /// The directory.
         directory: InodeNumber,
         /// The limits; `None` removes the quota.
         limits: Option<QuotaLimits>,
     },
-    /// Removes a name, whatever has it, with everything below it. What is below is freed in the steps that follow. Answers
-    /// `Removed`.
+    /// Removes a file or an entire directory tree. The tree's contents are freed by later log entries. Returns `Removed`.
     Remove {
-        /// The directory that has the name.
+        /// The parent directory.
         parent: Target,
         /// Name of the entry.
         name: Name,
     },
-    /// Makes a directory that has no name yet, with the permissions and the quota that it would have in `parent`. The session
-    /// holds it, fills it, and names it with `Link`; if the session ends, it is removed. Answers `Entry`.
+    /// Creates an unnamed directory or file that inherits from `parent`. The session fills it and then names it with `Link`; it is
+    /// removed if the session ends first. A directory counts towards the quota of `parent` immediately, and a file once it is
+    /// linked. Returns `Entry`.
     CreateDetached {
-        /// The directory that is to have it.
+        /// The directory into which the inode will be linked.
         parent: Target,
-        /// The new inode; its kind must be [`NewKind::Directory`].
+        /// The new inode: a [`NewKind::Directory`], or from [`crate::level::RECORDS`] on a [`NewKind::File`].
         inode: NewInode,
     },
-    /// Lets the command take effect only if a condition is met. Answers `Done`.
+    /// Fails the command unless a condition holds. Returns `Done`.
     Require(Condition),
-    /// Takes, extends or releases a lock on a path. Answers `Done`.
+    /// Takes, extends or releases a lock on a path. Returns `Done`.
     LockPath {
-        /// Names from the root.
+        /// The path, as components from the root.
         path: Vec<Name>,
-        /// What is done.
+        /// The change to the lock.
         action: PathLockAction,
     },
-    /// Changes the snapshots. It is alone in its command. Answers `Snapshot`, or `Done` for a schedule.
+    /// Creates or deletes a snapshot and returns `Snapshot`, or sets the schedule and returns `Done`. Must be the only operation of
+    /// its command.
     Snapshot(SnapshotAction),
-    /// Takes inode numbers that the cluster will not give out again, for creations that are held back. They outlast the
-    /// session. Answers `Reserved`.
+    /// Reserves inode numbers for deferred creations. They are never issued again, and stay valid after the session ends. Returns
+    /// `Reserved`.
     ReserveInodes {
         /// How many: 1 to [`limits::RESERVED_INODES_MAX`].
         count: u32,
     },
-    /// What earlier versions send in place of [`Operation::DeferredWrite`]. Answers `Done`.
+    /// The predecessor of [`Operation::DeferredWrite`], sent by older mounts. Returns `Done`.
     DeferredWriteV1 {
         /// The file.
         inode: InodeNumber,
-        /// The version of its content over which they were written. If it has another, which only happens after the leases have
-        /// lapsed, the command is refused with [`FsError::Stale`]: the newer content stays.
+        /// The content version that the write was based on. A mismatch, which is possible only after the leases were lost, fails
+        /// the command with [`FsError::Stale`], so the newer data is kept.
         content_version: u64,
     },
-    /// Sets the durability of mounts that do not choose one. Answers `Done`.
+    /// Sets the durability of mounts that do not choose one. Returns `Done`.
     SetDurability(Durability),
-    /// Like [`Operation::Deferred`], before a change of mode, owner or group. If the inode has other permissions than those on which it
-    /// was decided, which only happens after the leases have lapsed, the command is refused with [`FsError::Stale`]. Answers `Done`.
+    /// Like [`Operation::Deferred`], for a change of mode, owner or group. The command fails with [`FsError::Stale`] if the
+    /// permissions are no longer those that the sender saw, which is possible only after the leases were lost. Returns `Done`.
     DeferredPermissions {
         /// As for `Deferred`.
         at: Timestamp,
         /// The inode.
         inode: InodeNumber,
-        /// Its mode before. The bits above 0o777 do not count: the sender's own writes take them away.
+        /// The expected mode. Bits above 0o777 are ignored, because the sender's own writes may clear them.
         mode: u16,
-        /// Its owner before.
+        /// The expected owner.
         uid: u32,
-        /// Its group before.
+        /// The expected group.
         gid: u32,
     },
-    /// Like [`Operation::Deferred`], before an operation that removes a name: unlink, rmdir or rename. If the change is late and an inode
-    /// is no longer as the sender saw it, the command is rejected with [`FsError::Stale`]. Responds with `Done`.
+    /// Like [`Operation::Deferred`], before an operation that removes a name: unlink, rmdir or rename. If the change is late and an
+    /// inode is no longer as the sender saw it, the command is rejected with [`FsError::Stale`]. Returns `Done`.
     DeferredRemoval {
         /// As for `Deferred`.
         at: Timestamp,
@@ -393,20 +388,20 @@ pub enum Operation {
         inode: InodeNumber,
         /// As for `Deferred`.
         other: Option<InodeNumber>,
-        /// The tenure in which the change was made. Within it the inode may differ: a program elsewhere that still has a removed file
-        /// open may write to it, as on a local filesystem.
+        /// The tenure in which the change was made. `seen` is not checked within that tenure, because a process on another mount
+        /// may still write to a removed file that it has open, as on a local filesystem.
         tenure: Tenure,
-        /// The inodes that it removes or replaces, and the files that it moves.
+        /// The inodes that the operation removes or replaces, and the files that it moves.
         seen: Vec<SeenState>,
     },
-    /// States that the next operation writes data that was queued under write leases. If it is late and the file is no longer as the
-    /// sender saw it, the command is rejected with [`FsError::Stale`]: the newer data stays. Responds with `Done`.
+    /// Declares that the next operation writes data that was queued under write leases. If it is late and the file is no longer as
+    /// the sender saw it, the command is rejected with [`FsError::Stale`]: the newer data stays. Returns `Done`.
     DeferredWrite {
         /// The file.
         inode: InodeNumber,
         /// The tenure in which the data was queued.
         tenure: Tenure,
-        /// The version of the content over which it was written.
+        /// The content version that the write was based on.
         content_version: u64,
         /// Whether the file must have a name before this command, so that closed data does not vanish with a file that another
         /// session has removed.
@@ -420,7 +415,7 @@ pub enum Operation {
         /// The inodes of these kinds that the command creates are recorded too.
         new_kinds: Vec<crate::FileKind>,
     },
-    /// Changes the given ones of the [`WriteBackSettings`]. Responds with `Done`.
+    /// Updates the [`WriteBackSettings`]; `None` keeps a setting. Returns `Done`.
     SetWriteBack {
         /// The eviction time, within [`WriteBackSettings::EVICTION_S`].
         eviction_s: Option<u32>,
@@ -430,7 +425,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Returns the extents of content in the operation.
+    /// Returns the extents that the operation writes.
     pub fn extents(&self) -> &[Extent] {
         match self {
             Operation::Write { extents, .. } | Operation::Append { extents, .. } => extents,
@@ -438,7 +433,7 @@ impl Operation {
         }
     }
 
-    /// Returns the locks that the operation takes or states.
+    /// Returns the locks that the operation requests or reports.
     fn locks(&self) -> &[Lock] {
         match self {
             Operation::Locks { action, .. } => match action {

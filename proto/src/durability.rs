@@ -1,4 +1,4 @@
-//! When a change that a program has made is durable.
+//! The settings that determine when an application's changes become durable.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -6,13 +6,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// When a change is on the disks of a quorum. The order of the variants is part of the encoding.
+/// The point at which a change is on the disks of a quorum. The order of the variants is part of the encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// When its call returns; a write, when its file is closed.
+    /// Writes are durable when the file is closed, and other changes when their system call returns.
     Close,
-    /// After fsync, or within a second: closes and changes of names return before their commits. The order stays.
+    /// Changes are durable after fsync, or within a second. Closes and namespace changes return early, and are committed in order.
     Fsync,
 }
 
@@ -26,7 +26,7 @@ impl fmt::Display for Durability {
 }
 
 impl FromStr for Durability {
-    /// What is expected.
+    /// A description of the valid values.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Durability, &'static str> {
@@ -38,7 +38,7 @@ impl FromStr for Durability {
     }
 }
 
-/// The directory in the root of the cluster in which mounts store closed files that could not take their place.
+/// The top-level directory in which mounts save closed files whose deferred commit was rejected.
 pub const RECOVERY_DIRECTORY: &str = "quorumfs-recovered";
 
 /// The settings of a cluster for deferred changes.

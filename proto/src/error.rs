@@ -1,8 +1,8 @@
-//! The verdicts of the filesystem: values with which `apply` answers, never faults of a node.
+//! Filesystem errors: the results with which an operation is rejected. A node's storage faults are a separate type.
 
 use serde::{Deserialize, Serialize};
 
-/// Why an operation was refused, in the terms of POSIX. The mount converts each to its errno, REST to a status.
+/// The POSIX reason why an operation failed. The mount maps it to an errno, and the REST API to an HTTP status.
 ///
 /// The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
@@ -58,40 +58,40 @@ pub enum FsError {
     /// EROFS
     #[error("read-only file system")]
     ReadOnly,
-    /// EIO: no node could deliver the bytes, or no node could be reached with the call.
+    /// EIO: no node could deliver the data, or no node was reachable.
     #[error("input/output error")]
     Io,
-    /// ETIMEDOUT inside, EIO for programs: no quorum answered within the time-out that the user set.
-    #[error("no quorum answered in time")]
+    /// No quorum responded within the configured timeout. Applications see EIO.
+    #[error("no quorum responded in time")]
     TimedOut,
-    /// The command names a chunk that is already dead (below the session's low-water mark). The client puts it again.
-    #[error("the command names a chunk that is dead")]
+    /// The command references a dead chunk, below the session's low-water mark. The client uploads the data again.
+    #[error("the command references a deleted chunk")]
     ChunkDead,
     /// E2BIG: an extended attribute is larger than 64 KiB.
     #[error("argument list too long")]
     TooBig,
-    /// EAGAIN: another program has a conflicting lock.
+    /// EAGAIN: another owner holds a conflicting lock.
     #[error("the file is locked")]
     WouldBlock,
-    /// EDEADLK: the program would wait for a lock of one that waits for it.
+    /// EDEADLK: waiting for the lock would cause a deadlock.
     #[error("the lock would cause a deadlock")]
     Deadlock,
-    /// ENOLCK: the file has as many locks as it can have.
+    /// ENOLCK: the maximum number of locks has been reached.
     #[error("no locks available")]
     NoLocks,
-    /// ENXIO: lseek(2) finds nothing from that offset on.
-    #[error("there is nothing behind this offset")]
+    /// ENXIO: lseek(2) found no data or hole at or after the offset.
+    #[error("no data at or after this offset")]
     BeyondEnd,
     /// EDQUOT: a directory would hold more than its quota permits.
     #[error("disk quota exceeded")]
     QuotaExceeded,
-    /// EXDEV: the inode would count towards another quota with everything below it, or with its other names.
+    /// EXDEV: the operation would move a non-empty directory, or one of several hard links, across a quota boundary.
     #[error("the two directories have different quotas")]
     CrossesQuota,
 }
 
 impl FsError {
-    /// Whether a command that ended so may have taken effect: no verdict has come.
+    /// Whether the command may have taken effect despite this error, because no result arrived.
     pub fn is_undecided(self) -> bool {
         matches!(self, FsError::TimedOut | FsError::Io)
     }

@@ -19,7 +19,7 @@ impl fmt::Display for InodeNumber {
     }
 }
 
-/// The id of a session: 64 random bits that the client draws when it starts.
+/// The ID of a session: 64 random bits that the client generates when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
@@ -29,8 +29,8 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// The secret that proves that a session belongs to a client. Drawn at random together with the session's id. The
-/// cluster keeps only its digest.
+/// The secret that proves that a session belongs to a client. Chosen at random together with the session's ID. The cluster keeps
+/// only its digest.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionSecret(pub [u8; 32]);
 
@@ -40,10 +40,10 @@ impl fmt::Debug for SessionSecret {
     }
 }
 
-/// The id of a chunk: the session that made it and that session's counter. Never reused.
+/// The ID of a chunk: the session that created it and that session's counter. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkId {
-    /// The session that made the chunk; only its commands may name it for the first time.
+    /// The session that created the chunk. Only this session may add the first reference to it.
     pub session: SessionId,
     /// Counts up from 1 within the session.
     pub counter: u64,
@@ -71,7 +71,7 @@ pub struct RequestId {
     pub sequence: u64,
 }
 
-/// As the logs of mounts and nodes have it.
+/// The format used in the logs of mounts and nodes.
 impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.session, self.lane.0, self.sequence)

@@ -1,8 +1,8 @@
 //! The assignment of chunks to voters, which nodes and mounts compute alike.
 //!
-//! The holders of a chunk are chosen by rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to
-//! increase hit rates", 1998): each pair of chunk and node has a weight, and the nodes with the largest weights hold
-//! the chunk. This needs no communication, and a change of members moves no more copies than necessary.
+//! The holders of a chunk are chosen by rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to increase hit
+//! rates", 1998): each pair of chunk and node has a weight, and the nodes with the largest weights hold the chunk. This needs no
+//! communication, and a change of members moves no more replicas than necessary.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -21,14 +21,14 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Creates a layout with `replicas` copies of each chunk, at least a majority of `voters` and at most all.
+    /// Creates a layout with `replicas` replicas of each chunk, clamped between a majority of `voters` and all of them.
     pub fn new(voters: BTreeSet<NodeId>, replicas: u8) -> Layout {
         let majority = voters.len() / 2 + 1;
         let copies = usize::from(replicas).max(majority).min(voters.len());
         Layout { voters, copies }
     }
 
-    /// Returns the number of copies of each chunk.
+    /// Returns the number of replicas of each chunk.
     pub fn copies(&self) -> usize {
         self.copies
     }
@@ -43,8 +43,7 @@ impl Layout {
         self.copies == self.voters.len()
     }
 
-    /// Returns the number of voters that may be incomplete while every chunk still has copies on as many nodes as a
-    /// majority.
+    /// Returns how many voters may be missing data while every chunk is still on a majority of the voters.
     pub fn incomplete_max(&self) -> usize {
         self.copies.saturating_sub(self.voters.len() / 2 + 1)
     }

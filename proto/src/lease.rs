@@ -1,33 +1,34 @@
-//! What changes of inodes mean for the leases on them.
+//! The types of the lease protocol: grants, recalls, and the changes that cause recalls.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{InodeNumber, SessionId};
 use crate::name::Name;
 
-/// The leader asks a session to forget what a change has made outdated. The change is acknowledged only when the session
-/// has answered ([`crate::ClientRequest::ReturnLeases`]) or its lease has lapsed.
+/// The leader's request that a session invalidate cached state. The change that caused it is acknowledged only after the session
+/// has responded ([`crate::ClientRequest::ReturnLeases`]) or its lease has expired.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Recall {
-    /// Counts the recalls of this session; the answer names it.
+    /// The per-session sequence number of the recall, which the response repeats.
     pub number: u64,
-    /// Log index of the change. Answers that show an earlier state of these inodes are outdated too.
+    /// The log index of the change. Replies that show these inodes at an earlier index are also stale.
     pub index: u64,
-    /// What is recalled.
+    /// The leases that are recalled.
     pub scope: RecallScope,
 }
 
-/// What a [`Recall`] concerns.
+/// The leases that a [`Recall`] applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RecallScope {
     /// These inodes.
     Inodes(Vec<RecalledInode>),
-    /// Everything that was granted before: the leader needs the memory.
+    /// All leases granted so far, because the leader's lease table is full.
     All,
-    /// The write leases on these inodes: the session commits the changes that it holds back. Without inodes it
-    /// commits all that its programs have written: a snapshot is about to be made.
+    /// The write leases on these inodes: the session must commit its deferred changes. An empty list means that a snapshot is about
+    /// to be taken, and that the session must commit everything its applications have written.
     Writes(Vec<InodeNumber>),
-    /// Those of these write leases that the session no longer uses. It commits its deferred changes and names them in its response.
+    /// The write leases on these inodes, if they are idle. The session commits its deferred changes and lists the returned leases
+    /// in its response.
     IdleWrites(Vec<InodeNumber>),
 }
 
@@ -37,7 +38,7 @@ pub enum RecallScope {
 pub struct Tenure {
     /// The session that held the write leases.
     pub session: SessionId,
-    /// How often it had been evicted before.
+    /// The number of earlier evictions of the session.
     pub evictions: u64,
 }
 
@@ -51,13 +52,13 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// The allowance where no quota is near: the maximum size of a write-back queue.
+    /// The allowance if no quota is nearly exhausted: the maximum size of a write-back queue.
     pub const MAX: Allowance = Allowance {
         bytes: crate::limits::QUEUE_BYTES_MAX,
         inodes: crate::limits::QUEUE_ENTRIES_MAX as u64,
     };
 
-    /// Combines the bytes of both, and the inodes of both, with `combine`.
+    /// Applies `combine` to the two byte counts and to the two inode counts.
     #[must_use]
     pub fn with(self, other: Allowance, combine: fn(u64, u64) -> u64) -> Allowance {
         Allowance {
@@ -88,14 +89,14 @@ pub struct WriteTerms {
 pub struct WriteLease {
     /// The directory or file.
     pub inode: InodeNumber,
-    /// The innermost directory whose quota counts what is written there; `None` outside all quotas.
+    /// The innermost quota directory that is charged for writes to the inode, if any.
     pub quota: Option<InodeNumber>,
 }
 
 /// An inode whose attributes a session must forget.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RecalledInode {
-    /// Number of the inode.
+    /// The inode number.
     pub inode: InodeNumber,
     /// Names that changed, if the inode is a directory.
     pub names: Vec<Name>,
@@ -105,19 +106,19 @@ pub struct RecalledInode {
     pub content: ContentChange,
 }
 
-/// What becomes of the names of a directory that did not change.
+/// Whether a session may keep caching the unchanged names of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum OtherNames {
-    /// The session may keep them, and is told of further changes.
+    /// The session may keep the names, and is notified of further changes.
     Kept,
-    /// There are none: the inode is no directory, or has no name any more.
+    /// There are no names to keep: the inode is not a directory, or has been removed.
     Gone,
 }
 
 /// Whether the content of a file changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ContentChange {
-    /// It is the same.
+    /// The data is unchanged.
     Same,
     /// Bytes or size changed.
     Changed,
@@ -126,7 +127,7 @@ pub enum ContentChange {
 /// A change of one inode, as far as sessions can see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangedInode {
-    /// Number of the inode.
+    /// The inode number.
     pub inode: InodeNumber,
     /// Names that changed, if it is a directory.
     pub names: Vec<Name>,
@@ -137,7 +138,7 @@ pub struct ChangedInode {
 }
 
 impl ChangedInode {
-    /// Returns a change of the attributes of an inode that is no directory, or has no name any more.
+    /// Returns an attribute change of an inode that is not a directory, or that has been removed.
     pub fn without_names(inode: InodeNumber) -> ChangedInode {
         ChangedInode {
             inode,

@@ -1,30 +1,31 @@
-//! The feature levels, each with what it brought. A cluster has the highest that all its members know, and does nothing of those
-//! above: every node must decide alike. The newest is the last.
+//! Feature levels, oldest first, each with the behavior that it introduces.
+//!
+//! A cluster runs at the highest level that all its members support. It uses no feature of a higher level, because every node must
+//! apply the log identically.
 
-/// Everything up to `LogBody::Refuse`. A new cluster has it until its leader raises it, at once.
+/// All log entries up to `LogBody::Refuse`. A new cluster starts here, and its first leader raises the level immediately.
 pub const FIRST: u32 = 1;
-/// `LogBody::SetReplicas`, `LogBody::Audit`, and a root directory whose times are not those of 1970.
+/// `LogBody::SetReplicas` and `LogBody::Audit`. The root directory gets real timestamps instead of the epoch.
 pub const AUDITS: u32 = 2;
-/// The work of every command is bounded (`ApplyResult::TooFragmented`); fragmented files are noted and rewritten (`LogBody::Rewrite`);
-/// every write drops file capabilities; names of extended attributes must be in a known namespace; `LogBody::OpenSessionWithKey`
-/// to `LogBody::NoteSilences`, with an unlink that writes no row for each session; the time of a write is not after the stamp of
-/// its command.
+/// The work of every command is bounded (`ApplyResult::TooFragmented`), and fragmented files are rewritten (`LogBody::Rewrite`).
+/// Every write drops file capabilities, and its mtime is capped at the time of its command. Extended attributes must be in a known
+/// namespace. Adds `LogBody::OpenSessionWithKey` through `LogBody::NoteSilences`, so an unlink no longer writes a row per session.
 pub const BOUNDED_WORK: u32 = 3;
-/// `Operation::Locks` and `Operation::Deferred`; a write changes ctime to the time of the program's write.
+/// `Operation::Locks` and `Operation::Deferred`; a write changes ctime to the time of the application's write.
 pub const LOCKS: u32 = 4;
 /// `Operation::Allocate`, `Operation::CopyRange` and `Operation::Accessed`, `RenameMode::Whiteout`, and access control lists.
 pub const RANGES: u32 = 5;
-/// Quotas (`Operation::SetQuota`), and `Operation::Allocate` sets space aside.
+/// Quotas (`Operation::SetQuota`). `Operation::Allocate` reserves space.
 pub const QUOTAS: u32 = 6;
 /// Tokens (`LogBody::SetToken`).
 pub const TOKENS: u32 = 7;
 /// `Operation::Remove`, `Operation::CreateDetached`, `Operation::Require` and `Operation::LockPath`.
 pub const CONDITIONS: u32 = 8;
-/// Snapshots (`Operation::Snapshot`); no new entry is called `.snapshots`.
+/// Snapshots (`Operation::Snapshot`). The name `.snapshots` is reserved.
 pub const SNAPSHOTS: u32 = 9;
 /// `Operation::ReserveInodes` and `Operation::DeferredWriteV1`.
 pub const WRITE_BACK: u32 = 10;
-/// `Operation::SetDurability`; a cluster that is founded at this level has `fsync`.
+/// `Operation::SetDurability`. Clusters bootstrapped at this level or later default to `fsync`.
 pub const DURABILITY: u32 = 11;
 /// `Operation::DeferredPermissions`.
 pub const PERMISSIONS: u32 = 12;

@@ -1,14 +1,13 @@
-//! The domain types that the parts of QuorumFS exchange.
+//! The domain types that QuorumFS nodes and clients exchange.
 //!
-//! They are [`command::Command`] (a change of metadata), [`query::Query`] (a read of metadata), [`call`] (the requests
-//! and responses that carry them), and the types that these are made of. They are stored in the Raft log and in the
-//! tables, and travel in the messages of `quorumfs_wire`, always in the one versioned encoding of [`codec`].
+//! The main types are [`command::Command`], which changes metadata, [`query::Query`], which reads it, and the requests and
+//! responses in [`call`] that carry them. The Raft log, the metadata tables and the messages of `quorumfs_wire` all encode them
+//! with [`codec`].
 //!
-//! A domain type cannot hold an invalid value: [`name::Name`] has no slash, a [`chunk::NewChunk`] is within its bounds.
-//! Validation happens in the constructor; decoding calls the constructor, so a value is validated once, on receipt, and
-//! code behind an edge never checks it again.
+//! Types such as [`name::Name`] validate their value in the constructor, which decoding also calls, so code behind the API layer
+//! never checks them again. The bounds of a command and its chunks are checked by [`command::Command::validate`].
 //!
-//! This crate does not know sockets, disks, FUSE or Raft, and reads no clock.
+//! This crate knows nothing about sockets, disks, FUSE or Raft, and never reads a clock.
 
 pub mod acl;
 pub mod attributes;

@@ -1,12 +1,12 @@
-//! Locks on files, as by fcntl(2) and flock(2): how ranges are split, joined and refused. Pure.
+//! File locks with the semantics of fcntl(2) and flock(2): conflicts, and the splitting and merging of ranges.
 //!
-//! The nodes and the mounts keep locks in the same [`Locks`], so that both decide alike.
+//! Nodes and mounts both keep locks in [`Locks`], so they reach the same decisions. This module does no I/O.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::SessionId;
 
-/// The program, or the open file, that holds a lock. The numbers are those of its mount.
+/// The process or open file that owns a lock. The numbers are local to its mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockOwner {
     /// A process, with `F_SETLK` of fcntl(2). The lock ends when the process closes any descriptor of the file.
@@ -62,8 +62,8 @@ impl LockRange {
         last: u64::MAX,
     };
 
-    /// Returns the range from the byte at `first` to the byte at `last`, inclusive; [`u64::MAX`] stands for the last byte
-    /// that the file will ever have. `None` if it is empty.
+    /// Returns the inclusive range from `first` to `last`, or `None` if it is empty. A `last` of [`u64::MAX`] extends to the end of
+    /// the file, however large it grows.
     pub fn new(first: u64, last: u64) -> Option<LockRange> {
         (first <= last).then_some(LockRange { first, last })
     }
@@ -101,23 +101,23 @@ impl LockRange {
     }
 }
 
-/// A lock that is held or wanted.
+/// A held or requested lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lock {
     /// The session of the mount.
     pub session: SessionId,
-    /// Who holds it there.
+    /// The owner within that session.
     pub owner: LockOwner,
-    /// What it covers.
+    /// The locked bytes.
     pub range: LockRange,
     /// Whether others may hold it too.
     pub mode: LockMode,
-    /// Id of the process for `F_GETLK`, as its own mount sees it.
+    /// ID of the process for `F_GETLK`, as its own mount sees it.
     pub process: u32,
 }
 
 impl Lock {
-    /// Whether both belong to the same program or open file.
+    /// Whether both locks have the same owner.
     pub fn has_owner_of(&self, other: &Lock) -> bool {
         (self.session, self.owner) == (other.session, other.owner)
     }
@@ -131,7 +131,7 @@ impl Lock {
     }
 }
 
-/// Locks on one file that are held at the same time. Those of one owner never overlap.
+/// The locks held on one file. The locks of one owner never overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Locks(Vec<Lock>);
 
@@ -141,7 +141,7 @@ impl Locks {
         self.0.iter()
     }
 
-    /// Whether there are none.
+    /// Whether no lock is held.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -156,14 +156,15 @@ impl Locks {
         self.0.iter().filter(|held| held.conflicts_with(wanted))
     }
 
-    /// Returns the first of them in the file, as `F_GETLK` tells it: a program that asks again behind each finds all.
+    /// Returns the conflicting lock with the lowest offset, for `F_GETLK`. An application can enumerate all locks by repeating the
+    /// query after the end of each.
     pub fn first_conflict(&self, wanted: &Lock) -> Option<Lock> {
         self.conflicts(wanted)
             .min_by_key(|held| held.range.first)
             .copied()
     }
 
-    /// Adds a lock that conflicts with none. It replaces what its owner held in the same range.
+    /// Adds a lock, replacing its owner's locks in the same range. The caller must have checked for conflicts.
     pub fn take(&mut self, lock: Lock) {
         self.release(lock.session, lock.owner, lock.range);
         let mut taken = lock;
@@ -209,7 +210,7 @@ impl Locks {
         let is_part = |held: &&Lock| held.has_owner_of(lock) && held.mode >= lock.mode;
         let mut parts: Vec<LockRange> = self.0.iter().filter(is_part).map(|held| held.range).collect();
         parts.sort_unstable_by_key(|part| part.first);
-        // The offset up to which all is held; `None` when that is the end.
+        // The first offset that is not covered yet, or `None` if coverage reaches the end of the file.
         let mut next = Some(lock.range.first);
         for part in parts {
             match next {
@@ -229,17 +230,17 @@ impl FromIterator<Lock> for Locks {
     }
 }
 
-/// What a session asks for, or states, about the locks of one file.
+/// A session's request concerning the locks on one file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockAction {
-    /// Takes a lock. If it conflicts, the answer is [`crate::FsError::WouldBlock`], or the lock is queued.
+    /// Acquires a lock. On a conflict, the request is queued or fails with [`crate::FsError::WouldBlock`].
     Take {
         /// The lock; its session is the sender.
         lock: Lock,
-        /// Whether it is queued. It is granted in turn; [`crate::Query::Locks`] shows that.
+        /// Whether to queue the request on a conflict. [`crate::Query::Locks`] shows when it has been granted.
         waits: bool,
     },
-    /// Gives up what an owner holds in a range.
+    /// Releases an owner's locks in a range.
     Release {
         /// The owner.
         owner: LockOwner,
@@ -251,7 +252,7 @@ pub enum LockAction {
         /// The lock as it was queued.
         lock: Lock,
     },
-    /// States all locks that the session holds on the file. It does not decide alone any more.
+    /// Reports all locks that the session holds on the file, and ends its right to manage them locally.
     State {
         /// The locks; their session is the sender.
         locks: Vec<Lock>,
@@ -263,33 +264,33 @@ pub enum LockAction {
 pub enum LockResult {
     /// The lock is held.
     Taken {
-        /// Set if no other session has a lock on the file: all locks of this one. From now on it takes and releases
-        /// locks without a command, until another session wants one and it is asked to state them.
+        /// All of the session's locks on the file, if no other session has any. The session then manages locks locally, without
+        /// commands, until another session requests one and it is told to report them.
         decides: Option<Locks>,
     },
-    /// The lock is queued, behind others or until the session that decides has stated its locks.
+    /// The request waits for conflicting locks, or for the report of the session that manages the locks locally.
     Queued,
-    /// Nothing is held or queued any more that the action names.
+    /// The action has completed without acquiring a lock.
     Released,
 }
 
 /// The locks on one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileLocks {
-    /// The session that takes and releases its locks without a command. `held` shows what it held before.
+    /// The session that manages the file's locks locally. `held` then shows its locks at the time it was given that right.
     pub decider: Option<SessionId>,
     /// Locks that are held.
     pub held: Locks,
-    /// Locks that are wanted, the oldest first.
+    /// Pending requests, oldest first.
     pub queue: Vec<QueuedLock>,
 }
 
-/// A lock that is wanted.
+/// A pending lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueuedLock {
     /// The lock.
     pub lock: Lock,
-    /// Whether it waits for conflicting locks. Otherwise it leaves the queue as soon as these are known.
+    /// Whether the request blocks on a conflict. Otherwise it leaves the queue as soon as the held locks are known.
     pub waits: bool,
 }
 

@@ -5,13 +5,13 @@ use std::fmt;
 use hex::FromHex as _;
 use serde::{Deserialize, Serialize};
 
-/// A node's id in the consensus: its configured slot, and the random number that its data folder got when it was
-/// created. A folder that lost its content gets a new number, so it never votes as a node whose votes it has forgotten.
+/// A node's identity in Raft: its configured slot, and a random incarnation number chosen when its data directory was created. A
+/// node that loses its data gets a new incarnation, so it never votes under an identity whose earlier votes it has forgotten.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId {
     /// The configured slot: 1 to 255, unique in the cluster.
     pub slot: u16,
-    /// Random number drawn when the data folder was created; never 0.
+    /// Random number chosen when the data directory was created; never 0.
     pub incarnation: u64,
 }
 
@@ -21,7 +21,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The permanent id of a cluster: 16 bytes, derived from its first members.
+/// The permanent ID of a cluster: 16 bytes, derived from its first members.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -58,10 +58,10 @@ pub struct Addresses {
     pub http: String,
 }
 
-/// A node: its id and its addresses.
+/// A node: its ID and its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The node's id.
+    /// The node's ID.
     pub id: NodeId,
     /// The node's addresses.
     pub addresses: Addresses,

@@ -1,4 +1,4 @@
-//! Names that programs choose: bytes, not UTF-8, each valid by construction.
+//! File names, symlink targets and extended attribute names. They are byte strings, not UTF-8, and are validated on construction.
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -12,7 +12,7 @@ use crate::limits::{NAME_BYTES_MAX, SYMLINK_BYTES_MAX, XATTR_NAME_BYTES_MAX};
 
 /// The smallest cookie of an entry: 0 starts a listing, 1 and 2 are `.` and `..`.
 const COOKIE_MIN: u64 = 3;
-/// The fixed key of the hash of names. Every node must order names alike, so it cannot be random.
+/// The fixed key for hashing names. It cannot be random, because every node must order names identically.
 const COOKIE_KEY: [u8; 16] = *b"QuorumFS dirents";
 
 /// The name of a directory entry: 1 to 255 bytes without `/` and NUL, neither `.` nor `..`.
@@ -21,11 +21,10 @@ const COOKIE_KEY: [u8; 16] = *b"QuorumFS dirents";
 pub struct Name(Bytes);
 
 impl Name {
-    /// Checks `bytes`.
+    /// Validates `bytes`.
     ///
     /// # Errors
-    /// [`FsError::NameTooLong`] above 255 bytes, [`FsError::InvalidArgument`] for everything else that cannot be a
-    /// name.
+    /// [`FsError::NameTooLong`] above 255 bytes, [`FsError::InvalidArgument`] for everything else that cannot be a name.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Name, FsError> {
         let bytes = bytes.into();
         if bytes.len() > NAME_BYTES_MAX {
@@ -46,8 +45,7 @@ impl Name {
         &self.0
     }
 
-    /// Returns the position of the name in the listing of its directory, 3 to i64::MAX: a listing continues after it. The
-    /// value is part of the format of the metadata.
+    /// Returns the name's position in directory listings, from 3 to `i64::MAX`. The value is part of the on-disk format.
     pub fn cookie(&self) -> u64 {
         let mut hasher = SipHasher24::new_with_key(&COOKIE_KEY);
         hasher.write(&self.0);
@@ -86,11 +84,11 @@ impl fmt::Display for Name {
 pub struct SymlinkTarget(Bytes);
 
 impl SymlinkTarget {
-    /// Checks `bytes`.
+    /// Validates `bytes`.
     ///
     /// # Errors
-    /// [`FsError::NameTooLong`] above 4095 bytes, [`FsError::InvalidArgument`] with a NUL, [`FsError::NotFound`] when
-    /// empty (as symlink(2)).
+    /// [`FsError::NameTooLong`] above 4095 bytes, [`FsError::InvalidArgument`] with a NUL, [`FsError::NotFound`] when empty (as
+    /// symlink(2)).
     pub fn new(bytes: impl Into<Bytes>) -> Result<SymlinkTarget, FsError> {
         let bytes = bytes.into();
         if bytes.is_empty() {
@@ -137,7 +135,7 @@ pub(crate) const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 const XATTR_NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 
 impl XattrName {
-    /// Checks `bytes`.
+    /// Validates `bytes`.
     ///
     /// # Errors
     /// [`FsError::Range`] when empty or above 255 bytes (as setxattr(2)).
@@ -157,11 +155,11 @@ impl XattrName {
         &self.0
     }
 
-    /// Checks that programs may use the name, as Linux' own filesystems do.
+    /// Checks that the name is in a namespace that applications may use, as local Linux filesystems do.
     ///
     /// # Errors
-    /// [`FsError::NotSupported`] outside of the namespaces `user`, `trusted` and `security`, except for access
-    /// control lists; [`FsError::InvalidArgument`] if nothing follows the namespace.
+    /// [`FsError::NotSupported`] outside of the namespaces `user`, `trusted` and `security`, except for access control lists;
+    /// [`FsError::InvalidArgument`] if nothing follows the namespace.
     pub fn require_known_namespace(&self) -> Result<(), FsError> {
         if [ACCESS_ACL, DEFAULT_ACL].contains(&self.as_bytes()) {
             return Ok(());

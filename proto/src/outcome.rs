@@ -13,14 +13,15 @@ use crate::snapshot::{Snapshot, SnapshotId};
 pub struct Outcome {
     /// One result for each operation, in order.
     pub results: Vec<OperationResult>,
-    /// The attributes after the command of every inode that it changed (parents too) and that still exists, each once.
+    /// The resulting attributes of every inode that the command used and that still exists, including parent directories.
     pub touched: Vec<Attributes>,
     /// The log index at which the command took effect.
     pub index: u64,
 }
 
 impl Outcome {
-    /// Returns the numbers whose leases end because the command made or deleted a snapshot: its own, and that of all lists.
+    /// If the command created or deleted a snapshot, returns the lease keys to recall: that of the snapshot, and that of all
+    /// `.snapshots` directories.
     pub fn changed_snapshots(&self) -> impl Iterator<Item = InodeNumber> + use<> {
         let changed = match &self.results[..] {
             [OperationResult::Snapshot(snapshot)] => Some([snapshot.id, SnapshotId::LIST]),
@@ -29,8 +30,8 @@ impl Outcome {
         changed.into_iter().flatten().map(SnapshotId::leased_as)
     }
 
-    /// Whether the leader has kept the piggybacked operation of the command, which must have had one
-    /// ([`crate::Command::has_piggyback`]). Otherwise the first result is that of the content.
+    /// Whether the leader kept the command's piggybacked operation. If it did not, the first result belongs to the deferred write.
+    /// Only meaningful if [`crate::Command::has_piggyback`] is true.
     pub fn has_piggyback(&self) -> bool {
         matches!(
             self.results.first(),
@@ -64,7 +65,7 @@ pub enum OperationResult {
     Done,
     /// The inode of the operation; its attributes are in [`Outcome::touched`].
     Entry {
-        /// Number of the inode.
+        /// The inode number.
         inode: InodeNumber,
         /// Whether this operation created it.
         created: bool,
@@ -83,24 +84,24 @@ pub enum OperationResult {
         /// The inode that had the new name before: it was replaced or exchanged.
         other: Option<InodeNumber>,
     },
-    /// Content was added at the end of a file.
+    /// Data was appended to a file.
     Appended {
         /// Offset of the first byte added.
         offset: u64,
     },
-    /// Locks were taken or given up, or are waited for.
+    /// Locks were acquired, released or queued.
     Locks(LockResult),
     /// A range was processed. Because the work of a command is bounded, that may be only its first part: the sender repeats
     /// the operation for the rest.
     Processed {
-        /// Number of bytes from the beginning of the range on. Of a copy 0 if its source ends before.
+        /// The number of bytes processed from the start of the range. For a copy, 0 means that the source ends before the range.
         bytes: u64,
     },
-    /// This snapshot was made or deleted.
+    /// This snapshot was created or deleted.
     Snapshot(Box<Snapshot>),
     /// Inode numbers were reserved.
     Reserved {
-        /// The first; the others follow it.
+        /// The first of the consecutive numbers.
         first: InodeNumber,
     },
 }

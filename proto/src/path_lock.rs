@@ -1,7 +1,7 @@
-//! Locks on paths: what people who edit one document over HTTP are told of each other (RFC 4918, section 6).
+//! WebDAV locks on paths (RFC 4918, section 6), which coordinate users who edit the same document over HTTP.
 //!
-//! Such a lock belongs to whoever shows its token, not to a session, so any node can serve its owner. It concerns a path,
-//! whichever file that names, and ends by itself. Mounts have locks on files ([`crate::lock`]) and are not bound by it.
+//! A path lock belongs to the holder of its token and not to a session, so any node can serve its owner. It applies to the path,
+//! whichever file is there, and expires automatically. Mounts ignore path locks and use file locks ([`crate::lock`]).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,61 +10,61 @@ use crate::attributes::Timestamp;
 use crate::lock::LockMode;
 use crate::name::Name;
 
-/// What the owner of a lock shows.
+/// The token that proves ownership of a path lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockToken(pub [u8; 16]);
 
 /// A lock on a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathLock {
-    /// Tells the owner.
+    /// Identifies the lock and its owner.
     pub token: LockToken,
-    /// Whether others may have a lock there, too.
+    /// Whether the lock is shared or exclusive.
     pub mode: LockMode,
     /// Whether it covers everything below the path.
     pub covers_below: bool,
-    /// When it ends by itself.
+    /// The expiry time.
     pub expires: Timestamp,
-    /// What the owner said of itself, for the others.
+    /// The owner's description of itself, which other clients can see.
     pub owner: Bytes,
 }
 
 /// A change of the locks on a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathLockAction {
-    /// Takes a lock. The verdict is [`crate::FsError::WouldBlock`] if another is in the way.
+    /// Acquires a lock. Fails with [`crate::FsError::WouldBlock`] on a conflict.
     Take(PathLock),
-    /// Lets a lock end later, or earlier. The verdict is [`crate::FsError::NotFound`] if it has ended.
+    /// Changes the expiry time of a lock. Fails with [`crate::FsError::NotFound`] if the lock no longer exists.
     Extend {
         /// The lock.
         token: LockToken,
-        /// When it ends from now on.
+        /// The new expiry time.
         expires: Timestamp,
     },
-    /// Ends a lock. The verdict is [`crate::FsError::NotFound`] if it has ended.
+    /// Releases a lock. Fails with [`crate::FsError::NotFound`] if the lock no longer exists.
     Release {
         /// The lock.
         token: LockToken,
     },
 }
 
-/// What a change does to a path, and so which locks forbid it.
+/// The kind of change made to a path, which determines the locks that can block it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathUse {
-    /// It changes what is there: the locks on the path, and those that cover it.
+    /// Modifies the resource. Blocked by locks on the path and by recursive locks on its ancestors.
     Changes,
-    /// It adds a name: those on the directory, too.
+    /// Creates the name. Also blocked by any lock on the parent directory.
     Adds,
-    /// It puts something else in the place of what the name has, with everything below: the locks below, too, which end.
+    /// Replaces the resource and its subtree. Also blocked by locks below the path, which are released on success.
     Replaces,
-    /// It removes the name with everything below: as before, and the lock on the path ends, too.
+    /// Removes the resource and its subtree. Like `Replaces`, but also releases the locks on the path itself.
     Removes,
 }
 
 /// A path with a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockedPath {
-    /// Names from the root.
+    /// The path, as components from the root.
     pub path: Vec<Name>,
     /// The lock.
     pub lock: PathLock,

@@ -1,4 +1,4 @@
-//! Queries read metadata. They change nothing and need no request id.
+//! Queries read metadata. They change nothing and need no request ID.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,103 +16,102 @@ use crate::snapshot::{DeletedEntries, SnapshotList, Version};
 /// A query. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Asks for the inode with this name: [`Reply::Attributes`].
+    /// Requests the inode with this name: [`Reply::Attributes`].
     Lookup {
         /// Inode number of the directory.
         parent: InodeNumber,
         /// Name of the entry.
         name: Name,
     },
-    /// Asks for the attributes of an inode: [`Reply::Attributes`].
+    /// Requests the attributes of an inode: [`Reply::Attributes`].
     Attributes {
-        /// Number of the inode.
+        /// The inode number.
         inode: InodeNumber,
     },
-    /// Asks for the inode at this path (symbolic links are not followed): [`Reply::Attributes`].
+    /// Requests the inode at this path (symbolic links are not followed): [`Reply::Attributes`].
     Resolve {
         /// The directory where the path begins.
         from: InodeNumber,
         /// The names, outermost first; empty means `from` itself.
         path: Vec<Name>,
     },
-    /// Asks for entries of a directory in the order of their cookies: [`Reply::Entries`].
+    /// Requests entries of a directory in the order of their cookies: [`Reply::Entries`].
     ReadDirectory {
         /// Inode number of the directory.
         inode: InodeNumber,
         /// Entries after this cookie; 0 for the first.
         after: u64,
-        /// Approximate size of the answer; at most [`crate::limits::DIRECTORY_REPLY_BYTES_MAX`].
+        /// Approximate size of the reply; at most [`crate::limits::DIRECTORY_REPLY_BYTES_MAX`].
         bytes_max: u32,
         /// Whether each entry comes with its attributes.
         detail: EntryDetail,
     },
-    /// Asks for the target of a symbolic link: [`Reply::Target`].
+    /// Requests the target of a symbolic link: [`Reply::Target`].
     ReadLink {
         /// Inode number of the link.
         inode: InodeNumber,
     },
-    /// Asks for the value of an extended attribute: [`Reply::XattrValue`].
+    /// Requests the value of an extended attribute: [`Reply::XattrValue`].
     GetXattr {
-        /// Number of the inode.
+        /// The inode number.
         inode: InodeNumber,
         /// The attribute's name.
         name: XattrName,
     },
-    /// Asks for the names of all extended attributes: [`Reply::XattrNames`].
+    /// Requests the names of all extended attributes: [`Reply::XattrNames`].
     ListXattrs {
-        /// Number of the inode.
+        /// The inode number.
         inode: InodeNumber,
     },
-    /// Asks for the extents of a file, and its attributes at the same moment: [`Reply::Extents`].
+    /// Requests the extents of a file, and its attributes at the same moment: [`Reply::Extents`].
     Extents {
         /// Inode number of the file.
         inode: InodeNumber,
-        /// Start of the range in the file. An extent that begins before it and ends after it is included, whole.
+        /// The start of the range. An extent that spans this offset is returned in full.
         from: u64,
         /// End of the range (exclusive).
         to: u64,
-        /// Most extents in the answer; never more than [`crate::limits::EXTENTS_REPLY_MAX`].
+        /// Maximum number of extents in the reply; never more than [`crate::limits::EXTENTS_REPLY_MAX`].
         extents_max: u32,
     },
-    /// Asks for the space and the counts of the cluster: [`Reply::Space`].
+    /// Requests the space and the counts of the cluster: [`Reply::Space`].
     Space,
-    /// Asks for the locks on a file: [`Reply::Locks`].
+    /// Requests the locks on a file: [`Reply::Locks`].
     Locks {
         /// Inode number of the file.
         inode: InodeNumber,
     },
-    /// Asks for the quotas towards which an inode counts, the innermost first; those of a directory begin with its own, if
-    /// it has one: [`Reply::Quotas`].
+    /// Requests the quotas that apply to an inode, innermost first, including a directory's own quota: [`Reply::Quotas`].
     Quotas {
-        /// Number of the inode.
+        /// The inode number.
         inode: InodeNumber,
     },
-    /// Asks for the locks on a path and below it, and those that cover it from above: [`Reply::PathLocks`].
+    /// Requests the locks on a path and below it, and those that cover it from above: [`Reply::PathLocks`].
     PathLocks {
-        /// Names from the root.
+        /// The path, as components from the root.
         path: Vec<Name>,
     },
-    /// Asks about the snapshots. No lease covers the answer.
+    /// A query across snapshots. No lease covers the reply.
     Past(PastQuery),
-    /// Asks for the durability of mounts that do not choose one: [`Reply::Durability`].
+    /// Requests the durability of mounts that do not choose one: [`Reply::Durability`].
     Durability,
-    /// Asks for the settings for deferred changes: [`Reply::WriteBack`].
+    /// Requests the settings for deferred changes: [`Reply::WriteBack`].
     WriteBack,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PastQuery {
-    /// Asks which there are: [`Reply::Snapshots`].
+    /// Lists the snapshots: [`Reply::Snapshots`].
     List,
-    /// Asks what a path was in each: [`Reply::Versions`].
+    /// Looks up a path in every snapshot: [`Reply::Versions`].
     Versions {
-        /// Names from the root.
+        /// The path, as components from the root.
         path: Vec<Name>,
-        /// So many of them lead to the outermost directory whose snapshots may be seen.
+        /// The depth along `path` of the outermost directory whose snapshots the caller may see.
         depth_min: u16,
     },
-    /// Asks for the names that this directory has lost: [`Reply::Deleted`].
+    /// Lists the deleted entries of this directory that snapshots still contain: [`Reply::Deleted`].
     Deleted(InodeNumber),
 }
 
@@ -125,7 +124,7 @@ pub enum EntryDetail {
     Attributes,
 }
 
-/// The answer to a [`Query`]; each query names its variant.
+/// The reply to a [`Query`]. Each query documents the variant that it returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// The attributes of the inode asked for.
@@ -144,15 +143,15 @@ pub enum Reply {
     Space(Space),
     /// The locks on a file.
     Locks(FileLocks),
-    /// Quotas, the innermost first.
+    /// Quotas, innermost first.
     Quotas(Vec<Quota>),
-    /// Locks on paths, those from above first; some may have ended.
+    /// Path locks, starting with those on ancestors. The list may include expired locks.
     PathLocks(Vec<LockedPath>),
     /// All snapshots.
     Snapshots(SnapshotList),
-    /// A path in each snapshot, the newest first.
+    /// A path in each snapshot, newest first.
     Versions(Vec<Version>),
-    /// The names that a directory has lost.
+    /// The deleted entries of a directory.
     Deleted(DeletedEntries),
     /// The durability of mounts that do not choose one.
     Durability(Durability),
@@ -161,7 +160,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Returns the attributes that it has of inodes which were found by their names.
+    /// Returns the attributes contained in a lookup reply or a directory listing.
     pub fn found(&self) -> impl Iterator<Item = &Attributes> {
         let (one, entries) = match self {
             Reply::Attributes(found) => (Some(found), &[][..]),
@@ -193,10 +192,10 @@ pub struct ExtentsPage {
     pub known_to: u64,
 }
 
-/// Takes the answer to a query of one type; the answer to another query is returned unchanged.
+/// Extracts the expected value from a reply. A reply of another variant is returned as the error.
 pub type TakeReply<A> = fn(Reply) -> Result<A, Box<Reply>>;
 
-/// A query with the type of its answer, `A`.
+/// A query with the type of its reply, `A`.
 #[derive(Clone, Debug)]
 pub struct TypedQuery<A> {
     query: Query,
@@ -209,7 +208,7 @@ impl<A> TypedQuery<A> {
         &self.query
     }
 
-    /// Returns the query in the form that is sent, and the function that takes its answer.
+    /// Returns the untyped query, and the function that extracts the value from its reply.
     pub fn into_parts(self) -> (Query, TakeReply<A>) {
         (self.query, self.take)
     }
@@ -229,8 +228,8 @@ macro_rules! typed {
 }
 
 impl Query {
-    /// Returns the inode whose lease covers the answer: the one that is asked about, or the directory of a look-up. `None` if the
-    /// answer is of many inodes, or of what no lease keeps true.
+    /// Returns the inode whose lease covers the reply: the queried inode, or the directory of a lookup. Returns `None` if the reply
+    /// depends on many inodes or on state that leases do not cover.
     pub fn subject(&self) -> Option<InodeNumber> {
         match self {
             Query::Lookup { parent: inode, .. }
@@ -244,48 +243,47 @@ impl Query {
         }
     }
 
-    /// Asks for the durability of mounts that do not choose one.
+    /// Requests the durability of mounts that do not choose one.
     pub fn durability() -> TypedQuery<Durability> {
         typed!(Durability, Query::Durability)
     }
 
-    /// Asks for the settings for deferred changes.
+    /// Requests the settings for deferred changes.
     pub fn write_back() -> TypedQuery<WriteBackSettings> {
         typed!(WriteBack, Query::WriteBack)
     }
 
-    /// Asks for all snapshots.
+    /// Requests all snapshots.
     pub fn snapshots() -> TypedQuery<SnapshotList> {
         typed!(Snapshots, Query::Past(PastQuery::List))
     }
 
-    /// Asks what `path` was in each snapshot; see [`PastQuery::Versions`].
+    /// Looks up `path` in every snapshot; see [`PastQuery::Versions`].
     pub fn versions(path: Vec<Name>, depth_min: u16) -> TypedQuery<Vec<Version>> {
         typed!(Versions, Query::Past(PastQuery::Versions { path, depth_min }))
     }
 
-    /// Asks for the names that `directory` has lost.
+    /// Requests the deleted entries of `directory` that snapshots still contain.
     pub fn deleted(directory: InodeNumber) -> TypedQuery<DeletedEntries> {
         typed!(Deleted, Query::Past(PastQuery::Deleted(directory)))
     }
 
-    /// Asks for the attributes of the inode called `name` in `parent`.
+    /// Requests the attributes of the inode called `name` in `parent`.
     pub fn lookup(parent: InodeNumber, name: Name) -> TypedQuery<Attributes> {
         typed!(Attributes, Query::Lookup { parent, name })
     }
 
-    /// Asks for the attributes of `inode`.
+    /// Requests the attributes of `inode`.
     pub fn attributes(inode: InodeNumber) -> TypedQuery<Attributes> {
         typed!(Attributes, Query::Attributes { inode })
     }
 
-    /// Asks for the attributes of the inode at `path`, starting at `from`. Symbolic links are not followed.
+    /// Requests the attributes of the inode at `path`, starting at `from`. Symbolic links are not followed.
     pub fn resolve(from: InodeNumber, path: Vec<Name>) -> TypedQuery<Attributes> {
         typed!(Attributes, Query::Resolve { from, path })
     }
 
-    /// Asks for the entries of the directory `inode` after the cookie `after` (0 for the first), about `bytes_max`
-    /// bytes of them.
+    /// Requests the entries of the directory `inode` after the cookie `after` (0 for the first), about `bytes_max` bytes of them.
     pub fn read_directory(
         inode: InodeNumber,
         after: u64,
@@ -303,22 +301,22 @@ impl Query {
         )
     }
 
-    /// Asks for the target of the symbolic link `inode`.
+    /// Requests the target of the symbolic link `inode`.
     pub fn read_link(inode: InodeNumber) -> TypedQuery<SymlinkTarget> {
         typed!(Target, Query::ReadLink { inode })
     }
 
-    /// Asks for the value of an extended attribute of `inode`.
+    /// Requests the value of an extended attribute of `inode`.
     pub fn xattr(inode: InodeNumber, name: XattrName) -> TypedQuery<Bytes> {
         typed!(XattrValue, Query::GetXattr { inode, name })
     }
 
-    /// Asks for the names of all extended attributes of `inode`.
+    /// Requests the names of all extended attributes of `inode`.
     pub fn xattr_names(inode: InodeNumber) -> TypedQuery<Vec<XattrName>> {
         typed!(XattrNames, Query::ListXattrs { inode })
     }
 
-    /// Asks for the extents of the file `inode` between two offsets, at most `extents_max` of them.
+    /// Requests the extents of the file `inode` between two offsets, at most `extents_max` of them.
     pub fn extents(inode: InodeNumber, from: u64, to: u64, extents_max: u32) -> TypedQuery<ExtentsPage> {
         typed!(
             Extents,
@@ -331,22 +329,22 @@ impl Query {
         )
     }
 
-    /// Asks for the locks on the file `inode`.
+    /// Requests the locks on the file `inode`.
     pub fn locks(inode: InodeNumber) -> TypedQuery<FileLocks> {
         typed!(Locks, Query::Locks { inode })
     }
 
-    /// Asks for the quotas towards which `inode` counts.
+    /// Requests the quotas towards which `inode` counts.
     pub fn quotas(inode: InodeNumber) -> TypedQuery<Vec<Quota>> {
         typed!(Quotas, Query::Quotas { inode })
     }
 
-    /// Asks for the locks that concern the path with these names from the root, or anything below it.
+    /// Requests the locks that apply to `path`, which is relative to the root, or to anything below it.
     pub fn path_locks(path: Vec<Name>) -> TypedQuery<Vec<LockedPath>> {
         typed!(PathLocks, Query::PathLocks { path })
     }
 
-    /// Asks for the space and the counts of the cluster.
+    /// Requests the space and the counts of the cluster.
     pub fn space() -> TypedQuery<Space> {
         typed!(Space, Query::Space)
     }
@@ -370,9 +368,9 @@ pub struct DirectoryEntry {
 /// The numbers that statfs(2) returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space {
-    /// Bytes of content that the cluster can hold, each counted once.
+    /// The cluster's capacity for file data, not counting replicas.
     pub capacity_bytes: u64,
-    /// Bytes of it that are free.
+    /// The unused part of the capacity.
     pub available_bytes: u64,
     /// Inodes in use.
     pub inodes: u64,

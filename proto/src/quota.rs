@@ -1,4 +1,4 @@
-//! Quotas: limits on what a directory may hold, with everything below it.
+//! Quotas: limits on the bytes and inodes in a directory tree.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,16 +7,16 @@ use crate::ids::InodeNumber;
 /// The limits of a quota; `None` stands for no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaLimits {
-    /// Most bytes that the files have together. Holes do not count, shared content counts for each file.
+    /// Maximum total size of the files. Holes are not counted, and shared data is counted once per file.
     pub bytes: Option<u64>,
-    /// Most inodes: files, directories and all others, without the directory itself.
+    /// Maximum number of inodes of any kind, excluding the directory itself.
     pub inodes: Option<u64>,
 }
 
-/// What counts towards a quota: everything that has a name.
+/// The usage of a quota. Unlinked inodes are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaUse {
-    /// Bytes that the files have together.
+    /// The total size of the files.
     pub bytes: u64,
     /// Number of inodes.
     pub inodes: u64,
@@ -29,8 +29,8 @@ pub struct Quota {
     pub directory: InodeNumber,
     /// Its limits.
     pub limits: QuotaLimits,
-    /// What it holds.
+    /// The current usage.
     pub used: QuotaUse,
-    /// Whether what was there when a quota was set or removed is still being counted: then `used` is too low or too high.
+    /// Whether a recount is in progress because a quota was set or removed. `used` is inaccurate until it ends.
     pub is_counting: bool,
 }

@@ -1,24 +1,24 @@
-//! The text of a settings file, as editors save it. Pure.
+//! Decodes configuration files in the Unicode encodings that editors produce.
 //!
-//! No crate guesses the encoding: a wrong guess of a code page would name another data folder.
+//! Legacy code pages are rejected instead of guessed, because a wrong guess could select a different data directory.
 
-/// Why bytes are no text of settings.
+/// An unsupported encoding of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodingError {
     /// A setting has bytes that are not UTF-8.
     #[error("line {0} is in an old code page such as Windows-1252 (\"ANSI\"); save the file as UTF-8")]
     CodePage(usize),
-    /// It begins like UTF-16, and is not.
-    #[error("the file is in UTF-32, or in UTF-16 that is damaged; save it as UTF-8")]
+    /// The file starts like UTF-16 but is not valid UTF-16.
+    #[error("the file is in UTF-32 or invalid UTF-16; save it as UTF-8")]
     Wide,
 }
 
-/// Decodes UTF-8 and UTF-16, with or without a byte order mark. Lines that are comments may be in any code page.
+/// Decodes UTF-8 or UTF-16, with or without a byte order mark. Comment lines may use any code page.
 ///
 /// # Errors
-/// The encoding, and what to do.
+/// [`EncodingError`] for any other encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
-    // Without a mark, settings begin with ASCII.
+    // A file without a byte order mark starts with an ASCII character, so a zero byte reveals UTF-16.
     let text = match bytes {
         [0xFF, 0xFE, ..] | [_, 0, ..] => wide(bytes, u16::from_le_bytes)?,
         [0xFE, 0xFF, ..] | [0, _, ..] => wide(bytes, u16::from_be_bytes)?,

@@ -1,7 +1,7 @@
-//! Snapshots: the whole filesystem as it was at one entry of the log.
+//! Filesystem snapshots: read-only views of the entire filesystem at one log index.
 //!
-//! An inode of a snapshot has a number of its own, so queries and caches need nothing else to tell it from the present one.
-//! (The snapshots of Raft are something else: the state of a node, on its way to another.)
+//! An inode in a snapshot has its own inode number, so queries and caches need nothing else to distinguish it from the live inode.
+//! These snapshots are unrelated to Raft snapshots, which transfer a node's state to another node.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,11 +10,11 @@ use crate::error::FsError;
 use crate::ids::InodeNumber;
 use crate::name::Name;
 
-/// The name by which each directory has its snapshots, unless it has a real entry of this name.
+/// The name of the virtual directory that lists a directory's snapshots. A real entry with this name hides it.
 pub const SNAPSHOTS_DIRECTORY: &str = ".snapshots";
-/// Most snapshots at a time.
+/// Maximum number of snapshots at a time.
 pub const SNAPSHOTS_MAX: usize = 4096;
-/// Most bytes of the name of a snapshot.
+/// Maximum size of the name of a snapshot.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
 /// The lower bits of an [`InodeNumber`], which are the same in all snapshots. The others are a [`SnapshotId`].
 pub const INODE_BITS: u32 = 40;
@@ -24,28 +24,29 @@ pub const INODE_BITS: u32 = 40;
 pub struct SnapshotId(pub u32);
 
 impl SnapshotId {
-    /// Stands in the numbers of the directories `.snapshots`. One snapshot a minute reaches it after 29 years. The numbers above
-    /// are left to mounts.
+    /// The ID used in the inode numbers of `.snapshots` directories. At one snapshot per minute, real IDs reach it after 29 years.
+    /// Higher IDs are reserved for mounts.
     pub const LIST: SnapshotId = SnapshotId(0xEF_FFFF);
 
-    /// Returns the number on which one lease covers all inodes of this snapshot: they change only by going together.
+    /// Returns the lease key for all inodes of this snapshot. One lease suffices, because they change only when the snapshot is
+    /// deleted.
     pub fn leased_as(self) -> InodeNumber {
         InodeNumber(0).in_snapshot(self)
     }
 }
 
 impl InodeNumber {
-    /// Returns the snapshot that this inode belongs to; `None` in the present.
+    /// Returns the snapshot that this inode belongs to, or `None` for a live inode.
     pub fn snapshot(self) -> Option<SnapshotId> {
         Some(SnapshotId((self.0 >> INODE_BITS) as u32)).filter(|id| id.0 != 0)
     }
 
-    /// Whether it is in a snapshot, or a list of snapshots.
+    /// Whether the inode is in a snapshot, or is a `.snapshots` directory.
     pub fn is_past(self) -> bool {
         self.snapshot().is_some()
     }
 
-    /// Returns the number that the inode has, or had, in the present.
+    /// Returns the number of the corresponding inode in the live filesystem.
     #[must_use]
     pub fn in_present(self) -> InodeNumber {
         InodeNumber(self.0 & ((1 << INODE_BITS) - 1))
@@ -57,7 +58,7 @@ impl InodeNumber {
         InodeNumber(self.in_present().0 | u64::from(id.0) << INODE_BITS)
     }
 
-    /// Returns the number that a lease on this inode names.
+    /// Returns the key under which this inode is leased.
     #[must_use]
     pub fn leased_as(self) -> InodeNumber {
         self.snapshot().map_or(self, SnapshotId::leased_as)
@@ -93,14 +94,14 @@ impl Name {
     }
 }
 
-/// Why a snapshot was made, which decides when it goes.
+/// The origin of a snapshot, which determines its retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotKind {
-    /// Somebody asked for it. It stays until it is deleted.
+    /// Created by a user, and kept until it is deleted.
     Manual,
-    /// By the [`Schedule`].
+    /// Created by the [`Schedule`].
     Automatic,
-    /// It has what a restore has replaced.
+    /// Created before a restore, to preserve the replaced state.
     BeforeRestore,
 }
 
@@ -111,38 +112,38 @@ pub struct Snapshot {
     pub id: SnapshotId,
     /// Its name below `.snapshots`.
     pub name: Name,
-    /// Why it was made.
+    /// The snapshot's origin.
     pub kind: SnapshotKind,
-    /// When it was made.
+    /// The creation time.
     pub time: Timestamp,
-    /// The entry of the log that made it.
+    /// The index of the log entry that created the snapshot.
     pub index: u64,
-    /// Inodes from this number on were made later.
+    /// Inodes from this number on were created later.
     pub next_inode: u64,
 }
 
-/// How far back automatic snapshots reach. If all three are 0, none are made, and none expire.
+/// The retention of automatic snapshots. If all three counts are 0, none are created and none expire.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// The state at the beginning of each of so many minutes is kept.
+    /// The number of recent minutes for which the state at the start of the minute is kept.
     pub minutes: u16,
     /// The same for hours.
     pub hours: u16,
     /// The same for days.
     pub days: u16,
-    /// The time zone of names and days, as in the IANA database; `None`: that of the leader's machine.
+    /// The IANA time zone for snapshot names and day boundaries. `None` selects the leader's local time zone.
     pub time_zone: Option<String>,
 }
 
 impl Schedule {
-    /// What a cluster begins with.
+    /// The default schedule.
     pub const USUAL: Schedule = Schedule {
         minutes: 60,
         hours: 24,
         days: 30,
         time_zone: None,
     };
-    /// Most snapshots of a schedule: the other half is left to people.
+    /// Maximum number of snapshots that a schedule may keep. The other half is left for manual snapshots.
     pub const COUNT_MAX: usize = SNAPSHOTS_MAX / 2;
 
     /// Returns how many snapshots it keeps at most.
@@ -157,9 +158,9 @@ impl Schedule {
 /// A change of the snapshots. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotAction {
-    /// Makes one. The verdict is [`FsError::TooManyLinks`] if there are [`SNAPSHOTS_MAX`].
+    /// Creates a snapshot. Fails with [`FsError::TooManyLinks`] if [`SNAPSHOTS_MAX`] already exist.
     Create(Name, SnapshotKind),
-    /// Deletes one. What only it has kept is freed in the steps that follow.
+    /// Deletes a snapshot. Later log entries free the data that only this snapshot retained.
     Delete(Name),
     /// Sets the schedule.
     SetSchedule(Schedule),
@@ -170,39 +171,39 @@ pub enum SnapshotAction {
 /// All snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotList {
-    /// The oldest first.
+    /// The snapshots, oldest first.
     pub snapshots: Vec<Snapshot>,
-    /// When automatic ones are made.
+    /// The schedule of automatic snapshots.
     pub schedule: Schedule,
 }
 
-/// What a path was in one snapshot.
+/// The result of looking up a path in one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     /// The snapshot.
     pub snapshot: Snapshot,
-    /// What was there, if anything.
+    /// The inode at the path, if there was one.
     pub found: Option<Attributes>,
-    /// So many names of the path lead to the present directory in whose `.snapshots` it was found.
+    /// The depth along the path of the live directory through whose `.snapshots` the inode was found.
     pub depth: u16,
 }
 
-/// A name that a directory had in a snapshot, and has no more.
+/// A directory entry that exists in a snapshot but not in the live directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedEntry {
     /// The name.
     pub name: Name,
-    /// The last snapshot that has it.
+    /// The newest snapshot that contains the entry.
     pub snapshot: Snapshot,
-    /// What it named there.
+    /// The entry's inode in that snapshot.
     pub found: Attributes,
 }
 
-/// The names that a directory has lost.
+/// The deleted entries of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedEntries {
-    /// Those that went last, the latest first.
+    /// The most recently deleted entries, newest first.
     pub entries: Vec<DeletedEntry>,
-    /// The number of all.
+    /// The total number of deleted entries, including those not listed.
     pub total: u64,
 }

@@ -1,19 +1,19 @@
-//! A client's report on its own work: a mount shows it to its users and sends it with its keep-alives.
+//! Client statistics. A mount shows them to its users and sends them to the leader with its keep-alives.
 
 use quorumfs_measure::Latency;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The work of a client since it started.
+/// A client's activity since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClientStatistics {
     /// Time since the start, in seconds.
     pub uptime_s: u64,
-    /// The kinds of requests that the client has had.
+    /// Statistics for each type of request that the client has served.
     pub verbs: Vec<VerbStatistics>,
     /// The client's cache of chunks.
     pub cache: CacheStatistics,
-    /// Bytes that programs wrote and the cluster does not have yet.
+    /// Bytes written by applications that the cluster has not stored yet.
     pub dirty_bytes: u64,
     /// The background tasks that failed at least once.
     #[serde(default)]
@@ -21,7 +21,7 @@ pub struct ClientStatistics {
     /// The transfers of chunks to the cluster; only in the reports that the leader receives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uploads: Option<LinkStatistics>,
-    /// The transfers of chunks from the cluster, likewise.
+    /// The transfers of chunks from the cluster; only in the reports that the leader receives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downloads: Option<LinkStatistics>,
 }
@@ -44,32 +44,32 @@ pub struct FailedTask {
     pub name: String,
     /// Number of failures.
     pub failures: u64,
-    /// The reason of the last failure.
+    /// The error message of the last failure.
     pub last_error: String,
 }
 
-/// One kind of request.
+/// Statistics for one type of request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VerbStatistics {
     /// The kind: `read`, `write`, `lookup`, …
     pub verb: String,
     /// Number of requests.
     pub count: u64,
-    /// Number of requests answered with an error. A look-up of a name that does not exist counts as one.
+    /// Number of failed requests, including lookups of names that do not exist.
     pub failures: u64,
-    /// Bytes of content moved by the requests.
+    /// Bytes of file data transferred.
     pub bytes: u64,
-    /// Durations of the requests, as programs see them.
+    /// Durations of the requests, as applications see them.
     pub latency: Latency,
 }
 
 /// A cache of chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CacheStatistics {
-    /// Look-ups that found the chunk.
+    /// Lookups that found the chunk.
     pub hits: u64,
-    /// Look-ups that did not.
+    /// Lookups that did not find the chunk.
     pub misses: u64,
-    /// Bytes held now.
+    /// Bytes currently cached.
     pub bytes: u64,
 }

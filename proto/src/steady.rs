@@ -1,10 +1,9 @@
-//! Time that never runs backwards, even if its source does.
+//! A clock that never runs backwards, even if its source does.
 //!
-//! Contract: an answer is never before an earlier one, and equals the source whenever the source is ahead. While the
-//! source is behind (its clock was set back, or the source is now another machine), time continues at a fraction of its
-//! speed until the source has caught up, so that events in the meantime still have different times.
+//! The clock follows its source whenever the source is ahead. If the source falls behind, because it was set back or is now another
+//! machine, the clock runs slowly until the source catches up. Events in that period therefore still get distinct timestamps.
 //!
-//! Pure: the time of the source and the moment of a monotonic clock are arguments.
+//! This module reads no clock itself: callers pass in the source time and a monotonic time.
 
 use std::time::Duration;
 
@@ -14,21 +13,21 @@ use crate::attributes::Timestamp;
 /// up after 80 minutes.
 const SLOWED_DIVISOR: u32 = 4;
 
-/// The state of a steady clock; see the module documentation.
+/// The state of a steady clock.
 #[derive(Clone, Debug, Default)]
 pub struct SteadyTime {
     last: Option<(Timestamp, Duration)>,
 }
 
 impl SteadyTime {
-    /// Returns the time at `moment`, when the source says `source`. Later answers are not before it.
+    /// Returns the time for the monotonic `moment`, at which the source reads `source`. Later calls never return an earlier time.
     pub fn advance(&mut self, moment: Duration, source: Timestamp) -> Timestamp {
         let now = self.at(moment, source);
         self.last = Some((now, moment));
         now
     }
 
-    /// Like [`SteadyTime::advance`], but does not record the answer: the next one may be before it.
+    /// Like [`SteadyTime::advance`], but does not record the result, so a later call may return an earlier time.
     pub fn at(&self, moment: Duration, source: Timestamp) -> Timestamp {
         match self.last {
             None => source,

@@ -1,10 +1,10 @@
-//! The database's header. It is the only part that is written in place, and it is stored twice.
+//! The database header. It is the only data that is overwritten in place, so it is stored in two slots.
 //!
-//! - A header that has not been synced never overwrites the only synced one: until the next sync all headers go to the
-//!   other slot. So a crash leaves the last synced header, or a newer one that is whole.
-//! - After a sync the other slot gets the same header. If one is damaged later, the other is used.
+//! - An unsynced header never overwrites the only synced one: until the next sync, all headers go to the other slot. A crash
+//!   therefore leaves the last synced header or an intact newer one.
+//! - After a sync, the header is copied to the other slot, which protects against later corruption of either.
 //!
-//! If both slots are whole, the one with the higher number is newer.
+//! If both slots are intact, the one with the higher number is newer.
 
 use std::fs::File;
 use std::io;
@@ -21,14 +21,14 @@ const CONTENT_BYTES: usize = 1024;
 /// Magic, version, number, content and checksum.
 const SLOT_BYTES: usize = 8 + 4 + 4 + CONTENT_BYTES + 4;
 
-/// What the slots of a file contain.
+/// The result of reading both slots.
 #[derive(Debug)]
 pub enum Found {
-    /// The newest whole header.
+    /// The newest intact header.
     Header(Box<Header>),
-    /// A header written by a newer program.
+    /// A header written by a newer version.
     UnknownVersion(u32),
-    /// Damage: neither slot is whole.
+    /// Neither slot is intact.
     Corrupt,
 }
 
@@ -62,7 +62,7 @@ impl Header {
             let mut bytes = [0; SLOT_BYTES];
             match file.read_exact_at(&mut bytes, slot * BLOCK_BYTES) {
                 Ok(()) => {}
-                // An unreadable slot is treated like a damaged one; the other slot may be whole.
+                // An unreadable slot is treated as corrupt. The other slot may still be intact.
                 Err(error) if super::is_unreadable(&error) => continue,
                 Err(error) => return Err(error),
             }
@@ -99,14 +99,14 @@ impl Header {
         self.number
     }
 
-    /// Copies bytes of block 0, to answer a read.
+    /// Serves a read of block 0.
     pub fn copy_to(&self, offset: usize, out: &mut [u8]) {
         for (at, byte) in out.iter_mut().enumerate() {
             *byte = self.content.get(offset + at).copied().unwrap_or(0);
         }
     }
 
-    /// Takes a write to block 0 and writes the header to the file.
+    /// Applies a write to block 0, and writes the header to the file.
     pub fn write(&mut self, file: &File, offset: usize, data: &[u8]) -> io::Result<()> {
         let place = self.content.get_mut(offset..offset + data.len());
         let place = place.ok_or_else(|| {
@@ -139,7 +139,7 @@ impl Header {
     }
 }
 
-/// Returns version, number and content of a slot; `None` if the slot is not whole.
+/// Returns the version, number and content of a slot, or `None` if it is corrupt.
 fn decode(bytes: &[u8; SLOT_BYTES]) -> Option<(u32, u32, [u8; CONTENT_BYTES])> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
     if crc32c::crc32c(body) != u32::from_le_bytes(*crc) || !body.starts_with(&MAGIC) {

@@ -1,4 +1,4 @@
-//! The places of blocks and checksums in the file. Pure arithmetic.
+//! Computes the offsets of blocks and checksums in the file.
 //!
 //! ```text
 //! physical block:  0        1        2      3 …  514          515    516 …
@@ -35,7 +35,7 @@ pub fn physical_bytes(logical_bytes: u64) -> Option<u64> {
     Some((SLOT_BLOCKS + groups + data_blocks) * BLOCK_BYTES)
 }
 
-/// Returns the length of the database in a file of `physical_bytes`; `None` if the file was cut or lengthened.
+/// Returns the length of the database in a file of `physical_bytes`; `None` if the file was truncated or extended.
 pub fn logical_bytes(physical_bytes: u64) -> Option<u64> {
     if !physical_bytes.is_multiple_of(BLOCK_BYTES) {
         return None;

@@ -1,23 +1,20 @@
-//! A file for redb in which every block has a checksum, verified whenever the block is read.
+//! A storage backend for redb that verifies a checksum on every block it reads.
 //!
-//! redb verifies its own checksums only when it repairs a database. It takes a flipped bit in a page that it reads for
-//! valid data: rows vanish, or redb panics. With [`BlockFile`] below it such a read is an error
-//! ([`std::io::ErrorKind::InvalidData`]) before redb sees one byte of the block, and the owner of the file is notified
-//! ([`BlockFile::open`]). redb caches the pages that it uses above this layer, so a page costs one checksum when it is
-//! read from the file.
+//! redb verifies its own checksums only during repair. On a normal read it accepts a flipped bit, which loses rows or causes a
+//! panic. With [`BlockFile`], such a read fails with [`std::io::ErrorKind::InvalidData`] before redb sees the block, and the file's
+//! owner is notified ([`BlockFile::open`]). redb's page cache is above this layer, so only cache misses pay for a checksum.
 //!
 //! Invariants:
 //!
-//! - A checksum covers the block's bytes, its number, and the number of the header that it belongs to. So a block that
-//!   was written to the place of another is detected, and so is one that is newer than the header.
-//! - A crash loses nothing that was synced. redb never writes in place a block that the last synced header refers to,
-//!   so a torn block is one that is not read. Its checksum shares a sector with others, and a write that is cut short
-//!   leaves each sector either old or new (disks promise this). The header is stored twice ([`header`]).
+//! - A checksum covers the block's data, its block number and its header's number. This detects misdirected writes, and blocks that
+//!   are newer than the header.
+//! - A crash loses nothing that was synced. redb never overwrites a block that the last synced header references, so a torn block
+//!   is never read. Checksums share sectors, which is safe because disks write each sector atomically. The header is stored twice
+//!   ([`header`]).
 //!
-//! Not detected: a block that has, whole, its content of an earlier time, because the disk lost a later write without
-//! an error.
+//! A silently lost write is not detected if it leaves both the block and its checksum in their earlier state.
 //!
-//! This crate does not know what redb stores in the blocks.
+//! This crate does not interpret the contents of the blocks.
 
 mod header;
 mod layout;
@@ -35,7 +32,7 @@ use self::header::{Found, Header};
 use self::layout::{BLOCK_BYTES, Run, SUM_BYTES};
 pub use self::unchanged::UnchangedFile;
 
-/// Called with a description of the damage, once for each read that finds damage.
+/// Called with a description of the corruption, once for each read that finds corruption.
 pub type OnCorruption = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The first bytes of a plain redb file.
@@ -43,19 +40,19 @@ const REDB_MAGIC: [u8; 9] = *b"redb\x1a\n\xa9\r\n";
 /// Bytes that [`convert`] copies per step.
 const CONVERT_BYTES: usize = 1 << 20;
 
-/// The kind of a file, judged by its first bytes.
+/// The format of a database file, determined from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Made by [`BlockFile`], or damaged beyond recognition.
+    /// Created by [`BlockFile`], or corrupt beyond recognition.
     Blocks,
-    /// Made by redb itself, without checksums of blocks.
+    /// Created by redb itself, without checksums of blocks.
     Plain,
 }
 
 /// Reads the beginning of a file and returns its kind.
 ///
 /// # Errors
-/// Those of the read.
+/// Any I/O error.
 pub fn kind_of(file: &File) -> io::Result<Kind> {
     let mut begins = [0; REDB_MAGIC.len()];
     match file.read_exact_at(&mut begins, 0) {
@@ -66,11 +63,11 @@ pub fn kind_of(file: &File) -> io::Result<Kind> {
     }
 }
 
-/// Copies `plain`, an intact plain redb file that no process has open, to the empty file `into`. The copy is durable
-/// when the function returns.
+/// Copies `plain`, an intact plain redb file that no process has open, to the empty file `into`. The copy is durable when the
+/// function returns.
 ///
 /// # Errors
-/// Those of reading and writing the files.
+/// Any I/O error.
 pub fn convert(plain: &File, into: File) -> io::Result<()> {
     use redb::StorageBackend as _;
     let bytes = plain.metadata()?.len();
@@ -162,12 +159,12 @@ impl BlockFile {
         }
     }
 
-    /// Opens a file made by [`BlockFile::create`]. `on_corruption` is called before a read returns the error that a block
-    /// is damaged.
+    /// Opens a file created by [`BlockFile::create`]. `on_corruption` is called before a read returns the error that a block is
+    /// corrupt.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidData`] if the file is damaged; `on_corruption` is not called. [`ErrorKind::Unsupported`] if a
-    /// newer program made the file.
+    /// [`ErrorKind::InvalidData`] if the file is corrupt; `on_corruption` is not called. [`ErrorKind::Unsupported`] if a newer
+    /// version created the file.
     pub fn open(file: File, on_corruption: OnCorruption) -> io::Result<BlockFile> {
         BlockFile::open_with(file, on_corruption, File::sync_data)
     }
@@ -181,13 +178,12 @@ impl BlockFile {
         let bytes = file.metadata()?.len();
         // An empty file was never completed.
         if layout::logical_bytes(bytes).is_none_or(|logical| logical == 0) {
-            return Err(corrupt(&format!("a file of {bytes} bytes was cut or lengthened")));
+            return Err(corrupt(&format!("the file size of {bytes} bytes is invalid")));
         }
         match Header::read(&file)? {
             Found::Header(header) => {
-                // A process that was killed may have written the newest header without a sync. It is treated as synced
-                // from here on, so it must be: the next header overwrites the other slot, which may be the only one on
-                // the disk.
+                // A killed process may have written the newest header without syncing it. Sync it now, because the next header
+                // overwrites the other slot, which may hold the only durable header.
                 match sync(&file) {
                     // A file on a read-only filesystem is never written.
                     Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {}
@@ -197,9 +193,9 @@ impl BlockFile {
             }
             Found::UnknownVersion(version) => Err(io::Error::new(
                 ErrorKind::Unsupported,
-                format!("layout {version} of the database file is not known; use a newer program"),
+                format!("layout {version} of the database file is not supported; upgrade QuorumFS"),
             )),
-            Found::Corrupt => Err(corrupt("both copies of the header are damaged")),
+            Found::Corrupt => Err(corrupt("both copies of the header are corrupt")),
         }
     }
 
@@ -237,8 +233,7 @@ impl BlockFile {
         Ok(())
     }
 
-    /// Calls `on_corruption` if the error says that the data on disk is not what was written or cannot be read, and returns
-    /// the error.
+    /// Returns `error`, after calling `on_corruption` if it indicates corrupt or unreadable data.
     fn reported(&self, error: io::Error) -> io::Error {
         let error = match is_unreadable(&error) {
             true => corrupt(&error.to_string()),
@@ -257,7 +252,7 @@ impl redb::StorageBackend for BlockFile {
         if bytes == 0 {
             return Ok(0);
         }
-        let reported = |()| self.reported(corrupt(&format!("a file of {bytes} bytes was cut or lengthened")));
+        let reported = |()| self.reported(corrupt(&format!("the file size of {bytes} bytes is invalid")));
         Ok(layout::logical_bytes(bytes).ok_or(()).map_err(reported)?)
     }
 
@@ -275,7 +270,7 @@ impl redb::StorageBackend for BlockFile {
             .ok_or_else(|| invalid("the length of a database must be a multiple of the block size"))?;
         let before = self.len()?;
         self.file.set_len(bytes)?;
-        // Blocks that are cut off now must leave no sums behind: the file may grow again.
+        // Clear the checksums of the truncated blocks, because the file may grow again.
         if len < before {
             for run in layout::runs((len / BLOCK_BYTES).max(1)..before / BLOCK_BYTES) {
                 if run.sums_at < bytes {
@@ -288,7 +283,7 @@ impl redb::StorageBackend for BlockFile {
     }
 
     fn sync_data(&self) -> Result<(), redb::BackendError> {
-        // Held throughout: a header written meanwhile would be recorded as synced.
+        // Hold the lock during the sync. Otherwise a concurrently written header would be recorded as synced.
         let mut header = self.header.lock();
         self.file.sync_data()?;
         Ok(header.synced(&self.file)?)
@@ -327,9 +322,8 @@ fn blocks_of(offset: u64, bytes: usize) -> io::Result<std::ops::Range<u64>> {
     }
 }
 
-/// Errors with which a disk or a filesystem reports data that it cannot return: EUCLEAN and EBADMSG are checksums of
-/// ext4, XFS and btrfs that do not match, ENODATA and EILSEQ a sector that the medium does not return (errno(3), Linux
-/// block/blk-core.c).
+/// The errors that report unreadable data. EUCLEAN and EBADMSG are checksum mismatches in ext4, XFS and btrfs. ENODATA and EILSEQ
+/// are unreadable sectors (errno(3), Linux block/blk-core.c).
 const MEDIUM_ERRORS: [i32; 6] = [
     libc::EIO,
     libc::EUCLEAN,
@@ -347,13 +341,13 @@ pub fn is_medium_error(error: &io::Error) -> bool {
         .is_some_and(|errno| MEDIUM_ERRORS.contains(&errno))
 }
 
-/// Whether the disk does not have the data: an unreadable sector, or the end of a file that was cut.
+/// Whether the data is lost because of an unreadable sector or a truncated file.
 fn is_unreadable(error: &io::Error) -> bool {
     is_medium_error(error) || error.kind() == ErrorKind::UnexpectedEof
 }
 
 fn corrupt(what: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("the database is damaged: {what}"))
+    io::Error::new(ErrorKind::InvalidData, format!("the database is corrupt: {what}"))
 }
 
 fn invalid(what: &str) -> io::Error {

@@ -1,4 +1,4 @@
-//! Databases in block files: after damage, after crashes, and converted from plain files.
+//! Tests of block files: corruption, crashes, and conversion from plain redb files.
 
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -113,7 +113,7 @@ fn a_flipped_bit_is_found_or_changes_nothing() {
             .and_then(|backend| database(backend).map_err(|error| error.to_string()))
             .and_then(|database| check(&database).map_err(|error| error.to_string()));
         if let Err(reason) = checked {
-            assert!(reason.contains("damaged"), "bit {bit}: {reason}");
+            assert!(reason.contains("corrupt"), "bit {bit}: {reason}");
             assert!(reported.load(Ordering::Relaxed) > 0, "bit {bit}: {reason}");
             found += 1;
         }

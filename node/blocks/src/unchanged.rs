@@ -1,7 +1,7 @@
-//! A database file that is only looked at.
+//! Opens a database without modifying its file.
 //!
-//! redb writes when it opens and closes a database, and its read-only mode takes neither another backend nor a file that a killed
-//! process left. Here what it writes stays in memory: the header, and some pages of its own bookkeeping.
+//! redb writes its header and some bookkeeping pages when it opens and closes a database, and its read-only mode rejects a file
+//! left by a killed process. This backend keeps those writes in memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,7 +31,7 @@ enum Source {
 #[derive(Debug)]
 struct Changes {
     length: u64,
-    /// Whole blocks, by their offset.
+    /// The written blocks, by offset.
     blocks: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -39,7 +39,7 @@ impl UnchangedFile {
     /// Opens a database file of either [`Kind`].
     ///
     /// # Errors
-    /// Those of [`BlockFile::open`].
+    /// The same as [`BlockFile::open`].
     pub fn open(file: File) -> io::Result<UnchangedFile> {
         let (length, source) = match kind_of(&file)? {
             Kind::Plain => (file.metadata()?.len(), Source::Plain(file)),

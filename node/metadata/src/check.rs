@@ -1,4 +1,4 @@
-//! Reads the whole database step by step, to find damage before a query meets it.
+//! Scrubs the database in bounded steps, to find corruption before a query runs into it.
 
 use std::ops::Bound;
 
@@ -27,11 +27,11 @@ pub struct Checked {
 }
 
 impl MetadataStore {
-    /// Reads about `bytes_max` bytes of rows from `from` on, or from the beginning, and after the last row redb's own
-    /// pages. Damage is reported through the damage signal, as for every reader. Blocking.
+    /// Verifies about `bytes_max` bytes of rows, starting at `from` or at the beginning. The last step also verifies redb's
+    /// internal pages. Corruption raises the corruption signal, as for any reader. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The [`StorageFault`] that was met.
+    /// The first [`StorageFault`] encountered.
     pub fn check(&self, from: Option<CheckCursor>, bytes_max: u64) -> Result<Checked, StorageFault> {
         let base = self.base();
         let (mut at, mut after) = from.map_or((0, None), |cursor| (cursor.table, Some(cursor.after)));

@@ -1,7 +1,7 @@
 //! The contents of log entries for the metadata, and the results of applying them.
 //!
-//! A [`LogCommand`] has everything that `apply` may depend on besides the state itself. It contains the leader's time
-//! stamp, so no node reads a clock.
+//! A [`LogCommand`] has everything that `apply` may depend on besides the state itself. It contains the leader's timestamp, so no
+//! node reads a clock.
 
 use std::fmt;
 
@@ -21,7 +21,7 @@ use super::tokens::{Token, TokenId};
 pub struct LogCommand {
     /// The leader's clock at the time of the proposal.
     pub stamp: Timestamp,
-    /// What the entry does.
+    /// The entry's action.
     pub body: LogBody,
 }
 
@@ -30,56 +30,56 @@ pub struct LogCommand {
 pub enum LogBody {
     /// A client's mutation.
     Call(Mutation),
-    /// Registers a session. Has no effect on a session that is known or has ended; the latter is answered with
+    /// Registers a session. Has no effect on a session that is known or has ended; the latter returns
     /// [`ApplyResult::UnknownSession`].
     OpenSession {
-        /// Random id drawn by the client.
+        /// Random ID chosen by the client.
         session: SessionId,
-        /// Description for people.
+        /// Human-readable description.
         description: String,
     },
-    /// Ends the session: its pins lapse. The results of its calls stay known until [`LogBody::ForgetSession`].
+    /// Ends the session and releases its pins, holds and locks. Its stored results are kept until [`LogBody::ForgetSession`].
     EndSession {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
     },
     /// Removes the remains of an ended session (a day later). Has no effect on a session that is alive. If more pins
     /// are left than one step drops, the session stays known and the leader proposes this again.
     ForgetSession {
-        /// Id of the session.
+        /// ID of the session.
         session: SessionId,
     },
     /// One step of freeing unreachable data: the content of an unlinked inode that no session holds, or content that a
     /// truncation cut off. The leader repeats it while [`super::View::reclaimable`] returns the inode.
     ReclaimUnlinked {
-        /// Number of the inode.
+        /// The inode number.
         inode: InodeNumber,
-        /// Most extents (and extended attributes) that this step looks at.
+        /// Maximum number of extents (and extended attributes) that this step examines.
         extents_max: u32,
     },
-    /// Decides a client's mutation as refused, because the leader had no space for it, unless its lane has decided it
-    /// before. So the retry of a mutation that was applied gets its result, never the refusal (P4).
+    /// Rejects a mutation for which the leader had no space, unless its lane already has a result. A retry of an applied mutation
+    /// therefore gets the original result, and never this rejection (P4).
     Refuse {
-        /// The id of the mutation.
+        /// The ID of the mutation.
         request: RequestId,
-        /// The verdict for the client.
+        /// The error to return to the client.
         verdict: FsError,
     },
     /// Sets the number of nodes that hold each chunk, from now on.
     SetReplicas {
-        /// The number of copies. The minimum that the number of voters requires is kept in any case.
+        /// The number of replicas. A majority of the voters is used if that is larger.
         replicas: u8,
     },
-    /// Raises the feature level: all members know the level, and from now on its features may be applied. A program
-    /// that does not know the level stops here with a reason, so that it does not apply something else than the others.
+    /// Raises the feature level once all members support it. A node that does not support the level stops at this entry with an
+    /// error, so that it cannot diverge from the others.
     RaiseFeatureLevel {
         /// A level up to [`level::NEWEST`](crate::level::NEWEST).
         level: u32,
     },
     /// Makes every node keep a view of the state at this entry, so that the states can be compared.
     Audit,
-    /// Replaces small extents of a file by one with the same bytes. Clients see no change, not even of the content
-    /// version. Refused with [`FsError::Stale`] if the extents are not exactly those that the proposer read.
+    /// Replaces small extents of a file by one with the same bytes. Clients see no change, not even of the content version. Fails
+    /// with [`FsError::Stale`] if the extents are not exactly those that the proposer read.
     Rewrite {
         /// Inode number of the file.
         inode: InodeNumber,
@@ -93,65 +93,64 @@ pub enum LogBody {
         /// session must be alive.
         chunk: NewChunk,
     },
-    /// States that a file noted as fragmented was examined and gains nothing from a rewrite, unless it was noted again
-    /// since.
+    /// Clears the fragmentation mark of a file that would not benefit from a rewrite, unless it has been marked again since.
     Settle {
         /// Inode number of the file.
         inode: InodeNumber,
         /// The content version that was examined.
         through_version: u64,
     },
-    /// Like [`LogBody::OpenSession`], for a client that proves its identity and answers questions about unlinked inodes
-    /// in order. A living session without a key gets this key. If the session has another key, nothing changes, and the
-    /// result is [`ApplyResult::WrongKey`].
+    /// Like [`LogBody::OpenSession`], for a client that proves its identity and replies to queries about unlinked inodes in order.
+    /// A live session without a key gets this key. If the session has another key, nothing changes, and the result is
+    /// [`ApplyResult::WrongKey`].
     OpenSessionWithKey {
-        /// Random id drawn by the client.
+        /// Random ID chosen by the client.
         session: SessionId,
-        /// Description for people.
+        /// Human-readable description.
         description: String,
         /// The key with which the client proves its identity.
         key: SessionKey,
     },
-    /// Like [`LogBody::OpenSessionWithKey`], for a session of the leader's own in which it makes chunks. It opens no
-    /// files, so it is never asked about unlinked inodes, and none is kept for it.
+    /// Like [`LogBody::OpenSessionWithKey`], for the internal session in which the leader creates chunks. This session opens no
+    /// files, so it is never queried about unlinked inodes and holds none.
     OpenContentSession {
-        /// Random id drawn by the leader.
+        /// Random ID chosen by the leader.
         session: SessionId,
-        /// Description for people.
+        /// Human-readable description.
         description: String,
         /// The key; only the leader acts for the session.
         key: SessionKey,
     },
     /// Records which unlinked inodes sessions hold.
     UnlinkedReplies {
-        /// The answers of the sessions; outdated ones are ignored.
+        /// The replies of the sessions; outdated ones are ignored.
         answers: Vec<UnlinkedReply>,
     },
     /// One step of freeing unreachable data of many inodes. The leader repeats it while
     /// [`super::View::has_reclaimable`] returns true.
     Reclaim {
-        /// Most rows (extents, extended attributes, inodes, holds) that this step frees.
+        /// Maximum number of rows (extents, extended attributes, inodes, holds) that this step frees.
         work_max: u32,
     },
     /// Records how long sessions have been silent, so that the next leader continues the count.
     NoteSilences {
-        /// Silences in milliseconds; 0 means that the session was heard again.
+        /// The duration of each silence in milliseconds. 0 means that the session is active again.
         silences: Vec<(SessionId, u64)>,
     },
-    /// One step of counting what was there when quotas were set or removed. The leader repeats it while
-    /// [`super::View::counts_for_quotas`] returns true.
+    /// One step of the recount after a quota was set or removed. The leader repeats it while [`super::View::counts_for_quotas`] is
+    /// true.
     CountForQuotas {
-        /// Most entries of directories that this step looks at.
+        /// Maximum number of entries of directories that this step examines.
         entries_max: u32,
     },
-    /// Makes, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many.
+    /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many.
     SetToken {
-        /// Id of the token.
+        /// ID of the token.
         id: TokenId,
-        /// The token, whose time of creation is that of the command; `None` removes it.
+        /// The new token, or `None` to remove it. Its creation time is replaced by the time of the command.
         token: Option<Token>,
     },
-    /// What the leader does to the snapshots by itself. The result is an outcome, as for a client.
+    /// A snapshot action initiated by the leader. The result is an outcome, as for a client's command.
     Snapshot(SnapshotAction),
     /// Removes the earlier values of rows that no snapshot needs.
     PruneHistory {
@@ -170,7 +169,7 @@ pub enum LogBody {
 /// A change of the recorded write leases of a session. The order of the variants is part of the encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseRecordChange {
-    /// Adds these inodes. The result is an outcome without results, which tells the log index.
+    /// Adds these inodes. The result is an empty outcome that carries the log index.
     Add(Vec<InodeNumber>),
     /// Replaces everything that was recorded up to a log index.
     Retain {
@@ -179,18 +178,18 @@ pub enum LeaseRecordChange {
         /// The inodes that the session still holds.
         inodes: Vec<InodeNumber>,
     },
-    /// Removes all, and begins the next [`quorumfs_proto::lease::Tenure`] of the session.
+    /// Removes all recorded leases, and starts the session's next [`quorumfs_proto::lease::Tenure`].
     Evict,
 }
 
-/// A session's answer about inodes that lost their last name in a range of the log: those it holds.
+/// A session's report of which inodes it holds open, among those unlinked in a range of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlinkedReply {
-    /// The session that answers.
+    /// The reporting session.
     pub session: SessionId,
-    /// The log index up to which it had answered before; otherwise the answer is ignored.
+    /// The end of the session's previous report. This report is ignored if that does not match.
     pub from: u64,
-    /// The log index up to which this answer goes.
+    /// The last log index that this report covers.
     pub through: u64,
     /// The inodes it holds that lost their last name after `from` and up to `through`.
     pub held: Vec<InodeNumber>,
@@ -199,16 +198,16 @@ pub struct UnlinkedReply {
 /// The result of applying an entry; equal on every node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResult {
-    /// The result of a mutation, from now or from when it was first applied.
+    /// The result of a mutation. A retry returns the stored result.
     Outcome(Result<Outcome, FsError>),
     /// The session is not, or no longer, known. Nothing was done; whether the mutation was applied before is unknown.
     UnknownSession,
-    /// The lane has decided a later mutation, or not yet the previous one. Nothing was done.
+    /// The mutation's sequence number is neither the lane's last nor its next. Nothing was done.
     StaleSequence,
     /// The result of entries other than mutations, and of entries without a command.
     Done,
-    /// The mutation would replace more extents than one command may. Nothing was done and no result is stored. The
-    /// leader makes space there and proposes the mutation again.
+    /// The mutation would replace more extents than one command may. Nothing was done and no result is stored. The leader
+    /// defragments the range and proposes the mutation again.
     TooFragmented(TooFragmented),
     /// The session was opened with another key. Nothing was done.
     WrongKey,
@@ -217,7 +216,7 @@ pub enum ApplyResult {
     NeverDecided,
 }
 
-/// Where a mutation would replace more extents than one command may.
+/// The range in which a mutation would replace more extents than one command may.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TooFragmented {
     /// Inode number of the file.
@@ -228,23 +227,23 @@ pub struct TooFragmented {
     pub to: u64,
 }
 
-/// What an applied entry requires of this node beside its result. Empty for a mutation that was applied before.
+/// The side effects that a node must carry out for an applied entry. Empty for a retried mutation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// Inline content that a file now refers to: this node stores it.
+    /// Inline data that a file now refers to: this node stores it.
     pub inline: Vec<InlineChunk>,
-    /// Chunks that a file now refers to for the first time, and that should be in the content store already.
+    /// Chunks that a file now refers to for the first time, and that should be in the chunk store already.
     pub named: Vec<ChunkId>,
     /// Chunks that no file refers to any more, and never will again.
     pub dead: Vec<ChunkId>,
-    /// The inodes that it has written, as far as sessions can see that: the leases on them are recalled.
+    /// The inode changes that sessions can observe. The leader recalls the leases on these inodes.
     pub changed: Vec<ChangedInode>,
     /// The session that learns of these changes from its outcome.
     pub changed_by: Option<SessionId>,
 }
 
 impl Effects {
-    /// Whether nothing is required of the content store.
+    /// Whether nothing is required of the chunk store.
     pub fn is_empty(&self) -> bool {
         self.inline.is_empty() && self.named.is_empty() && self.dead.is_empty()
     }
@@ -253,7 +252,7 @@ impl Effects {
 /// A chunk whose content was inside an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InlineChunk {
-    /// The chunk's id.
+    /// The chunk's ID.
     pub id: ChunkId,
     /// SHA-256 of its bytes, as computed by its writer.
     pub sha256: Sha256,
@@ -266,7 +265,7 @@ pub struct InlineChunk {
 pub struct Applied {
     /// The result for the proposer.
     pub result: ApplyResult,
-    /// The work for the content store.
+    /// The work for the chunk store.
     pub effects: Effects,
 }
 
@@ -284,13 +283,13 @@ impl fmt::Display for LogCommand {
             LogBody::EndSession { session } => write!(f, "end session {session}"),
             LogBody::ForgetSession { session } => write!(f, "forget session {session}"),
             LogBody::ReclaimUnlinked { inode, .. } => write!(f, "reclaim inode {inode}"),
-            LogBody::SetReplicas { replicas } => write!(f, "keep {replicas} copies"),
+            LogBody::SetReplicas { replicas } => write!(f, "keep {replicas} replicas"),
             LogBody::RaiseFeatureLevel { level } => write!(f, "raise the feature level to {level}"),
             LogBody::Audit => f.write_str("compare the state"),
             LogBody::Rewrite { inode, .. } => write!(f, "rewrite extents of inode {inode}"),
             LogBody::Settle { inode, .. } => write!(f, "inode {inode} is not fragmented"),
             LogBody::UnlinkedReplies { answers } => {
-                write!(f, "{} answers about unlinked inodes", answers.len())
+                write!(f, "{} replies about unlinked inodes", answers.len())
             }
             LogBody::Reclaim { work_max } => write!(f, "reclaim {work_max} rows"),
             LogBody::NoteSilences { silences } => write!(f, "{} sessions are silent", silences.len()),
@@ -322,8 +321,8 @@ impl fmt::Display for ApplyResult {
 /// The key with which a session proves its identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionKey {
-    /// Digest of the secret that the client drew.
+    /// Digest of the secret that the client generated.
     pub secret: Sha256,
-    /// Digest of the client's certificate, which earlier programs noted. It is not compared: certificates are renewed.
+    /// The digest of the client's certificate, recorded by older versions. It is ignored, because certificates get renewed.
     pub certificate: Option<Sha256>,
 }

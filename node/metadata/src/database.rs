@@ -1,9 +1,8 @@
-//! The database file: opening, creating and converting it, and the one place where its damage is detected.
+//! Opens, creates and converts the database file, and detects its corruption.
 //!
-//! The database is stored in blocks with checksums ([`quorumfs_blocks`]), so damage is an error of the read that meets
-//! it, before a wrong row can result. Every reader can meet it: an apply, a query, the scrub, an audit, a snapshot that
-//! is being sent. They need not report it: every fault that is damage raises the [`CorruptionSignal`] where it arises. A
-//! panic inside redb is such a fault too ([`Database::guarded`]).
+//! The database is stored in checksummed blocks ([`quorumfs_blocks`]), so a read of corrupt data fails instead of returning a wrong
+//! row. Readers (apply, queries, the scrub, audits and Raft snapshots) need not report this, because the failing read itself raises
+//! the [`CorruptionSignal`]. A panic inside redb also counts as corruption ([`Database::guarded`]).
 
 use std::any::Any;
 use std::fs::{File, OpenOptions};
@@ -24,19 +23,19 @@ const CONVERSION: &str = "converted";
 
 type Hook = Box<dyn Fn(StorageFault) + Send + Sync>;
 
-/// Raised by every reader that meets damage; calls one hook.
+/// Calls a hook when any reader first finds corruption.
 #[derive(Clone, Default)]
 pub(super) struct CorruptionSignal(Arc<Mutex<Corruption>>);
 
 #[derive(Default)]
 struct Corruption {
-    /// The first damage found.
+    /// The first corruption found.
     found: Option<String>,
     hook: Option<Arc<Hook>>,
 }
 
 impl CorruptionSignal {
-    /// Reports `what`, unless damage was reported before: later damage may be a consequence of the first.
+    /// Reports `what`, unless corruption was reported before: later corruption may be a consequence of the first.
     pub(super) fn raise(&self, what: &str) {
         let hook = {
             let mut corruption = self.0.lock();
@@ -51,7 +50,7 @@ impl CorruptionSignal {
         }
     }
 
-    /// Sets the hook. If damage was found before, the hook is called at once.
+    /// Sets the hook. If corruption was found before, the hook is called immediately.
     pub(super) fn listen(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
         let hook: Arc<Hook> = Arc::new(Box::new(hook));
         let found = {
@@ -73,7 +72,7 @@ impl CorruptionSignal {
         });
     }
 
-    /// Returns `fault`, and raises the signal if it is damage.
+    /// Returns `fault`, after raising the signal if it indicates corruption.
     pub(super) fn report(&self, fault: StorageFault) -> StorageFault {
         if fault.is_corruption() {
             self.raise(&fault.to_string());
@@ -94,7 +93,7 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens the file at `path`. A file made by an earlier version is converted first.
+    /// Opens the file at `path`. A file created by an earlier version is converted first.
     pub(super) fn open(
         path: &Path,
         cache_bytes: usize,
@@ -167,7 +166,7 @@ impl Database {
         Ok(database)
     }
 
-    /// Returns the signal on which damage is reported.
+    /// Returns the signal on which corruption is reported.
     pub(super) fn corruption(&self) -> &CorruptionSignal {
         &self.corruption
     }
@@ -182,7 +181,8 @@ impl Database {
         self.guarded(|| Ok(self.redb.begin_read()?))
     }
 
-    /// Begins a transaction whose commit is on disk when it returns. After it, reopening needs no walk of the file.
+    /// Begins a transaction that is durable once its commit returns, and that lets the file reopen after a crash without a full
+    /// scan.
     pub(super) fn begin_durable(&self) -> Result<redb::WriteTransaction, StorageFault> {
         self.guarded(|| {
             let mut transaction = self.redb.begin_write()?;
@@ -192,8 +192,8 @@ impl Database {
         })
     }
 
-    /// Runs a function that may meet damage, in redb or in a row. A panic counts as damage; after one in a write the
-    /// database is not used any more.
+    /// Runs `work`, and reports any corruption that it finds in redb or in a row. A panic counts as corruption. After a panic
+    /// during a write, the database is not used again.
     pub(super) fn guarded<T>(
         &self,
         work: impl FnOnce() -> Result<T, StorageFault>,
@@ -201,7 +201,7 @@ impl Database {
         guarded(&self.corruption, work)
     }
 
-    /// Creates tables that a newer program has and the program that made the file did not.
+    /// Creates the tables that the file lacks, because it is new or was written by an older version.
     fn create_missing_tables(&self) -> Result<(), StorageFault> {
         self.guarded(|| {
             let present = self.redb.begin_read()?.list_tables()?.count();
@@ -235,7 +235,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
         .unwrap_or("no message")
 }
 
-/// Converts the error of opening a database that exists: an error of the medium is damage.
+/// Converts an error from opening an existing database. Media errors count as corruption.
 fn cannot_open(doing: &'static str) -> impl FnOnce(std::io::Error) -> StorageFault {
     move |error| match is_medium_error(&error) {
         true => StorageFault::corrupt(format!("cannot {doing}: {error}")),
@@ -258,7 +258,7 @@ fn convert_plain_file(path: &Path, plain: &File, cache_bytes: usize) -> Result<b
         );
         return Ok(false);
     }
-    // Reads the whole file: damaged rows must not get valid checksums.
+    // Reads the whole file: corrupt rows must not get valid checksums.
     let is_sound = guarded(&CorruptionSignal::default(), || {
         let mut builder = redb::Builder::new();
         let mut database = builder.set_cache_size(cache_bytes).open(path)?;

@@ -12,12 +12,11 @@ use super::past::Moment;
 use super::tables::{Extents, InodeRecord, NO_CHUNK, Rows as _};
 use super::view::View;
 
-/// Most extents that are skipped at once, because they are cut off or belong to other moments.
+/// Maximum number of extents that one call skips because they are truncated or not part of the snapshot being read.
 const CUT_OFF_EXTENTS_PASSED_MAX: usize = 100_000;
 
 impl Layers {
-    /// Returns the extents with content of the file `record` that overlap `range`, at most `max`, and the offset up to which
-    /// there are no others.
+    /// Returns up to `max` data extents of the file that overlap `range`, and the offset up to which the list is complete.
     pub(super) fn content_within(
         &self,
         moment: Option<Moment>,
@@ -30,7 +29,7 @@ impl Layers {
         Ok((extents, known_to))
     }
 
-    /// Like [`Layers::content_within`], with the extents that have no content.
+    /// Like [`Layers::content_within`], but includes extents that only reserve space.
     pub(super) fn extents_within(
         &self,
         moment: Option<Moment>,
@@ -50,7 +49,7 @@ impl Layers {
                 range.start,
                 range.end,
             ),
-            // A snapshot is read upwards only. No extent with content is longer than a chunk.
+            // Snapshots can be scanned only forwards, so start one chunk early. No data extent is longer than that.
             Some(_) => (
                 None,
                 range.start.saturating_sub(CHUNK_BYTES_MAX.into()),
@@ -91,14 +90,14 @@ impl Layers {
 }
 
 impl View {
-    /// Returns the bytes that are set aside in all files: they have no content yet, and will need space.
+    /// Returns the total bytes that fallocate has reserved and that have not been written yet.
     pub fn set_aside_bytes(&self) -> u64 {
         self.summary.reserved_bytes
     }
 
-    /// Whether the space for what is written to `range` of a file is set aside.
+    /// Whether fallocate has reserved all of `range` in the file.
     pub fn is_set_aside(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
-        /// More are not looked at: the space may be refused.
+        /// A range with more extents than this is treated as not reserved.
         const EXTENTS_MAX: usize = 64;
         let (extents, known_to) = self.layers.extents_within(
             self.summary.moment_of(inode)?,

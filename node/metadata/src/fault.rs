@@ -1,11 +1,11 @@
-//! The two ways in which metadata work fails, kept apart: a verdict is an answer that every node gives alike; a fault
-//! is a problem of this node and must never look like an answer.
+//! The two ways in which a metadata operation can fail. A rejection is a deterministic result that every node returns. A storage
+//! fault is local to one node, and must never be returned as if it were a result.
 
 use quorumfs_proto::FsError;
 use quorumfs_proto::codec::DecodeError;
 
-/// A fault of this node's metadata storage. The node must stop, except for [`StorageFault::NoSpace`]; if the fault [is
-/// damage](StorageFault::is_damage), the node rebuilds its metadata. Each message includes its cause.
+/// A fault in this node's metadata storage. Except after [`StorageFault::NoSpace`], the node must stop. If the fault [is
+/// corruption](StorageFault::is_corruption), the node rebuilds its metadata. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageFault {
     /// The database failed.
@@ -19,45 +19,49 @@ pub enum StorageFault {
         /// The error of the system.
         error: std::io::Error,
     },
-    /// A row is damaged, or has a version that this program does not know.
+    /// A row is corrupt, or has an unsupported layout version.
     #[error("metadata row: {0}")]
     Decode(DecodeError),
     /// The bytes on the disk are not those that were written.
-    #[error("the metadata is damaged: {what}")]
+    #[error("the metadata is corrupt: {what}")]
     Damaged {
-        /// What is damaged, or how it was found.
+        /// A description of the corruption.
         what: String,
     },
     /// The rows contradict each other.
     #[error("metadata is inconsistent: {what}")]
     Inconsistent {
-        /// How they contradict each other.
+        /// A description of the inconsistency.
         what: String,
     },
-    /// The database was written by a newer program.
-    #[error("metadata format {found} is not known (this program knows {known}); use a newer program")]
+    /// The database was written by a newer version.
+    #[error("metadata format {found} is not supported (this version reads format {known}); upgrade QuorumFS")]
     UnknownFormat {
         /// The database's format.
         found: u32,
-        /// The format that this program writes.
+        /// The format that this version writes.
         known: u32,
     },
-    /// The cluster uses features of a newer program.
-    #[error("the cluster's feature level is {found}, and this program knows {known}: use a newer program")]
+    /// The cluster uses features of a newer version.
+    #[error(
+        "the cluster's feature level is {found}, but this version supports at most {known}; upgrade QuorumFS"
+    )]
     UnknownFeatures {
         /// The cluster's feature level.
         found: u32,
-        /// The highest level that this program knows.
+        /// The highest level that this version supports.
         known: u32,
     },
     /// The received data is not a valid snapshot.
     #[error("the snapshot is not usable: {reason}")]
     BadSnapshot {
-        /// Why it is not usable.
+        /// A description of the defect.
         reason: String,
     },
     /// The disk has too little space for a flush. Nothing was written: the flush may be retried when there is space.
-    #[error("a metadata flush may need {needed_bytes} bytes, the disk has {available_bytes}")]
+    #[error(
+        "a metadata flush may need {needed_bytes} bytes, but only {available_bytes} are free; free up disk space"
+    )]
     NoSpace {
         /// An upper bound of what the flush writes.
         needed_bytes: u64,
@@ -67,16 +71,16 @@ pub enum StorageFault {
 }
 
 impl StorageFault {
-    /// Whether the bytes on this node's disk are not those that were written: reading again does not help, and the
-    /// other nodes have the right data. Contradictions between rows that match their checksums do not count: they are
-    /// errors of the program and the same on all nodes, and then no node may discard its state.
+    /// Whether the data on this node's disk differs from what was written, so that only the other nodes have the correct data.
+    /// Inconsistent rows with valid checksums do not count. They indicate a bug that affects all nodes, so no node may discard its
+    /// state.
     pub fn is_corruption(&self) -> bool {
         use std::io::ErrorKind;
         match self {
             StorageFault::Decode(DecodeError::Checksum { .. }) | StorageFault::Damaged { .. } => true,
             StorageFault::Database(error) => match &**error {
                 redb::Error::Corrupted(_) => true,
-                // redb reports this for a file that is not a redb database, or was cut.
+                // redb reports this for a file that is not a redb database, or was truncated.
                 redb::Error::Io(error) => {
                     matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
                 }
@@ -86,7 +90,7 @@ impl StorageFault {
         }
     }
 
-    /// Whether a later program could go on.
+    /// Whether a newer version of QuorumFS could read this data.
     pub(super) fn needs_newer_version(&self) -> bool {
         match self {
             StorageFault::Decode(DecodeError::UnknownVersion { .. })
@@ -144,19 +148,19 @@ from_redb!(
     redb::CursorError
 );
 
-/// Why there is no result.
+/// The failure of a metadata operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The filesystem's refusal, the same on every node.
+    /// A filesystem error, which is the same on every node.
     #[error(transparent)]
     Rejected(#[from] FsError),
-    /// A fault: this node cannot answer.
+    /// A storage fault on this node.
     #[error(transparent)]
     Fault(#[from] StorageFault),
 }
 
 impl Failure {
-    /// Separates verdicts from faults, for callers that return the former and stop at the latter.
+    /// Separates rejections, which callers return to the client, from faults, which stop the node.
     pub fn split<T>(result: Result<T, Failure>) -> Result<Result<T, FsError>, StorageFault> {
         match result {
             Ok(value) => Ok(Ok(value)),

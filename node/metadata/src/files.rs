@@ -1,18 +1,18 @@
-//! Files beside the database: files that are being created, and the syncs that make a rename durable.
+//! File helpers for replacing the database atomically: temporary files next to it, and the syncs that make a rename durable.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use super::fault::StorageFault;
 
-/// Prefix of the suffix of files into which snapshots are received; a number follows.
+/// The file name suffix for a Raft snapshot that is being received. A number follows it.
 pub(super) const INSTALLATION: &str = "install-";
 
-/// A file that is removed on drop, if it still has its name.
+/// A file that is removed on drop, unless it has been renamed.
 pub(super) struct TemporaryFile(PathBuf);
 
 impl TemporaryFile {
-    /// Makes the guard for a file of this name that is about to be created.
+    /// Creates the guard for a file of this name that is about to be created.
     pub(super) fn new(path: PathBuf) -> TemporaryFile {
         TemporaryFile(path)
     }
@@ -38,7 +38,7 @@ pub(super) fn path_beside(path: &Path, purpose: &str) -> PathBuf {
 
 pub(super) fn remove_unfinished_installations(path: &Path) -> Result<(), StorageFault> {
     let prefix = path_beside(path, INSTALLATION);
-    let doing = "list the metadata folder";
+    let doing = "list the metadata directory";
     for entry in std::fs::read_dir(directory_of(path)).map_err(StorageFault::io(doing))? {
         let found = directory_of(path).join(entry.map_err(StorageFault::io(doing))?.file_name());
         let is_one = match (found.file_name(), prefix.file_name()) {
@@ -70,7 +70,7 @@ pub(super) fn sync_file(path: &Path) -> Result<(), StorageFault> {
 pub(super) fn sync_directory_of(path: &Path) -> Result<(), StorageFault> {
     File::open(directory_of(path))
         .and_then(|directory| directory.sync_all())
-        .map_err(StorageFault::io("sync the metadata folder"))
+        .map_err(StorageFault::io("sync the metadata directory"))
 }
 
 /// Returns the free space on the disk of `path`.

@@ -1,11 +1,11 @@
-//! The search for extents of a file that are worth combining.
+//! Finds the extents of a file that are worth merging.
 //!
-//! A file that is appended to in small writes has an extent and a chunk for each, which cost every node memory and
-//! disk, and every reader round trips. [`View::runs`] looks for runs of neighbouring extents that fit one chunk. The
-//! leader writes the bytes of a run to a new chunk and proposes [`super::LogBody::Rewrite`].
+//! Each small append creates an extent and a chunk, which cost memory and disk space on every node, and round trips for every
+//! reader. [`View::runs`] finds runs of adjacent extents that fit into one chunk. The leader copies a run's data into a new chunk
+//! and proposes [`super::LogBody::Rewrite`].
 //!
-//! So that a growing file is not rewritten for ever, a run has no extent that is larger than all its others together:
-//! each byte is moved about once for each doubling of its extent.
+//! To avoid rewriting a growing file endlessly, a run drops an extent at either end that is larger than the rest together. Each
+//! byte is thus copied about once each time its extent doubles.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,9 +24,9 @@ use super::view::View;
 
 /// Extents up to this length are combined with their neighbours: two of them fit one chunk.
 pub(super) const SMALL_EXTENT_BYTES_MAX: u32 = CHUNK_BYTES_MAX / 2;
-/// Most extents examined by one call: a few milliseconds.
+/// Maximum number of extents examined by one call: a few milliseconds.
 const EXAMINED_EXTENTS_MAX: usize = 16 << 10;
-/// Time for which extents that have come into a snapshot are not combined.
+/// The period for which extents are not merged after they first appear in a snapshot.
 const RECENT_FOR: Duration = Duration::from_hours(1);
 /// Fewer extents are not worth a chunk and a command.
 const RUN_EXTENTS_MIN: usize = if cfg!(test) { 2 } else { 32 };
@@ -36,11 +36,11 @@ const RUN_EXTENTS_MIN: usize = if cfg!(test) { 2 } else { 32 };
 pub struct Run {
     /// The extents with content, by offset.
     pub extents: Vec<Extent>,
-    /// Number of extents, with those whose space is only set aside.
+    /// The number of extents, including those that only reserve space.
     pub replaced: u32,
     /// Where the extents begin and end in the file.
     range: Range<u64>,
-    /// Identifies exactly these extents in their present state.
+    /// Identifies exactly these extents in their current state.
     pub digest: Sha256,
 }
 
@@ -59,9 +59,9 @@ impl Run {
 /// The kind of runs to look for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunTerms {
-    /// Runs that save much: many small extents, with holes of less than a block between them.
+    /// Runs of many small extents, separated by holes of less than one block.
     Worthwhile,
-    /// All runs: a command needs space.
+    /// All runs, because a command is blocked by too many extents.
     Any,
 }
 
@@ -74,7 +74,7 @@ pub struct Runs {
     pub content_version: u64,
     /// Where the next search starts; `None` if the end of the range was reached.
     pub goes_on_at: Option<u64>,
-    /// Whether cut-off extents of a truncation are left; while they are, there are no runs.
+    /// Whether truncated extents are still waiting to be freed. No runs are returned until they are gone.
     pub has_cuts: bool,
     /// Whether small extents were left for later, because snapshots would keep them beside their replacement.
     pub has_recent: bool,
@@ -83,7 +83,7 @@ pub struct Runs {
 }
 
 impl View {
-    /// Returns at most `max` files noted as fragmented, after a given one.
+    /// Returns at most `max` files marked as fragmented, after a given one.
     pub fn fragmented(&self, after: Option<InodeNumber>, max: usize) -> Result<Vec<InodeNumber>, Failure> {
         let range = match after {
             Some(inode) => KeyRange::prefix(&[]).after(&Fragmented::key(&inode)),
@@ -93,8 +93,8 @@ impl View {
         Ok(rows.take(max).collect::<Result<Vec<_>, _>>()?)
     }
 
-    /// Returns the versions of a file's content that are in snapshots of the last hour only. What is newer can be rewritten at no
-    /// cost; what is older is rewritten once, and not for each snapshot again.
+    /// Returns the content versions that only the snapshots of the last hour contain. Newer data can be rewritten without using
+    /// extra space. Older data is rewritten once, instead of once per snapshot.
     fn recent_versions(&self, inode: InodeNumber) -> Result<Range<u64>, Failure> {
         let after = |snapshot: Option<&Snapshot>| -> Result<u64, Failure> {
             let then =
@@ -134,7 +134,7 @@ impl View {
         for row in self.layers.scan::<Extents>(range, Direction::Up)? {
             let row = row?;
             if found.extents == EXAMINED_EXTENTS_MAX {
-                // A run has fewer extents than one search examines, so this is always an advance.
+                // A run has fewer extents than one search examines, so this always makes progress.
                 found.goes_on_at = Some(gathered.first_offset().unwrap_or(row.0.1));
                 return Ok(found);
             }
@@ -200,7 +200,7 @@ impl Gathered {
         self.rows.push_back(row);
     }
 
-    /// Returns the run of these extents, if they are one, and clears the list.
+    /// Clears the gathered extents, and returns them as a run if they qualify.
     fn close(&mut self, terms: RunTerms) -> Option<Run> {
         let mut rows = std::mem::take(&mut self.rows);
         let extents_min = match terms {

@@ -1,30 +1,30 @@
-//! The metadata state machine: names, inodes, extents, sessions. Its state is a function of the log.
+//! The replicated metadata state machine: names, inodes, extents and sessions. Its state is a function of the Raft log.
 //!
-//! The path of a command, by function:
+//! A command takes this path:
 //!
-//! 1. The consensus layer takes committed entries and calls [`MetadataStore::begin`], then [`Batch::apply`] for each.
-//! 2. `apply` fixes the command's time, checks the session's lane (an earlier result is returned again), and runs the
-//!    operations in a `Transaction`, which takes effect as a whole or is rolled back to a verdict.
-//! 3. Rows are written to the active overlay, sorted maps in memory. Only the batch sees them until [`Batch::publish`]
-//!    makes all of them visible to [`MetadataStore::view`] at once.
-//! 4. In the background [`MetadataStore::freeze`] freezes the overlay and [`MetadataStore::flush`] commits it durably
-//!    to redb, together with its log index. Everything above that index can be replayed from the log.
+//! 1. The consensus layer calls [`MetadataStore::begin`], and then [`Batch::apply`] for each committed entry.
+//! 2. `apply` assigns the command's time and checks the session's lane, which returns the stored result for a retry. It then runs
+//!    the operations in a `Transaction`, which either succeeds entirely or is rolled back.
+//! 3. Rows are written to the active overlay, a set of sorted maps in memory. They are private to the batch until
+//!    [`Batch::publish`] makes them visible to [`MetadataStore::view`] atomically.
+//! 4. In the background, [`MetadataStore::freeze`] freezes the overlay, and [`MetadataStore::flush`] commits it to redb together
+//!    with its log index. After a crash, later entries are replayed from the log.
 //!
-//! The path of a query: [`MetadataStore::view`] (one moment of all layers, which never changes), then [`View::answer`].
+//! A query takes an immutable view with [`MetadataStore::view`], and calls [`View::answer`].
 //!
 //! Invariants:
 //!
-//! - `apply` is deterministic: it uses no clock, no randomness and no order except that of keys. The rows of every node
-//!   are equal at equal indexes.
-//! - A verdict ([`quorumfs_proto::FsError`]) is an answer and is stored; a [`StorageFault`] stops the node and never
-//!   becomes an answer.
-//! - `chunks` counts exactly the extents that refer to a chunk, in the present and in the history. At zero the row is
-//!   removed and the chunk is dead for ever.
-//! - The work of one command is bounded by its own contents and [`COMMAND_FREED_EXTENTS_MAX`]: an unlink leaves an
-//!   orphan and a long truncation a cut, both freed in steps. A write over more extents than that is answered with
-//!   [`ApplyResult::TooFragmented`] and proposed again when the leader has combined the extents.
+//! - `apply` is deterministic: it uses no clock and no randomness, and iterates only in key order. All nodes have the same rows at
+//!   the same log index.
+//! - A rejection ([`quorumfs_proto::FsError`]) is a result and is stored. A [`StorageFault`] stops the node and never becomes a
+//!   result.
+//! - `chunks` counts exactly the extents that reference each chunk, in live files and in the snapshot history. At zero, the row is
+//!   removed and the chunk is permanently dead.
+//! - The work of a command is bounded by its own size and [`COMMAND_FREED_EXTENTS_MAX`]. Unlinks and large truncations free their
+//!   data in later steps. A write that would replace too many extents returns [`ApplyResult::TooFragmented`], and the leader
+//!   proposes it again after merging them.
 //!
-//! This crate does not know consensus, content (it refers to chunks, it never has their bytes), the network or async.
+//! This crate is synchronous, and knows nothing about consensus or the network. It references chunks but does not store their data.
 
 mod apply;
 mod check;

@@ -1,28 +1,27 @@
-//! The limits that `apply` consults besides the rows. They are part of the state machine: every node must decide alike,
-//! so a change needs a feature level.
+//! The limits that `apply` enforces. They are part of the replicated state machine, so changing one needs a new feature level.
 
 pub use quorumfs_proto::level;
 
 use super::fault::StorageFault;
 
-/// Most locks on paths: taking one looks at all, to remove those that have ended.
+/// Maximum number of path locks. Acquiring a lock scans all of them to delete those that have ended.
 pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 
-/// Most tokens: a command that sets one reads the keys of all.
+/// Maximum number of tokens: a command that sets one reads the keys of all.
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 
-/// Most quotas: all are in memory.
+/// Maximum number of quotas: all are in memory.
 pub(super) const QUOTAS_MAX: usize = if cfg!(test) { 4 } else { 10_000 };
 
-/// Most extents (or pins, or extended attributes) that one command may free beyond those it overwrites; the rest is
-/// left to [`LogBody::ReclaimUnlinked`](crate::LogBody::ReclaimUnlinked). A few milliseconds of work. (The tests of
-/// this crate set it so low that the steps are needed.)
+/// Maximum number of extents, pins or extended attributes that one command may free beyond those it overwrites, which is a few
+/// milliseconds of work. [`LogBody::ReclaimUnlinked`](crate::LogBody::ReclaimUnlinked) frees the rest. Unit tests use a low value
+/// to exercise those steps.
 pub const COMMAND_FREED_EXTENTS_MAX: u32 = if cfg!(test) { 3 } else { 4096 };
 
-/// Most cuts of a file: a further truncation waits until the older ones have been processed.
+/// Maximum number of unfinished truncations of a file. A further truncation waits until the older ones have been processed.
 pub(super) const CUTS_MAX: usize = if cfg!(test) { 3 } else { 64 };
 
-/// Refuses a feature level that this program does not know: it would not know all of the state.
+/// Rejects a feature level that this version does not support, since it could not interpret all of the state.
 pub(super) fn check_feature_level(level: u32) -> Result<(), StorageFault> {
     match level <= level::NEWEST {
         true => Ok(()),

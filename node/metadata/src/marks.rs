@@ -1,13 +1,12 @@
-//! The marks of the living sessions, in memory: the log index up to which each has answered for unlinked inodes. They
-//! are read from [`super::tables::Marks`] when the database is opened.
+//! An in-memory index of the live sessions' marks. A mark is the log index up to which a session has reported the unlinked inodes
+//! that it holds. The index is loaded from [`super::tables::Marks`] when the database is opened.
 //!
-//! The table is cheap to clone, because the state's summary is cloned with each command; the lowest mark is found in
-//! O(log n).
+//! Cloning is cheap, which matters because every command clones the summary. Finding the lowest mark takes O(log n).
 
 use imbl::{OrdMap, OrdSet};
 use quorumfs_proto::SessionId;
 
-/// The marks by session; see the module documentation.
+/// The marks by session.
 #[derive(Clone, Default)]
 pub(super) struct MarkTable {
     by_session: OrdMap<SessionId, u64>,
@@ -16,7 +15,7 @@ pub(super) struct MarkTable {
 }
 
 impl MarkTable {
-    /// Adds a living session.
+    /// Adds a live session.
     pub(super) fn opened(&mut self, session: SessionId, mark: Option<u64>) {
         match mark {
             Some(mark) => self.set(session, mark),
@@ -26,7 +25,7 @@ impl MarkTable {
         }
     }
 
-    /// Records that the session has answered up to `mark`.
+    /// Records that the session has replied up to `mark`.
     pub(super) fn set(&mut self, session: SessionId, mark: u64) {
         self.unmarked.remove(&session);
         if let Some(before) = self.by_session.insert(session, mark) {
@@ -43,22 +42,22 @@ impl MarkTable {
         }
     }
 
-    /// Returns the index up to which the session has answered; `None` if it is asked about each inode separately.
+    /// Returns the index up to which the session has replied; `None` if it is queried about each inode separately.
     pub(super) fn of(&self, session: SessionId) -> Option<u64> {
         self.by_session.get(&session).copied()
     }
 
-    /// Returns the index up to which all sessions have answered.
+    /// Returns the index up to which all sessions have replied.
     pub(super) fn lowest(&self) -> u64 {
         self.in_order.get_min().map_or(u64::MAX, |(mark, _)| *mark)
     }
 
-    /// Returns the sessions that are asked about each inode separately.
+    /// Returns the sessions that are queried about each inode separately.
     pub(super) fn unmarked(&self) -> OrdSet<SessionId> {
         self.unmarked.clone()
     }
 
-    /// Returns the sessions that have not answered up to `index`, with their marks.
+    /// Returns the sessions that have not replied up to `index`, with their marks.
     pub(super) fn below(&self, index: u64) -> impl Iterator<Item = (SessionId, u64)> + '_ {
         let behind = self.in_order.iter().take_while(move |(mark, _)| *mark < index);
         behind.map(|(mark, session)| (*session, *mark))

@@ -1,7 +1,7 @@
-//! Finds the names of files from their chunks; no table is sorted for that.
+//! Finds the paths of the files that reference given chunks, to tell administrators which files have corrupt or missing data.
 //!
-//! Extents are sorted by inode and entries by directory, so this walks both tables once, within the caller's bounds. It
-//! serves people who must know which files are damaged or missing, not the filesystem itself.
+//! There is no index for this, so the search scans the extents and directory entries, within a budget set by the caller. Filesystem
+//! operations never use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::past::Moment;
 use super::tables::{Dirents, Extents, Inodes, Rows, Table, decode};
 use super::view::View;
 
-/// Most directories above one another: as many as a path of 4,096 bytes can have.
+/// Maximum directory depth: the most components that a path of 4,096 bytes can have.
 const DEPTH_MAX: usize = 2048;
 
 /// A file that refers to one of the chunks asked about.
@@ -49,8 +49,8 @@ impl Budget {
 }
 
 impl View {
-    /// Returns the first `files_max` files with an extent in one of `chunks`. Reads at most `rows_max` rows. Blocking.
-    /// A chunk that no present file has leads to the file in the last snapshot that has it.
+    /// Returns up to `files_max` files that reference any of `chunks`, reading at most `rows_max` rows. If no live file references
+    /// a chunk, the file is reported in the newest snapshot that does. Blocks on disk I/O.
     pub fn files_of_chunks(
         &self,
         chunks: &BTreeSet<ChunkId>,
@@ -91,7 +91,7 @@ impl View {
         })
     }
 
-    /// Adds to `inodes`. Returns whether it has seen the whole history.
+    /// Adds the snapshot files that reference `chunks` to `inodes`. Returns whether the entire history was searched.
     fn find_in_snapshots(
         &self,
         chunks: &BTreeSet<ChunkId>,
@@ -120,7 +120,7 @@ impl View {
         Ok(true)
     }
 
-    /// Returns the paths of those of `inodes` that belong to `snapshot`, or to the present.
+    /// Returns the paths of the `inodes` that belong to `snapshot`, or to the live filesystem if it is `None`.
     fn names_of(
         &self,
         snapshot: Option<&Snapshot>,

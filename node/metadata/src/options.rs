@@ -2,7 +2,8 @@
 
 /// Default bound of the active overlay: its flush takes about a second.
 const OVERLAY_BYTES_MAX: u64 = 64 << 20;
-/// Default memory for the database's page cache. The kernel keeps the file, too: a miss mostly costs two reads from there and a checksum.
+/// The default size of redb's page cache. The kernel also caches the file, so a miss usually costs only two cached reads and a
+/// checksum.
 const CACHE_BYTES: usize = 96 << 20;
 /// Upper bound of what the database's own metadata adds to a flush.
 pub(super) const FLUSH_MARGIN_BYTES: u64 = 4 << 20;

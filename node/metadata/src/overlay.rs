@@ -1,10 +1,10 @@
-//! The newest rows, in memory, above those of the database.
+//! In-memory overlays that hold the rows not yet flushed to the database.
 //!
-//! Reads consult the active overlay, then the frozen one, then the database. If an overlay marks a row as removed, the
-//! layers below are not consulted. [`Layers`] is all three at one moment: cloning it is cheap (the maps share their
-//! nodes), and a clone never changes.
+//! Reads consult the active overlay, then the frozen overlay, then the database. A tombstone in an overlay hides the row in the
+//! layers below. [`Layers`] combines all three. Cloning it is cheap because the maps share their nodes, and later writes do not
+//! affect a clone.
 //!
-//! This module knows the types of rows but not their meaning, and does not know files.
+//! This module does not interpret rows or manage files.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -360,7 +360,7 @@ impl<'a> OverlayRows<'a> {
     }
 }
 
-/// The merge of the three layers. If several layers have a key, the uppermost counts.
+/// The merge of the three layers. If several layers have a key, the uppermost wins.
 struct Scan<'a> {
     direction: Direction,
     /// The active and the frozen overlay.

@@ -1,13 +1,11 @@
-//! Rows as a snapshot has them.
+//! Reads rows as they were in a snapshot.
 //!
-//! The first change of a row after a snapshot copies its old value into the table `history`, under the number of the newest
-//! snapshot (`apply::saving`). So a snapshot has, of each row, the first entry whose number is not below its own, or else the
-//! present value.
+//! The first change to a row after a snapshot copies the old value into the table `history`, under the ID of the newest snapshot
+//! (`apply::saving`). A snapshot therefore reads a row from the first history entry whose ID is at least its own, and otherwise
+//! from the live table.
 //!
-//! Rows of inodes that were made after a snapshot, and names that lead to such inodes, are absent in it whatever the tables
-//! say. So temporary files leave no history.
-//!
-//! This module does not know what rows mean beyond that.
+//! Inodes created after a snapshot, and names that refer to them, are always treated as absent from it. Temporary files therefore
+//! leave no history.
 
 use std::iter::Peekable;
 
@@ -22,7 +20,7 @@ use super::tables::{
     DirentRecord, History, HistoryKey, InodeRecord, Inodes, RowKey, RowOf, Rows, Table, decode,
 };
 
-/// What reading needs to know of a snapshot.
+/// The properties of a snapshot that are needed to read from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Moment {
     pub(super) id: SnapshotId,
@@ -37,13 +35,13 @@ impl Moment {
         }
     }
 
-    /// Whether the inode to which the row of `key` belongs was made before the snapshot.
+    /// Whether the inode to which the row of `key` belongs was created before the snapshot.
     pub(super) fn knows_owner(self, key: &[u8]) -> bool {
         key.first_chunk()
             .is_some_and(|inode| u64::from_be_bytes(*inode) < self.next_inode)
     }
 
-    /// Whether the snapshot has a row if this is its value.
+    /// Whether a row with this value is visible in the snapshot.
     pub(super) fn shows(self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageFault> {
         Ok(match value.filter(|_| self.knows_owner(key)) {
             Some(entry) if table == Table::Dirents => {
@@ -63,7 +61,7 @@ impl Moment {
 }
 
 impl Summary {
-    /// Returns the moment to which `inode` belongs; `None` for the present.
+    /// Returns the snapshot that `inode` belongs to, or `None` for a live inode.
     ///
     /// # Errors
     /// [`FsError::Stale`] if its snapshot is deleted.
@@ -72,20 +70,19 @@ impl Summary {
         inode.snapshot().map(living).transpose()
     }
 
-    /// Returns the newest snapshot that an entry of the history serves: it has the number `until`, and the entry before it
-    /// has `after`.
+    /// Returns the newest snapshot that reads the history entry with the ID `until`, given that the previous entry has the ID
+    /// `after`.
     pub(super) fn newest_between(&self, after: SnapshotId, until: SnapshotId) -> Option<&Snapshot> {
         let (id, newest) = self.snapshots.get_prev(&until)?;
         (*id > after).then_some(newest)
     }
 }
 
-/// Rows in the order of their keys. A key without a value belongs to other moments only; it is told so that a reader can bound
-/// its work.
+/// Rows in key order. A key without a value is absent from this snapshot, and is yielded so that the reader can bound its work.
 pub(super) type RowsAt<'a, R> =
     Box<dyn Iterator<Item = Result<(<R as Rows>::Key, Option<<R as Rows>::Value>), StorageFault>> + 'a>;
 
-/// The entries of one row, the oldest first.
+/// The history entries of one row, oldest first.
 pub(super) struct RowHistory {
     pub(super) table: Table,
     pub(super) row: RowKey,
@@ -93,7 +90,7 @@ pub(super) struct RowHistory {
 }
 
 impl Layers {
-    /// Returns the first entry of the row of `from` whose number is not below that of `from`.
+    /// Returns the row's first history entry whose snapshot ID is at least `from.until`.
     pub(super) fn saved(&self, from: &HistoryKey) -> Result<Option<RowOf<History>>, StorageFault> {
         let of_row = KeyRange::prefix(&HistoryKey::beginning(from.table, &from.row));
         self.scan::<History>(of_row.starting_at(&History::key(from)), Direction::Up)?
@@ -101,7 +98,7 @@ impl Layers {
             .transpose()
     }
 
-    /// Returns the row of `key` at a moment; `None` stands for the present.
+    /// Returns the row with `key` from a snapshot, or from the live table if `moment` is `None`.
     pub(super) fn get_at<R: Rows>(
         &self,
         moment: Option<Moment>,
@@ -122,7 +119,7 @@ impl Layers {
         moment.decoded::<R>(&key.row, value)
     }
 
-    /// Returns the record of an inode at a moment, with the numbers that it has there.
+    /// Returns an inode's record. In a snapshot, its inode numbers are translated to those of the snapshot.
     ///
     /// # Errors
     /// [`FsError::Stale`] if there is none.
@@ -136,7 +133,7 @@ impl Layers {
             .ok_or(FsError::Stale)?;
         if let Some(Moment { id, .. }) = moment {
             let attributes = &mut record.attributes;
-            // What had no name is not kept whole.
+            // Snapshots do not preserve all rows of an unlinked inode.
             if attributes.links == 0 {
                 return Err(FsError::Stale.into());
             }
@@ -171,7 +168,7 @@ impl Layers {
         Ok(std::iter::from_fn(move || next().transpose()))
     }
 
-    /// Returns the rows of `range` at a moment.
+    /// Returns the rows in `range` from a snapshot, or from the live table if `moment` is `None`.
     pub(super) fn scan_at<R: Rows + 'static>(
         &self,
         moment: Option<Moment>,
@@ -209,7 +206,7 @@ impl Layers {
     }
 }
 
-/// Takes the next row if it is wanted, or a fault.
+/// Consumes the next item if it is a wanted row or a fault.
 fn next_if<T>(
     rows: &mut Peekable<impl Iterator<Item = Result<T, StorageFault>>>,
     is_wanted: impl FnOnce(&T) -> bool,

@@ -1,7 +1,7 @@
-//! Which entries of the history no snapshot needs, and how much content the others keep.
+//! Finds history entries that no snapshot needs, and measures the data that snapshots retain.
 //!
-//! Deleting a snapshot removes its own row and nothing else. The leader then looks through the history, and proposes the rows
-//! with garbage in bounded lists; `apply` decides again with the same function. So a crash leaves nothing half done.
+//! Deleting a snapshot removes only its own row. The leader then scans the history and proposes bounded lists of rows to prune.
+//! `apply` checks each row again with the same function, so a crash leaves no partial state.
 
 use std::collections::HashMap;
 
@@ -15,33 +15,33 @@ use super::summary::Summary;
 use super::tables::{Chunks, ExtentRecord, History, HistoryKey, Table, decode};
 use super::view::View;
 
-/// Entries after which one search ends: some ten milliseconds.
+/// The number of entries after which a search stops: roughly ten milliseconds of work.
 const SEARCHED_ENTRIES_MAX: usize = if cfg!(test) { 7 } else { 16 << 10 };
-/// Entries of the rows of one command, after which no row is added: a few milliseconds of `apply`.
+/// The number of entries after which no more rows are added to a command: a few milliseconds in `apply`.
 const PRUNED_ENTRIES_MAX: usize = if cfg!(test) { 3 } else { 512 };
-/// Most chunks with several references that a count follows, in some 24 MiB.
+/// Maximum number of shared chunks that a measurement tracks, which takes about 24 MiB.
 const SHARED_CHUNKS_MAX: usize = 1 << 19;
 
 /// The result of one search for garbage.
 #[derive(Clone, Debug, Default)]
 pub struct Garbage {
-    /// The rows that have some, for [`crate::LogBody::PruneHistory`].
+    /// The rows that have unneeded entries, for [`crate::LogBody::PruneHistory`].
     pub rows: Vec<Bytes>,
     /// Where the next search begins; `None` after the last row.
     pub goes_on_at: Option<Bytes>,
-    /// The part of the search, 0 to 1, that met rows without garbage: the next one reads them again.
+    /// The fraction of the searched entries that belong to rows without garbage. The next pass will read them again.
     pub needed_part: f64,
 }
 
 impl RowHistory {
-    /// Returns the entries without which each snapshot reads the same.
+    /// Returns the entries that can be removed without changing any snapshot.
     pub(super) fn garbage(
         &self,
         layers: &Layers,
         summary: &Summary,
     ) -> Result<Vec<&(SnapshotId, Option<Bytes>)>, StorageFault> {
         let mut garbage = Vec::new();
-        // From the newest on: in place of an entry that goes, snapshots read the next one that stays, or the present.
+        // Go from newest to oldest. Once an entry is removed, snapshots read the next remaining entry or the live row instead.
         let mut later: Option<&Option<Bytes>> = None;
         for (at, entry) in self.entries.iter().enumerate().rev() {
             let after = at
@@ -66,7 +66,7 @@ impl RowHistory {
     }
 }
 
-/// Returns the extent in an entry of the history, if it refers to a chunk. Space that was set aside is not kept.
+/// Returns the extent in a history entry, if it references a chunk. Snapshots do not retain reserved space.
 pub(super) fn kept_extent(table: Table, value: Option<&[u8]>) -> Result<Option<ExtentRecord>, StorageFault> {
     let extent = value
         .filter(|_| table == Table::Extents)
@@ -75,7 +75,7 @@ pub(super) fn kept_extent(table: Table, value: Option<&[u8]>) -> Result<Option<E
 }
 
 impl View {
-    /// Looks through a bounded part of the history; the first search begins at no bytes.
+    /// Searches a bounded part of the history. Pass an empty `from` to start at the beginning.
     pub fn garbage(&self, from: &[u8]) -> Result<Garbage, StorageFault> {
         let (mut found, mut searched, mut pruned) = (Garbage::default(), 0, 0);
         for history in self.layers.histories(KeyRange::prefix(&[]).starting_at(from))? {
@@ -117,7 +117,7 @@ impl View {
                 bytes += u64::from(chunk.length);
                 continue;
             }
-            // The references to a chunk mostly lie together; those that are left belong to present files.
+            // References to one chunk are usually adjacent, so the chunks still tracked are probably shared with live files.
             if shared.len() == SHARED_CHUNKS_MAX {
                 shared.clear();
             }

@@ -1,12 +1,10 @@
-//! The cost of a query: whether it may run on a thread for which other calls wait.
-//!
-//! This module does not know threads; it counts rows.
+//! Estimates how many rows a query reads, so that callers can move long queries off threads that other requests depend on.
 
 use quorumfs_proto::Query;
 
 use super::view::View;
 
-/// Most rows that a short query may read: a few hundred microseconds of work.
+/// Maximum number of rows that a short query may read: a few hundred microseconds of work.
 const SHORT_QUERY_ROWS_MAX: u64 = 256;
 
 impl View {
@@ -16,12 +14,12 @@ impl View {
         let attributes = |inode| self.attributes(inode).ok();
         match query {
             Query::Past(_) => true,
-            // They pass the rows of other moments.
+            // These scans must skip the rows that are not part of the snapshot.
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } if inode.is_past() => true,
             Query::ReadDirectory { inode, .. } => {
                 attributes(*inode).is_some_and(|directory| directory.size > SHORT_QUERY_ROWS_MAX)
             }
-            // Each version of the content brings the extents of one command, mostly one.
+            // Each content version adds the extents of one command, which is usually a single extent.
             Query::Extents { inode, .. } => {
                 attributes(*inode).is_some_and(|file| file.content_version > SHORT_QUERY_ROWS_MAX)
             }

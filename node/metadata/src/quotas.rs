@@ -1,4 +1,4 @@
-//! Which quotas an inode counts towards. The rules are in `apply::quotas`.
+//! Looks up the quotas that apply to an inode. The accounting is in `apply::quotas`.
 
 use quorumfs_proto::quota::Quota;
 use quorumfs_proto::{FileKind, InodeNumber};
@@ -8,13 +8,13 @@ use super::summary::Summary;
 use super::tables::{InodeRecord, Inodes};
 use super::view::View;
 
-/// Stands for the absence of a directory with a quota.
+/// The quota directory of an inode that is outside all quotas.
 pub(super) const NO_DIRECTORY: InodeNumber = InodeNumber(0);
 
-/// Most directories on the way to the root that are looked at: far more than a path of PATH_MAX bytes has names.
+/// Maximum number of ancestors visited. A path of PATH_MAX bytes has far fewer components.
 const ANCESTORS_MAX: usize = 16_384;
 
-/// What an inode counts for.
+/// An inode's quota directory, and the bytes charged to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Counted {
     pub(super) towards: InodeNumber,
@@ -22,8 +22,7 @@ pub(super) struct Counted {
 }
 
 impl Counted {
-    /// Returns `None` for an inode without a name: what a program deletes must make room at once, even if another one has it
-    /// open.
+    /// Returns `None` for an unlinked inode: deleting a file must free quota immediately, even if the file is still open.
     pub(super) fn of(record: &InodeRecord) -> Option<Counted> {
         (record.attributes.links > 0).then(|| Counted {
             towards: record.quota_directory,
@@ -44,14 +43,14 @@ impl Summary {
             if self.quotas.is_empty() || self.has_quota(at) {
                 break;
             }
-            // Of a removed directory the parent may be gone; nothing is created there.
+            // The parent of a removed directory may be gone, but nothing can be created there anyway.
             let Some(record) = record(at)? else {
                 return Ok(NO_DIRECTORY);
             };
             if !self.counts_for_quotas {
                 return Ok(record.quota_directory);
             }
-            // What the record states may be about to change.
+            // During a recount the record may be stale, so continue towards the root.
             if at == InodeNumber::ROOT {
                 return Ok(NO_DIRECTORY);
             }
@@ -68,8 +67,7 @@ impl Summary {
 }
 
 impl View {
-    /// Returns the quotas towards which an inode counts, the innermost first; those of a directory begin with its own, if it
-    /// has one.
+    /// Returns the quotas that apply to an inode, innermost first, including a directory's own quota.
     pub fn quotas(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
         let record = self.inode(inode)?;
         let mut at = match record.attributes.kind {

@@ -1,7 +1,6 @@
-//! The whole state as a sequence of rows: read from a durable moment of the database, and loaded into a new one.
+//! Raft snapshots: exports the durable state as a sequence of rows, and loads such a sequence into a new database.
 //!
-//! A snapshot has every table, sorted by table and key, including `meta` with its position. Sender and receiver have
-//! the same rows.
+//! A snapshot contains all rows sorted by table and key, including `meta` with the log position. Rows are copied byte for byte.
 
 use std::ops::Bound;
 use std::path::PathBuf;
@@ -31,7 +30,7 @@ pub struct Row {
     pub value: Bytes,
 }
 
-/// One durable moment of the database, stable as long as this lives.
+/// A durable state of the database, which stays readable until this value is dropped.
 pub struct RaftSnapshot {
     base: Arc<Base>,
     position: Position,
@@ -47,7 +46,7 @@ impl RaftSnapshot {
         &self.position
     }
 
-    /// Returns all rows, sorted by table and key, up to the first damaged one.
+    /// Returns all rows, sorted by table and key, up to the first corrupt one.
     pub fn rows(&self) -> impl Iterator<Item = Result<Row, StorageFault>> + Send + '_ {
         Table::ALL.into_iter().flat_map(|table| {
             let database = self.base.database();
@@ -92,8 +91,7 @@ pub struct Installation {
     bytes: u64,
 }
 
-/// A snapshot that was received as a whole, in a durable file of its own. The file is removed on drop unless it is
-/// installed.
+/// A completely received snapshot in its own durable file. The file is removed on drop unless it is installed.
 pub struct Received {
     pub(super) state: StoreState,
     pub(super) file: TemporaryFile,
@@ -125,7 +123,7 @@ impl Installation {
     /// Adds rows that follow those added before.
     ///
     /// # Errors
-    /// [`StorageFault::BadSnapshot`] for rows that are damaged, out of order or of an unknown table.
+    /// [`StorageFault::BadSnapshot`] for rows that are corrupt, out of order or of an unknown table.
     pub fn add(&mut self, rows: &[Row]) -> Result<(), StorageFault> {
         self.bytes += rows
             .iter()
@@ -136,8 +134,7 @@ impl Installation {
         database.guarded(|| add_rows(transaction, rows))
     }
 
-    /// Makes the file durable and checks that it has a state. A failure here, even for lack of space, costs only this
-    /// snapshot.
+    /// Makes the file durable and checks that it contains a valid state. A failure, even a full disk, affects only this snapshot.
     pub fn finish(self) -> Result<Received, StorageFault> {
         self.check_space()?;
         let (database, transaction) = (self.database, self.transaction);
@@ -149,7 +146,7 @@ impl Installation {
         })
     }
 
-    /// Gives up a snapshot before it takes the last space of the disk from the log and from flushes.
+    /// Fails before the snapshot uses up the disk space that the log and flushes need.
     pub(super) fn check_space(&self) -> Result<(), StorageFault> {
         let written_bytes = std::fs::metadata(self.file.path())
             .map_err(StorageFault::io("get the size of a snapshot's file"))?
@@ -171,14 +168,14 @@ fn add_rows(transaction: &redb::WriteTransaction, rows: &[Row]) -> Result<(), St
     for of_one_table in rows.chunk_by(|one, next| one.table == next.table) {
         let number = of_one_table[0].table;
         let table = Table::from_number(number).ok_or_else(|| StorageFault::BadSnapshot {
-            reason: format!("table {number} is not known; use a newer program"),
+            reason: format!("table {number} is unknown; upgrade QuorumFS"),
         })?;
         let mut into = transaction.open_table(table.definition())?;
         let mut end = into.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
         for row in of_one_table {
             if !has_valid_checksum(&row.value) {
                 return Err(StorageFault::BadSnapshot {
-                    reason: format!("a row of {table:?} is damaged"),
+                    reason: format!("a row of {table:?} is corrupt"),
                 });
             }
             end.insert_before(&row.key[..], &row.value[..])

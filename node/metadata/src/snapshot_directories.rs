@@ -1,8 +1,8 @@
-//! The directories `.snapshots`, which no table has: each lists its directory as the snapshots have it.
+//! The virtual `.snapshots` directories. Each lists the versions of its parent directory in the snapshots.
 //!
-//! No look-up leads to them, so that mounts of earlier versions, which keep fewer bits of a number, never get there. A client that
-//! finds no real `.snapshots` asks for the number with [`SnapshotId::LIST`] in it. The answers change only when a snapshot is made
-//! or deleted.
+//! A lookup never returns them, because older mounts would truncate their inode numbers. Instead, a client that finds no real
+//! `.snapshots` entry derives the inode number using [`SnapshotId::LIST`]. The listings change only when a snapshot is created or
+//! deleted.
 
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::query::DirectoryEntry;
@@ -15,7 +15,7 @@ use super::overlay::Layers;
 use super::past::Moment;
 use super::summary::Summary;
 
-/// Only root makes and deletes snapshots. Who may read one, the permissions inside say.
+/// Only root may create and delete snapshots. Read access is governed by the permissions inside each snapshot.
 const LIST: NewInode = NewInode {
     kind: NewKind::Directory,
     mode: 0o755,
@@ -44,7 +44,7 @@ impl Layers {
             return Err(FsError::Stale.into());
         }
         let newest = summary.snapshots.get_max().map(|(_, newest)| newest);
-        // An inode never comes back, so a present directory that the newest snapshot lacks is in none.
+        // Inode numbers are never reused, so a live directory that is missing from the newest snapshot is missing from all of them.
         let listed = newest
             .map(|newest| self.listed(list, newest))
             .transpose()?
@@ -58,7 +58,7 @@ impl Layers {
         })
     }
 
-    /// Returns the directory of `list` as `snapshot` has it, if it does.
+    /// Returns the attributes that the parent directory of `list` has in `snapshot`, if it exists there.
     pub(super) fn listed(
         &self,
         list: InodeNumber,

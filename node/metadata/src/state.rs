@@ -1,4 +1,4 @@
-//! The layers of a state and its summary: what a view is made of.
+//! The store's current layers and summary, from which views are created.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::overlay::{Base, Layers, Overlay};
 use super::summary::{Position, Summary};
 use super::view::View;
 
-/// The state from which views are made. It only changes as a whole.
+/// The published state. All its fields change together, under one lock.
 pub(super) struct StoreState {
     pub(super) layers: Layers,
     pub(super) summary: Summary,

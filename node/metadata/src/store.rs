@@ -1,13 +1,11 @@
-//! The metadata store: the database file, the two overlays above it, and the moments at which an overlay is frozen and
-//! flushed.
+//! The metadata store, which owns the database file and the two overlays, and freezes and flushes them.
 //!
 //! Invariants:
 //!
-//! - The database always has a whole state at some log index: one durable transaction writes the frozen overlay and
-//!   that index.
-//! - A view is one moment: layers change only under the lock of `state`, all together, and the lock is held only while
-//!   a few pointers are copied.
-//! - One flush or snapshot installation runs at a time (`flushing`); applies and views do not wait for it.
+//! - The database always holds the complete state at some log index, because one durable transaction writes both the frozen overlay
+//!   and that index.
+//! - Views are consistent: all layers change together under the `state` lock, which is held only briefly.
+//! - Only one flush or snapshot installation runs at a time (`flushing`). Applies and views do not wait for it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,7 +34,7 @@ use super::tables::{
 };
 use super::view::View;
 
-/// Least number of bytes that redb writes for a changed row.
+/// Minimum number of bytes that redb writes for a changed row.
 const PAGE_BYTES: u64 = 4096;
 /// The permissions of a new root directory.
 const ROOT_MODE: u16 = 0o755;
@@ -56,7 +54,7 @@ impl MetadataStore {
     /// Opens the database file at `path`, or creates it with an empty root directory.
     ///
     /// # Errors
-    /// [`StorageFault`] if the file cannot be opened, is damaged, or was written by a newer program.
+    /// [`StorageFault`] if the file cannot be opened, is corrupt, or was written by a newer version.
     pub fn open(path: &Path, options: MetadataOptions) -> Result<MetadataStore, StorageFault> {
         remove_unfinished_installations(path)?;
         if !path
@@ -69,7 +67,7 @@ impl MetadataStore {
         MetadataStore::with(database, path, options)
     }
 
-    /// Opens the database file at `path` to be read: it stays as it is, to the byte.
+    /// Opens the database at `path` for reading, without modifying the file.
     ///
     /// # Errors
     /// As [`MetadataStore::open`].
@@ -79,11 +77,11 @@ impl MetadataStore {
         MetadataStore::with(database, path, options)
     }
 
-    /// Refuses the database at `path` if a later program wrote it. Changes nothing; whatever else is wrong is found when it is
+    /// Checks, without modifying the file, that this version can read the database at `path`. Other problems are found when it is
     /// opened.
     ///
     /// # Errors
-    /// What this program does not know.
+    /// A [`StorageFault`] that names the unsupported format or feature level.
     pub fn require_known_format(path: &Path) -> Result<(), StorageFault> {
         match MetadataStore::look_at(path) {
             Err(fault) if fault.needs_newer_version() => Err(fault),
@@ -107,16 +105,16 @@ impl MetadataStore {
         })
     }
 
-    /// Sets a hook that is called once, when a reader finds damage on the disk. From then on the state cannot be relied
-    /// on. The reader gets an error as well.
+    /// Sets a hook that is called once, when a reader finds corruption on the disk. From then on the state cannot be relied on. The
+    /// reader gets an error as well.
     pub fn on_corruption(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
         self.corruption.listen(hook);
     }
 
-    /// Returns the present state; the view never changes. Never waits for an apply or a flush.
+    /// Returns an immutable view of the current state, without waiting for an apply or a flush.
     ///
     /// # Errors
-    /// [`StorageFault`] after damage.
+    /// Currently none. Corruption is reported by the reads on the view.
     pub fn view(&self) -> Result<View, StorageFault> {
         Ok(self.state.lock().view())
     }
@@ -126,12 +124,12 @@ impl MetadataStore {
         self.state.lock().summary.position.clone()
     }
 
-    /// Returns the stamp of the last command that views see.
+    /// Returns the timestamp of the last command that views see.
     pub fn last_stamp(&self) -> Timestamp {
         self.state.lock().summary.last_stamp
     }
 
-    /// Returns [`MetadataStore::position`] and the number of copies that applies there.
+    /// Returns [`MetadataStore::position`] and the number of replicas that applies there.
     pub fn position_and_replicas(&self) -> (Position, Replicas) {
         let state = self.state.lock();
         (state.summary.position.clone(), state.summary.replicas)
@@ -220,8 +218,8 @@ impl MetadataStore {
         Ok(position)
     }
 
-    /// Commits an empty transaction. redb's own data (free pages, pages to be freed) is read only by a commit, and this
-    /// detects damage in it. If there is no space for a commit, the next flush with space detects the damage.
+    /// Commits an empty transaction. redb's own data (free pages, pages to be freed) is read only by a commit, and this detects
+    /// corruption in it. If there is no space for a commit, the next flush with space detects the corruption.
     pub(super) fn commit_nothing(&self) -> Result<(), StorageFault> {
         let _one_at_a_time = self.flushing.lock();
         let database = self.state.lock().layers.base.database().clone();
@@ -250,7 +248,7 @@ impl MetadataStore {
     pub fn begin_install(&self) -> Result<Installation, StorageFault> {
         let number = self.installations.fetch_add(1, Ordering::Relaxed);
         let purpose = format!("{INSTALLATION}{number}");
-        // Damage of that file does not concern this state until it is installed.
+        // Corruption in that file does not concern this state until it is installed.
         let installation = Installation::begin(
             path_beside(&self.path, &purpose),
             self.options,
@@ -260,9 +258,9 @@ impl MetadataStore {
         Ok(installation)
     }
 
-    /// Replaces the whole state by a received snapshot. Must be called by the apply thread, with no batch begun. Waits
-    /// for a running flush, drops the overlays, and durably renames the new file to the old one's name, which needs no
-    /// space. Views made before keep the old state.
+    /// Replaces the state with a received snapshot. The caller must be the one that applies entries, and must have no batch open.
+    /// Waits for a running flush, drops the overlays, and durably renames the new file over the old one, which needs no free space.
+    /// Existing views keep the old state.
     pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
         let _no_flush = self.flushing.lock();
         let Received { state: next, file } = received;
@@ -334,19 +332,17 @@ pub struct Batch<'store> {
 }
 
 impl Batch<'_> {
-    /// Applies one entry as a whole, or returns a verdict and changes nothing. After a fault the batch and the node
-    /// must stop.
+    /// Applies one entry atomically. After a storage fault, the batch must be dropped and the node must stop.
     pub fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
         self.writer.apply(index, entry)
     }
 
-    /// Returns the sessions that must look at the locks on a file, because of the entries applied since the last call.
+    /// Returns the sessions to notify about lock changes made since the last call, each with the affected file.
     pub fn take_lock_news(&mut self) -> Vec<(SessionId, InodeNumber)> {
         std::mem::take(&mut self.writer.lock_news)
     }
 
-    /// Makes the changes of the batch visible to views at once. `position` is that of the last entry, entries without a
-    /// command included.
+    /// Makes the batch's changes visible to views atomically. `position` is that of the last entry, even if it had no command.
     pub fn publish(mut self, position: Position) {
         self.writer.summary.position = position;
         let meta = self.writer.summary.meta();

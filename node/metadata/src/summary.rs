@@ -1,4 +1,4 @@
-//! The summary of a state: what is known of it as a whole, besides its rows.
+//! The summary: counters and small tables that are kept in memory next to the rows.
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -19,14 +19,14 @@ use super::tables::{
 pub struct Position {
     /// The index of the last applied entry; 0 if there is none.
     pub index: u64,
-    /// The log id of that entry, encoded by the consensus layer.
+    /// The log ID of that entry, encoded by the consensus layer.
     pub log_id: Option<Bytes>,
     /// The last membership up to that entry, encoded by the consensus layer.
     pub membership: Option<Bytes>,
 }
 
-/// The change of the number of chunks that files refer to, since the state was opened or replaced by a snapshot. A
-/// caller that counted them at one view knows their number at every later view of the same generation.
+/// The net change in referenced chunks since the store was opened or a Raft snapshot was installed. A caller that counted the
+/// chunks in one view can derive the totals for any later view of the same generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NamedChange {
     /// Number of replacements by a snapshot.
@@ -37,8 +37,8 @@ pub struct NamedChange {
     pub bytes: i64,
 }
 
-/// The summary of a state. All of it follows from the rows. The counters are written to `meta` with each batch; the
-/// living sessions are read when the database is opened; the change of named chunks is only in memory.
+/// In-memory state derived from the rows. Each batch writes the counters to `meta`, and the small tables are loaded when the
+/// database is opened. `named_change` is not persisted.
 #[derive(Clone)]
 pub(super) struct Summary {
     pub(super) position: Position,
@@ -49,23 +49,22 @@ pub(super) struct Summary {
     pub(super) inode_count: u64,
     /// Sessions that have not ended, with their chunks' low-water marks.
     pub(super) living: OrdMap<SessionId, u64>,
-    /// For each living session, the index up to which it has answered for unlinked inodes.
+    /// For each live session, the index up to which it has replied for unlinked inodes.
     pub(super) marks: MarkTable,
-    /// The sessions that were silent when a leader last looked, with the duration in milliseconds.
+    /// The sessions that were silent at the leader's last check, with the duration in milliseconds.
     pub(super) silences: OrdMap<SessionId, u64>,
     pub(super) named_change: NamedChange,
-    /// Bytes that are set aside in all files.
+    /// The total bytes reserved by fallocate.
     pub(super) reserved_bytes: u64,
     /// The quotas, by directory.
     pub(super) quotas: OrdMap<InodeNumber, QuotaRecord>,
-    /// Whether inodes are being counted for quotas: meanwhile some count towards another one than they state.
+    /// Whether a quota recount is in progress, during which the quota directory in an inode's record may be stale.
     pub(super) counts_for_quotas: bool,
-    /// The snapshots, the oldest first.
+    /// The snapshots, oldest first.
     pub(super) snapshots: OrdMap<SnapshotId, Snapshot>,
     pub(super) snapshot_counter: SnapshotCounter,
-    /// Below these keys the tables of unlinked inodes are empty, so a scan need not start there: rows that were removed
-    /// since the last flush are still in the overlays, marked as removed. The keys determine where a scan begins, never
-    /// what it finds, so they may differ between nodes; after a start they are lowest.
+    /// Lower bounds on the keys in `unlinked_queue` and `reclaimable`, which let scans skip unflushed tombstones. They never affect
+    /// what a scan finds, so they may differ between nodes. A restart resets them to the lowest key.
     pub(super) queue_from: (u64, InodeNumber),
     pub(super) reclaimable_from: InodeNumber,
 }

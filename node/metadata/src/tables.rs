@@ -215,26 +215,25 @@ row_of_meta!(
     u32
 );
 row_of_meta!(
-    /// The state as a whole.
+    /// The log position and the global counters.
     Meta,
     b"state",
     MetaRecord
 );
 row_of_meta!(
-    /// While inodes are counted for quotas: the key of the last entry that was looked at.
+    /// During a quota recount, the key of the last directory entry examined.
     QuotaCount,
     b"quota_count",
     Bytes
 );
 row_of_meta!(
-    /// There while a cluster that was founded before tokens existed has had none: then REST asks for none.
+    /// Present in a cluster that predates tokens, until its first token is created. The REST API requires no token meanwhile.
     OpenUntilToken,
     b"open_until_token",
     ()
 );
 row_of_meta!(
-    /// The durability of mounts that do not choose one. Absent in a cluster that was founded before the setting existed, and has
-    /// not set it: it keeps `close`.
+    /// The default durability of mounts. If absent, the cluster predates this setting and uses `close`.
     DefaultDurability,
     b"durability",
     quorumfs_proto::Durability
@@ -246,13 +245,13 @@ row_of_meta!(
     quorumfs_proto::durability::WriteBackSettings
 );
 row_of_meta!(
-    /// Bytes set aside in all files: extents without content. Absent if there never were any.
+    /// The total bytes reserved by fallocate. Absent if space was never reserved.
     ReservedBytes,
     b"set_aside",
     u64
 );
 row_of_meta!(
-    /// Absent until the first snapshot is made.
+    /// Absent until the first snapshot is created.
     SnapshotState,
     b"snapshots",
     SnapshotCounter
@@ -264,8 +263,7 @@ row_of_meta!(
     Schedule
 );
 
-/// The locks on paths, by path: a slash, and each name from the root with a slash after it, so that a path
-/// begins the key of all that is below it.
+/// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its descendants' keys.
 pub(super) struct PathLocks;
 
 impl Rows for PathLocks {
@@ -279,7 +277,7 @@ impl Rows for PathLocks {
     }
     fn parse(key: &[u8]) -> Option<Vec<Name>> {
         let names = key.strip_prefix(b"/")?.split(|byte| *byte == b'/');
-        // After the last slash there is none.
+        // Nothing follows the trailing slash.
         let mut names: Vec<&[u8]> = names.collect();
         names.pop().filter(|rest| rest.is_empty())?;
         let names = names
@@ -366,14 +364,13 @@ impl Rows for Xattrs {
 }
 
 rows_by_number!(
-    /// Sessions, living and ended.
+    /// Sessions, live and ended.
     Sessions,
     SessionId,
     SessionRecord
 );
 rows_by_number!(
-    /// For each living session, the log index up to which it has stated which unlinked inodes it holds; see
-    /// `apply::unlinked`.
+    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `apply::unlinked`.
     Marks,
     SessionId,
     u64
@@ -391,14 +388,14 @@ rows_by_number!(
     SessionKey
 );
 rows_by_number!(
-    /// How long living sessions were silent when a leader last looked, in milliseconds.
+    /// How long live sessions were silent at the leader's last check, in milliseconds.
     Silences,
     SessionId,
     u64
 );
 
 rows_by_number!(
-    /// How often living sessions were evicted.
+    /// How often live sessions were evicted.
     Evictions,
     SessionId,
     u64
@@ -455,7 +452,7 @@ rows_by_session_and_inode!(
     Holds
 );
 rows_by_session_and_inode!(
-    /// The sessions named in the locks on a file.
+    /// An index of the files on which each session holds, requests or manages locks.
     LockSessions
 );
 rows_by_session_and_inode!(
@@ -463,7 +460,7 @@ rows_by_session_and_inode!(
     LockWaits
 );
 
-/// Unlinked inodes about which sessions are still asked, in the order of their unlinking: (log index, inode).
+/// Unlinked inodes about which sessions are still queried, in the order of their unlinking: (log index, inode).
 pub(super) struct UnlinkedQueue;
 
 impl Rows for UnlinkedQueue {

@@ -1,4 +1,4 @@
-//! The tokens of the REST interface: who may do what there. This crate keeps them; it does not check them.
+//! API tokens. This crate stores them, and the HTTP layer checks them.
 
 use quorumfs_proto::{Name, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenId(pub u64);
 
-/// What the holder of a token may do. Each scope has those before it.
+/// The permissions of a token. Each scope includes the preceding ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TokenScope {
     /// Read files, and the state of the cluster.
@@ -23,14 +23,14 @@ pub enum TokenScope {
 pub struct Token {
     /// Digest of the secret part.
     pub secret: Sha256,
-    /// For people: what it is for.
+    /// A human-readable label.
     pub name: String,
-    /// What it permits.
+    /// The token's permissions.
     pub scope: TokenScope,
-    /// The only directory that it permits, with everything below it; the root if empty.
+    /// The path of the subtree to which the token is restricted. Empty for the root.
     pub directory: Vec<Name>,
-    /// When it was made: the time of the command.
+    /// The time of the command that created the token.
     pub created: Timestamp,
-    /// When it ends, if it does.
+    /// The expiry time, if any.
     pub expires: Option<Timestamp>,
 }

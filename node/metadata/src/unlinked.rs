@@ -1,5 +1,5 @@
-//! The leader's questions to the state about unlinked inodes: which sessions must be asked about which inodes, and
-//! whether anything can be freed. The rules are in `apply::unlinked`.
+//! Queries that tell the leader which sessions to poll about which unlinked inodes, and whether anything can be freed. The protocol
+//! is described in `apply::unlinked`.
 
 use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 
@@ -9,13 +9,13 @@ use super::summary::Summary;
 use super::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, Rows, UnlinkedQueue};
 use super::view::View;
 
-/// Most inodes that are looked at to find a removed tree.
+/// Maximum number of inodes that are examined to find a removed tree.
 const REMOVED_TREES_SOUGHT_MAX: usize = 64;
 
-/// Unlinked inodes about which a session has not answered, oldest first.
+/// Unlinked inodes about which a session has not replied, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnlinkedPage {
-    /// The log index up to which the session has answered.
+    /// The log index up to which the session has replied.
     pub from: u64,
     /// The log index up to which the list is complete.
     pub through: u64,
@@ -35,20 +35,20 @@ impl Summary {
     }
 }
 
-/// Whether unlinked inodes will be freed.
+/// The progress of freeing unlinked inodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freeing {
-    /// Sessions are asked whether they have them open, or nobody has.
+    /// Sessions are still being polled, or inodes are ready to be freed.
     InFlight,
-    /// Sessions have some open.
+    /// The remaining inodes are open in some session.
     WhenClosed,
-    /// There are none.
+    /// Nothing is left to free.
     Complete,
 }
 
 impl View {
-    /// Returns the next question for a living session: about `max` inodes, and those unlinked by the same command as
-    /// the last. `None` if there is none, or if the session is asked about each inode separately.
+    /// Returns the next inodes to poll a live session about: up to `max`, plus any others unlinked by the same command as the last.
+    /// Returns `None` if there are none, or if the session has no mark.
     pub fn unlinked_page(&self, session: SessionId, max: usize) -> Result<Option<UnlinkedPage>, Failure> {
         let Some(mark) = self.summary.marks.of(session) else {
             return Ok(None);
@@ -70,7 +70,7 @@ impl View {
         Ok((!page.inodes.is_empty()).then_some(page))
     }
 
-    /// Returns the living sessions that have not answered about all inodes unlinked so far.
+    /// Returns the live sessions that have not replied about all inodes unlinked so far.
     pub fn sessions_to_ask(&self) -> Result<Vec<SessionId>, Failure> {
         let last = self
             .layers
@@ -88,8 +88,8 @@ impl View {
             .collect())
     }
 
-    /// Returns unlinked inodes that the state keeps for this session, alone or among others, and about which it is
-    /// asked repeatedly: those after `after`, in order.
+    /// Returns up to `max` unlinked inodes above `after` that this session pins or holds, in order. The leader keeps polling the
+    /// session about them.
     pub fn unlinked_held_by(
         &self,
         session: SessionId,
@@ -131,7 +131,7 @@ impl View {
             || self.layers.scan_all::<Departed>()?.next().is_some())
     }
 
-    /// Whether a removed tree is being freed: more and more of its inodes have no name.
+    /// Whether a removed tree is being freed, which keeps producing unlinked inodes.
     pub fn is_removing_tree(&self) -> Result<bool, Failure> {
         let reclaimable = self
             .layers
@@ -146,7 +146,7 @@ impl View {
         Ok(false)
     }
 
-    /// What may still free inodes that were unlinked up to the log index `through`.
+    /// Returns the progress of freeing the inodes that were unlinked up to the log index `through`.
     pub fn freeing(&self, through: u64) -> Result<Freeing, Failure> {
         let queued = self.summary.queued();
         let oldest = self.layers.scan::<UnlinkedQueue>(queued, Direction::Up)?.next();
@@ -169,22 +169,22 @@ impl View {
         Ok(first.transpose()?.is_some())
     }
 
-    /// Returns the living sessions.
+    /// Returns the live sessions.
     pub fn living_sessions(&self) -> impl ExactSizeIterator<Item = SessionId> + '_ {
         self.summary.living.keys().copied()
     }
 
-    /// Whether the session only makes content, for the cluster itself: it has nothing open and takes no leases.
+    /// Whether this is an internal session that only creates chunks, and has no open files or leases.
     pub fn only_makes_content(&self, session: SessionId) -> bool {
         self.summary.marks.of(session) == Some(u64::MAX)
     }
 
-    /// Returns the number of living sessions.
+    /// Returns the number of live sessions.
     pub fn living_count(&self) -> usize {
         self.summary.living.len()
     }
 
-    /// Returns how long a living session was silent when a leader last looked, in milliseconds; 0 if it was not.
+    /// Returns how long a live session was silent at the leader's last check, in milliseconds; 0 if it was not.
     pub fn silence_ms(&self, session: SessionId) -> u64 {
         self.summary.silences.get(&session).copied().unwrap_or(0)
     }
@@ -194,7 +194,7 @@ impl View {
         self.summary.silences.clone()
     }
 
-    /// Returns the key of a session; `None` if its id alone identifies it.
+    /// Returns the key of a session; `None` if its ID alone identifies it.
     pub fn session_key(&self, session: SessionId) -> Result<Option<super::SessionKey>, Failure> {
         Ok(self.layers.get::<super::tables::SessionKeys>(&session)?)
     }

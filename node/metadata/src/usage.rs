@@ -1,6 +1,6 @@
-//! How much is below a directory: one pass over its entries in a view.
+//! Computes the disk usage of a directory tree in one pass over a view.
 //!
-//! Memory grows with the number of directories on the way, not with that of files. Does not know when a count is out of date.
+//! Memory use grows with the number of directories, not files. The caller decides when cached totals are stale.
 
 use std::collections::HashMap;
 
@@ -14,12 +14,12 @@ use super::view::View;
 /// Trees with fewer entries are counted in a few milliseconds, and not remembered.
 const REMEMBERED_ENTRIES_MIN: u64 = 1000;
 
-/// What is below a directory.
+/// The totals of a directory tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Bytes of files, without holes. Each name of a file has an equal share of it.
     pub bytes: u64,
-    /// Names of everything but directories.
+    /// The number of entries that are not directories.
     pub files: u64,
     /// Directories.
     pub directories: u64,
@@ -33,11 +33,11 @@ impl Usage {
     }
 }
 
-/// The counts of large trees, so that a look at a directory above or below them does not count them again.
+/// Cached totals of large subtrees, reused by queries for their ancestors and descendants.
 #[derive(Debug, Default)]
 pub struct CountedTrees(HashMap<InodeNumber, Usage>);
 
-/// A directory whose files are counted, and whose sub-directories are not yet.
+/// A directory whose files are counted, and whose subdirectories are not yet.
 struct Visit {
     directory: InodeNumber,
     usage: Usage,
@@ -45,7 +45,7 @@ struct Visit {
 }
 
 impl View {
-    /// Returns what is below `directory`, and gives `each` what is below each of its sub-directories.
+    /// Returns the usage of `directory`, and calls `each` with the usage of each of its subdirectories.
     pub fn usage(
         &self,
         directory: InodeNumber,
@@ -64,7 +64,7 @@ impl View {
         Ok(usage)
     }
 
-    /// Without recursion: directories may be nested to any depth.
+    /// Walks a tree iteratively, because directories may be nested to any depth.
     fn tree_usage(&self, top: InodeNumber, counted: &mut CountedTrees) -> Result<Usage, Failure> {
         let mut above = Vec::new();
         let mut visit = self.visit(top, counted)?;
@@ -100,7 +100,7 @@ impl View {
         })
     }
 
-    /// Counts the entries of one directory, and names its sub-directories to `found`.
+    /// Counts the direct entries of a directory, and passes its subdirectories to `found`.
     fn own_usage(
         &self,
         directory: InodeNumber,

@@ -1,4 +1,4 @@
-//! Questions to all snapshots: which there are, what a path was in each, what a directory has lost.
+//! Queries across snapshots: the list of snapshots, the versions of a path, and the deleted entries of a directory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,9 +15,9 @@ use super::past::Moment;
 use super::tables::{Dirents, SnapshotSchedule, Table};
 use super::view::View;
 
-/// Most deleted names in an answer.
+/// Maximum number of deleted names in a reply.
 const DELETED_MAX: usize = 1000;
-/// Most directories above a path in whose snapshots it is looked for, besides the outermost.
+/// Maximum number of nearest ancestors through which a path is looked up, in addition to the outermost one.
 const NEAREST_MAX: usize = 8;
 
 impl View {
@@ -34,7 +34,7 @@ impl View {
         })
     }
 
-    /// Returns the snapshots, the oldest first.
+    /// Returns the snapshots, oldest first.
     pub fn snapshots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
         self.summary.snapshots.values()
     }
@@ -50,8 +50,8 @@ impl View {
         Ok(self.summary.snapshot_counter.unchanged_since.is_none() && !is_blank)
     }
 
-    /// What had the same path counts first. Where nothing had, a directory on the way may have had another name: then the rest
-    /// of the path is looked for in that one.
+    /// Looks up `path` in every snapshot. Where the same path did not exist, an ancestor may have been renamed since, so the rest
+    /// of the path is resolved from that ancestor's inode.
     fn versions(&self, path: &[Name], depth_min: usize) -> Result<Vec<Version>, Failure> {
         let above = self.directories_on(path, depth_min)?;
         let version = |snapshot: &Snapshot| {
@@ -72,7 +72,7 @@ impl View {
         self.snapshots().rev().map(version).collect()
     }
 
-    /// Returns present directories on `path` with their depths, the outermost first; those with a real `.snapshots` last.
+    /// Returns live directories on `path` with their depths, outermost first; those with a real `.snapshots` last.
     fn directories_on(&self, path: &[Name], depth_min: usize) -> Result<Vec<(usize, InodeNumber)>, Failure> {
         let (mut all, mut at) = (vec![(0, InodeNumber::ROOT)], InodeNumber::ROOT);
         for name in path {

@@ -1,8 +1,7 @@
-//! Reading: one moment of the state, and its answers to queries.
+//! Immutable views of the metadata, which serve all queries.
 //!
-//! A view never changes and never waits. Its verdicts ([`Failure::Rejected`]) are those of every node at this index;
-//! faults of this node are distinguished from them. The number of an inode says whether it is read in the present or in a
-//! snapshot.
+//! A view never waits for writers. Its rejections ([`Failure::Rejected`]) are the same on every node at that log index, unlike
+//! storage faults. An inode's number determines whether it is read from the live filesystem or from a snapshot.
 
 use bytes::Bytes;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
@@ -26,7 +25,7 @@ use super::tables::{
 };
 use super::tokens::{Token, TokenId};
 
-/// Bytes of an entry in an answer, without its name and attributes.
+/// Bytes of an entry in a reply, without its name and attributes.
 const ENTRY_BYTES: usize = 24;
 /// Bytes of an entry's attributes.
 const ENTRY_ATTRIBUTES_BYTES: usize = 104;
@@ -42,8 +41,7 @@ pub struct View {
 }
 
 impl View {
-    /// Answers any query except [`Query::Space`], which depends on the disks: only [`View::inode_count`] is known here,
-    /// so the verdict is [`FsError::NotSupported`].
+    /// Executes a query. [`Query::Space`] depends on the disks, so it fails here with [`FsError::NotSupported`].
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
         match query {
             Query::Lookup { parent, name } => self.lookup(*parent, name).map(Reply::Attributes),
@@ -112,14 +110,14 @@ impl View {
         Ok(found)
     }
 
-    /// Returns the inodes in which `query` looks for the names of a path, whether it finds them or not.
+    /// Returns the directories that a path query searches, whether or not it succeeds.
     pub fn passed_by(&self, query: &Query) -> Vec<InodeNumber> {
         let Query::Resolve { from, path } = query else {
             return Vec::new();
         };
         let mut passed = vec![*from];
         for name in &path[..path.len().saturating_sub(1)] {
-            // The answer tells why it is not there.
+            // The query's own reply reports the error.
             match self.lookup(passed[passed.len() - 1], name) {
                 Ok(found) => passed.push(found.inode),
                 Err(_) => break,
@@ -173,7 +171,7 @@ impl View {
             self.summary.moment_of(directory)?,
             directory.in_present().0.to_be_bytes(),
         );
-        // No cookie is as high as the last number.
+        // Saturating is safe, because no cookie reaches `u64::MAX`.
         let first = [number, after.saturating_add(1).to_be_bytes()].concat();
         let rows = self
             .layers
@@ -233,7 +231,7 @@ impl View {
             .collect::<Result<Vec<_>, _>>()?)
     }
 
-    /// Returns the extents of a file that overlap `from..to`, whole, and the file's attributes.
+    /// Returns a file's attributes and the extents that overlap `from..to`. The extents are not clipped to the range.
     pub fn extents(
         &self,
         inode: InodeNumber,
@@ -263,7 +261,8 @@ impl View {
         Ok(self.layers.get::<Locks>(&inode)?.unwrap_or_default())
     }
 
-    /// Returns the locks that cover a path from above, and those on it and below it, if there is something at their paths.
+    /// Returns the locks on and below a path, and the recursive locks on its ancestors. Locks on paths that no longer exist are
+    /// omitted.
     pub fn path_locks(&self, path: &[Name]) -> Result<Vec<LockedPath>, Failure> {
         let mut rows = Vec::new();
         for above in 0..path.len() {
@@ -317,8 +316,7 @@ impl View {
         Ok(self.layers.get::<Sessions>(&session)?)
     }
 
-    /// Returns the number of files with locks that the cluster knows; those of a session that alone has locks on a file it keeps to
-    /// itself.
+    /// Returns the number of files with recorded locks. Changes that a session manages locally are not reflected.
     pub fn locked_files(&self) -> Result<usize, Failure> {
         let rows = self.layers.scan_all::<Locks>()?;
         Ok(rows.count())
@@ -379,7 +377,7 @@ impl View {
         self.summary.feature_level
     }
 
-    /// Returns the parts of `meta` that follow from the log: time, feature level, copies, inode numbers.
+    /// Returns the parts of `meta` that follow from the log: time, feature level, replicas, inode numbers.
     pub(super) fn counters(&self) -> (Timestamp, u32, Replicas, u64, u64) {
         let summary = &self.summary;
         (
@@ -396,7 +394,7 @@ impl View {
         Ok(self.layers.get::<Tokens>(&id)?)
     }
 
-    /// Whether REST asks for no tokens, because the cluster was founded before there were any, and none has been made since.
+    /// Whether the REST API needs no token, because the cluster predates tokens and none has been created yet.
     pub fn is_open_until_token(&self) -> Result<bool, Failure> {
         let is_from_then = (level::AUDITS..level::TOKENS).contains(&self.summary.feature_level);
         Ok(is_from_then || self.layers.get::<OpenUntilToken>(&())?.is_some())
@@ -405,7 +403,7 @@ impl View {
     /// Returns the durability of mounts that do not choose one.
     pub fn durability(&self) -> Result<Durability, Failure> {
         let unset = match self.summary.feature_level {
-            // A new cluster, which gets its level and the row within moments.
+            // This is a new cluster, which is about to raise its level and store this default.
             level::FIRST => Durability::Fsync,
             _ => Durability::Close,
         };
@@ -440,7 +438,7 @@ impl View {
         match Failure::split(self.inode(inode))? {
             Ok(record) => Ok(record.reply()),
             Err(_) => Err(StorageFault::inconsistent(format!(
-                "an entry names inode {inode}, which is missing"
+                "a directory entry refers to the missing inode {inode}"
             ))
             .into()),
         }

@@ -42,7 +42,7 @@ impl View {
             .unwrap_or_default())
     }
 
-    /// Returns the present tenure of a living session.
+    /// Returns the current tenure of a live session.
     pub fn tenure(&self, session: SessionId) -> Result<Tenure, StorageFault> {
         self.layers.tenure(session)
     }

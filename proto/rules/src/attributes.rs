@@ -1,4 +1,4 @@
-//! Changes of attributes: setattr in all its forms.
+//! The rules of setattr: chmod, chown, truncate and utimens.
 
 use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, OperationResult, Timestamp};
@@ -56,7 +56,7 @@ pub(crate) fn set<R: Rows>(
     Ok(found(inode))
 }
 
-/// Drops what a write, a truncation or a chown by a program removes from a file: bits of the mode, and file capabilities.
+/// Clears the setuid and setgid bits and the file capabilities, as a write, truncation or chown requires.
 pub fn drop_privileges<R: Rows>(rows: &mut R, inode: InodeNumber) -> Result<(), R::Error> {
     let Attributes {
         kind,
@@ -76,8 +76,8 @@ pub fn drop_privileges<R: Rows>(rows: &mut R, inode: InodeNumber) -> Result<(), 
     Ok(())
 }
 
-/// Returns `mode` without set-user-id, and without set-group-id if the group may execute: without that right the bit once meant
-/// mandatory locking and is kept, as on Linux.
+/// Returns `mode` without setuid, and without setgid if the file is group-executable. As on Linux, setgid is otherwise kept,
+/// because that combination used to request mandatory locking.
 pub fn without_privileges(mode: u16) -> u16 {
     match mode & GROUP_EXECUTE {
         0 => mode & !SET_USER_ID,
@@ -85,15 +85,16 @@ pub fn without_privileges(mode: u16) -> u16 {
     }
 }
 
-/// Sets the ctime of a change at `now`. It is later than the ctime `before` the command, because clients know newer attributes by it.
+/// Updates ctime for a change at `now`. The result is always later than `before`, the ctime before the command, because clients use
+/// ctime to decide which attributes are newer.
 pub fn stamp(attributes: &mut Attributes, now: Timestamp, before: Timestamp) {
     attributes.ctime = now.max(before.plus_nanoseconds(1)).max(attributes.ctime);
 }
 
-/// Checks a time that a client gives.
+/// Validates a timestamp supplied by a client.
 ///
 /// # Errors
-/// [`FsError::InvalidArgument`] if it has a second or more of nanoseconds.
+/// [`FsError::InvalidArgument`] if its nanoseconds amount to a second or more.
 pub fn valid_time(time: Timestamp) -> Result<Timestamp, FsError> {
     match time.nanoseconds < 1_000_000_000 {
         true => Ok(time),

@@ -1,11 +1,11 @@
-//! What operations do to names and attributes.
+//! The POSIX rules for operations on names and attributes, shared by nodes and mounts.
 //!
-//! A node runs these rules on its tables when it applies a command. A mount runs them on what it knows under its leases, to
-//! answer a program before the cluster has heard of the change. Both give them their [`Rows`], so both decide alike.
+//! A node runs the rules on its tables when it applies a command. A mount runs them on its leased cache, so that a system call can
+//! return before the change is committed. Both implement [`Rows`], and therefore reach the same result.
 //!
-//! The rules are part of the state machine: a change of a verdict or of a row needs a feature level.
+//! The rules are part of the replicated state machine: any change to a result or to a written row needs a new feature level.
 //!
-//! This crate does not know tables, sessions, content or async.
+//! This crate is synchronous, and knows nothing about storage, sessions or file data.
 
 pub mod attributes;
 pub mod names;
@@ -20,15 +20,15 @@ use serde::{Deserialize, Serialize};
 /// An entry of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The inode that has the name.
+    /// The inode that the name refers to.
     pub inode: InodeNumber,
     /// Its kind.
     pub kind: FileKind,
 }
 
-/// The state that one operation reads and changes. After an error the caller takes all changes back.
+/// The state that one operation reads and modifies. After an error, the caller must roll back all changes.
 pub trait Rows {
-    /// A verdict, or why there is none: a node cannot read a row, a mount does not know it.
+    /// A filesystem error, or a failure to obtain a row: a storage fault on a node, or a cache miss on a mount.
     type Error: From<FsError>;
 
     /// Returns the time of the operation.
@@ -37,25 +37,26 @@ pub trait Rows {
     fn number(&self, target: Target) -> Result<InodeNumber, Self::Error>;
     /// Returns the attributes of an inode.
     fn attributes(&mut self, inode: InodeNumber) -> Result<&Attributes, Self::Error>;
-    /// Returns them for a change, with the new ctime ([`attributes::stamp`]).
+    /// Returns the attributes of an inode for modification, and updates its ctime ([`attributes::stamp`]).
     fn change(&mut self, inode: InodeNumber) -> Result<&mut Attributes, Self::Error>;
     /// Returns the entry of a name; `None` if there is none.
     fn entry(&mut self, directory: InodeNumber, name: &Name) -> Result<Option<Entry>, Self::Error>;
     /// Sets or removes the entry of a name.
     fn set_entry(&mut self, directory: InodeNumber, name: &Name, entry: Option<Entry>);
-    /// Makes an inode that is about to get its name in `directory`.
+    /// Creates an inode that is about to be linked into `directory`.
     fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Self::Error>;
 
-    /// Does what is the cluster's business alone. A mount refuses all that could change the verdict or the attributes.
+    /// Performs a check or update that needs state which only the nodes have. A mount returns an error whenever that state could
+    /// affect the result or the attributes.
     fn account(&mut self, accounting: Accounting<'_>) -> Result<(), Self::Error>;
 }
 
-/// What an operation needs beyond attributes and entries.
+/// A check or update that an operation needs in addition to attributes and directory entries.
 #[derive(Clone, Copy, Debug)]
 pub enum Accounting<'a> {
-    /// This name is new: it must not be reserved.
+    /// This name is being created, and must not be a reserved name.
     NewName(&'a Name),
-    /// This directory is linked: its sender must have made it apart.
+    /// This directory is being linked, which is allowed only if the sender created it detached.
     LinkedDirectory(InodeNumber),
     /// This inode gets its first name.
     FirstName(InodeNumber),
@@ -67,25 +68,25 @@ pub enum Accounting<'a> {
         inode: InodeNumber,
         /// The directory.
         directory: InodeNumber,
-        /// How many names it keeps elsewhere.
+        /// The number of names that the inode keeps elsewhere.
         names_left: u32,
     },
-    /// A directory gets another parent, which must not lie below it.
+    /// A directory moves to a new parent, which must not be one of its descendants.
     Moves {
         /// The directory.
         directory: InodeNumber,
         /// The new parent.
         into: InodeNumber,
     },
-    /// This file gets that size.
+    /// This file is truncated or extended to the given size.
     Resized(InodeNumber, u64),
-    /// This inode loses the file capabilities that it has.
+    /// The file capabilities of this inode must be removed.
     LosesCapability(InodeNumber),
-    /// This inode has extended attributes and a new mode, with which its access control list must agree.
+    /// The mode of an inode with extended attributes has changed, so its ACL may need an update.
     NewMode(InodeNumber),
 }
 
-/// Runs `operation` on `rows`; `None` if it is not one of names or attributes.
+/// Runs `operation` on `rows`. Returns `None` for operations that this crate does not implement.
 pub fn apply<R: Rows>(rows: &mut R, operation: &Operation) -> Option<Result<OperationResult, R::Error>> {
     Some(match operation {
         Operation::Create {

@@ -1,7 +1,10 @@
-//! Names: create, link, unlink, rmdir.
+//! The rules of create, link, unlink and rmdir.
 //!
-//! Invariants: an inode's `links` is the number of entries that refer to it (for a directory 2 plus its number of
-//! sub-directories). A directory's `size` is the number of its entries. The `parent` pointers of directories lead to the root.
+//! Invariants:
+//!
+//! - An inode's `links` is the number of entries that refer to it. For a directory, it is 2 plus the number of subdirectories.
+//! - A directory's `size` is the number of its entries.
+//! - The `parent` pointers of directories lead to the root.
 
 use quorumfs_proto::command::{Held, IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::LINKS_MAX;
@@ -36,7 +39,7 @@ pub(crate) fn create<R: Rows>(
     Ok(OperationResult::Entry { inode, created: true })
 }
 
-/// Makes an inode under a name that does not exist.
+/// Creates an inode under a name that is not in use.
 pub(crate) fn add_named<R: Rows>(
     rows: &mut R,
     (parent, name): (InodeNumber, &Name),
@@ -59,7 +62,7 @@ pub(crate) fn link<R: Rows>(
     let Attributes { kind, mut links, .. } = *rows.attributes(inode)?;
     if kind == FileKind::Directory {
         rows.account(Accounting::LinkedDirectory(inode))?;
-        // A directory that was made apart has links of its own.
+        // A detached directory has a nonzero link count although it has no name.
         links = 0;
     }
     let entry = rows.entry(parent, name)?;
@@ -85,7 +88,7 @@ pub(crate) fn link<R: Rows>(
     })?;
     if let Some(entry) = entry {
         remove_entry(rows, (parent, name), entry)?;
-        // The operation does not say whether the sender has the replaced file open, so the sender is asked too.
+        // The operation does not say whether the sender has the replaced file open, so the sender is queried too.
         drop_link(rows, entry, Held::Open)?;
     }
     let attributes = rows.change(inode)?;
@@ -123,7 +126,7 @@ pub(crate) fn remove_directory<R: Rows>(
     }
     require_empty(rows, entry.inode)?;
     remove_entry(rows, (parent, name), entry)?;
-    // A program may have the directory as its working directory, so all sessions are asked, as for files.
+    // The directory may be the working directory of a process, so all sessions are queried, as for files.
     let (inode, last) = (entry.inode, drop_link(rows, entry, Held::Open)?);
     Ok(OperationResult::Removed { inode, last })
 }
@@ -157,7 +160,7 @@ pub(crate) fn require_empty<R: Rows>(rows: &mut R, directory: InodeNumber) -> Re
     }
 }
 
-/// Adds an entry that does not exist. The caller updates the links of the inode.
+/// Adds an entry under an unused name. The caller updates the inode's link count.
 pub(crate) fn add_entry<R: Rows>(
     rows: &mut R,
     (directory, name): (InodeNumber, &Name),
@@ -170,7 +173,7 @@ pub(crate) fn add_entry<R: Rows>(
     Ok(())
 }
 
-/// Removes an entry that exists. The caller updates the links of the inode.
+/// Removes an existing entry. The caller updates the inode's link count.
 pub fn remove_entry<R: Rows>(
     rows: &mut R,
     (directory, name): (InodeNumber, &Name),

@@ -1,4 +1,4 @@
-//! Rename and exchange, as renameat2(2).
+//! The rules of renameat2(2), including exchange and whiteout.
 
 use quorumfs_proto::command::{Held, NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult};
@@ -6,7 +6,7 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult};
 use crate::names::{add_entry, add_named, directory, drop_link, remove_entry, require_empty};
 use crate::{Accounting, Entry, Rows};
 
-/// What RENAME_WHITEOUT leaves under the old name.
+/// The inode that RENAME_WHITEOUT leaves under the old name.
 const WHITEOUT: NewInode = NewInode {
     kind: NewKind::CharacterDevice(0),
     mode: 0,

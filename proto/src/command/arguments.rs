@@ -19,7 +19,7 @@ impl FileRange {
     /// Returns the offset after the last byte.
     ///
     /// # Errors
-    /// [`FsError::InvalidArgument`] without any bytes, [`FsError::FileTooLarge`] if no file can have them.
+    /// [`FsError::InvalidArgument`] if the range is empty, [`FsError::FileTooLarge`] if it ends beyond the maximum file size.
     pub fn end(&self) -> Result<u64, FsError> {
         if self.length == 0 {
             return Err(FsError::InvalidArgument);
@@ -31,12 +31,12 @@ impl FileRange {
     }
 }
 
-/// What a create does if the name exists.
+/// The behavior of a creation if the name already exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IfExists {
-    /// It fails with [`FsError::Exists`] (O_EXCL, mkdir, mknod, symlink, link).
+    /// Fail with [`FsError::Exists`] (O_EXCL, mkdir, mknod, symlink, link).
     Refuse,
-    /// It takes the existing inode instead, as open(O_CREAT) does: `Entry` with `created: false`.
+    /// Return the existing inode as `Entry` with `created: false`, like open(O_CREAT).
     Open,
 }
 
@@ -58,8 +58,7 @@ pub enum RenameMode {
     NoReplace,
     /// Exchanges the two inodes (RENAME_EXCHANGE).
     Exchange,
-    /// Like `Replace`; the old name then has a character device 0:0, by which an overlay filesystem knows that a name was
-    /// removed (RENAME_WHITEOUT).
+    /// Like `Replace`, but leaves a character device 0:0 under the old name, which overlayfs reads as a deletion (RENAME_WHITEOUT).
     Whiteout,
 }
 
@@ -74,7 +73,7 @@ pub enum XattrMode {
     Replace,
 }
 
-/// What happens to set-user-id, set-group-id and file capabilities.
+/// Whether an operation clears the setuid and setgid bits and the file capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Privileges {
     /// They are kept.
@@ -86,7 +85,7 @@ pub enum Privileges {
 /// The source of a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetTime {
-    /// The command's own time stamp (UTIME_NOW).
+    /// The command's own timestamp (UTIME_NOW).
     Now,
     /// This point in time.
     At(Timestamp),
@@ -97,15 +96,15 @@ pub enum SetTime {
 pub struct AttributeChanges {
     /// The low twelve bits of the mode.
     pub mode: Option<u16>,
-    /// User id of the owner.
+    /// User ID of the owner.
     pub uid: Option<u32>,
-    /// Id of the group.
+    /// The group ID.
     pub gid: Option<u32>,
-    /// The new size (truncate(2), ftruncate(2)): content beyond it is cut off, a new part is a hole.
+    /// The new size (truncate(2)). Data beyond it is discarded, and any added range is a hole.
     pub size: Option<u64>,
     /// Time of the last access.
     pub atime: Option<SetTime>,
-    /// Time of the last change of content.
+    /// Time of the last change of file data.
     pub mtime: Option<SetTime>,
     /// Whether privileges are dropped: always by chown, by truncation if the caller is not privileged.
     pub privileges: Option<Privileges>,

@@ -1,5 +1,5 @@
-//! Which existing inodes a command reads or writes. The leader recalls the write leases on them before it proposes the command, and
-//! `apply` asserts in debug builds that the command changes no others.
+//! Determines which existing inodes a command reads or writes. The leader recalls the write leases on them before it proposes the
+//! command, and `apply` asserts in debug builds that the command uses no others.
 
 use super::{Command, IfExists, Operation, Target};
 use crate::ids::InodeNumber;

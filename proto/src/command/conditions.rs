@@ -1,4 +1,4 @@
-//! What must be true when a command is applied.
+//! Preconditions that are checked atomically when a command is applied.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,30 +7,30 @@ use crate::ids::InodeNumber;
 use crate::name::Name;
 use crate::path_lock::{LockToken, PathUse};
 
-/// What must be true when a command is applied.
+/// A precondition of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
-    /// A name refers to what the sender has seen there; otherwise the verdict is [`crate::FsError::Stale`].
+    /// The name still refers to the inode that the sender saw. Otherwise the command fails with [`crate::FsError::Stale`].
     Entry {
-        /// The directory that has the name.
+        /// The parent directory.
         parent: Target,
         /// Name of the entry.
         name: Name,
-        /// What was seen; `None`: the name was not there.
+        /// The expected inode, or `None` if the name must not exist.
         seen: Option<SeenInode>,
     },
-    /// No lock forbids the change to who shows `tokens`; otherwise the verdict is [`crate::FsError::WouldBlock`].
+    /// No path lock forbids the change for the holder of `tokens`. Otherwise the command fails with [`crate::FsError::WouldBlock`].
     Unlocked {
-        /// Names from the root.
+        /// The path, as components from the root.
         path: Vec<Name>,
-        /// What the command does there.
+        /// The kind of change that the command makes to the path.
         change: PathUse,
-        /// The tokens.
+        /// The lock tokens that the sender presents.
         tokens: Vec<LockToken>,
     },
 }
 
-/// An inode, in one version or in any.
+/// An expected inode, optionally with its content version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenInode {
     /// Its number.
@@ -39,12 +39,12 @@ pub struct SeenInode {
     pub content_version: Option<u64>,
 }
 
-/// The state of an inode on which a deferred change was decided.
+/// The state of an inode that a deferred change was based on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenState {
     /// Its number.
     pub inode: InodeNumber,
-    /// Its content version: of a file before the command, of a directory before the operation.
+    /// The content version. For a file it is compared before the command, and for a directory before the operation.
     pub content_version: u64,
     /// Its link count before the operation.
     pub links: u32,

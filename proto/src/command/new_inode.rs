@@ -1,4 +1,4 @@
-//! The inode that a command creates.
+//! The parameters and initial attributes of a new inode.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,9 +13,9 @@ pub struct NewInode {
     pub kind: NewKind,
     /// The low twelve bits of the mode, with the caller's umask applied.
     pub mode: u16,
-    /// User id of the owner.
+    /// User ID of the owner.
     pub uid: u32,
-    /// Group id, unless the directory's set-group-id bit passes on the directory's group.
+    /// The group ID. A setgid parent directory overrides it.
     pub gid: u32,
 }
 
@@ -68,7 +68,7 @@ impl NewInode {
             has_capability: false,
             parent: match (kind, directory) {
                 (FileKind::Directory, Some(directory)) => directory.inode,
-                // Only directories have a parent. Whether the inode counts towards a quota, the cluster decides.
+                // Only directories have a parent.
                 _ => InodeNumber(0),
             },
         }

@@ -1,12 +1,12 @@
-//! An operation that is not deferred, but shares the command of deferred content that must precede it.
+//! Piggybacking: an operation that is not deferred shares a command with deferred writes that must not commit after it.
 //!
-//! Deferred content must never wait for another session. So the leader drops such an operation if it cannot be proposed immediately,
-//! and the sender learns that from its missing result.
+//! Deferred writes must never wait for another session. The leader therefore drops the piggybacked operation if it cannot be
+//! proposed immediately, and the sender detects this from the missing result.
 
 use super::{Command, Operation};
 
 impl Operation {
-    /// Whether the operation may share the command of deferred content.
+    /// Whether the operation may share a command with deferred writes.
     pub fn may_be_piggybacked(&self) -> bool {
         matches!(self, Operation::Create { .. } | Operation::Rename { .. })
     }

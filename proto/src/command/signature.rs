@@ -1,8 +1,8 @@
-//! What is known of an operation before it runs: one line for each, which all ask who must decide something before `apply` has.
+//! Signatures describe what an operation may touch, for code that must know this before the operation is applied.
 //!
-//! They are the leader (whose write leases are recalled, whether the disks have room, whether all nodes know the operation) and a
-//! mount (what it must not answer from memory meanwhile). What an operation has found and changed, its outcome says. The tests of the
-//! state machine hold each command that they apply against its signature.
+//! The leader uses them to recall write leases, check free space and check the feature level. A mount uses them to decide what it
+//! must not serve from its cache while the command is in flight. The actual changes are reported in the outcome. The state
+//! machine's tests check every applied command against its signatures.
 
 use super::{Command, Condition, Operation, RenameMode, Target};
 use crate::ids::InodeNumber;
@@ -10,7 +10,7 @@ use crate::level;
 use crate::name::Name;
 
 impl Operation {
-    /// Returns what is known of it before it runs.
+    /// Returns the operation's signature.
     pub fn signature(&self) -> Signature<'_> {
         use {ContentUse as Content, NameUse as Named};
         let it = Signature::default();
@@ -55,7 +55,7 @@ impl Operation {
                 it.grows().since(level::RANGES)
             }
             Operation::CreateDetached { parent, .. } => it.on(parent).grows().since(level::CONDITIONS),
-            // The content that was seen must be the one with what its writer holds back.
+            // The version check must include the deferred writes of other sessions.
             Operation::Require(Condition::Entry { parent, seen, .. }) => {
                 let it = it.on(parent).since(level::CONDITIONS);
                 seen.map_or(it, |seen| it.on(&Target::Inode(seen.inode)))
@@ -66,7 +66,7 @@ impl Operation {
             Operation::DeferredRemoval { inode, .. } | Operation::DeferredWrite { inode, .. } => {
                 it.shown(inode).since(level::WRITE_LEASES)
             }
-            // The others change nothing that leases keep true.
+            // The remaining operations change nothing that leases cover.
             Operation::ReleaseUnlinked { .. } => it,
             Operation::Locks { .. } => it.since(level::LOCKS),
             Operation::Accessed { .. } => it.since(level::RANGES),
@@ -83,46 +83,46 @@ impl Operation {
     }
 }
 
-/// See the module documentation.
+/// The names, inodes and resources that an operation may use.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Signature<'a> {
     names: [Option<(Target, &'a Name, NameUse)>; 2],
     inodes: [Option<Target>; 2],
-    /// The file whose content it changes.
+    /// The file whose data the operation changes.
     pub content: Option<(Target, ContentUse)>,
-    /// Whether it moves or removes directories that it finds by name.
+    /// Whether the operation may move or remove a directory that it finds by name.
     pub moves_directories: bool,
-    /// Whether it uses more than next to no space, so that full disks refuse it.
+    /// Whether the operation needs significant space, and is therefore rejected when the disks are full.
     pub needs_space: bool,
-    /// If it states that the next operation was held back: the inode of that.
+    /// If this operation marks the next one as deferred, the inode of that next operation.
     pub deferred: Option<InodeNumber>,
-    /// The feature [`level`] that brought it; 0 if it is as old as the first.
+    /// The feature [`level`] that introduced the operation, or 0 if it has always existed.
     pub level: u32,
 }
 
-/// What an operation does to a name.
+/// The effect of an operation on a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameUse {
-    /// It refers to an inode that is made, or that had it already.
+    /// The name refers to a new inode, or keeps its existing inode.
     New,
-    /// It is given to an inode that exists.
+    /// The name is given to an existing inode.
     Given,
-    /// It is removed.
+    /// The name is removed.
     Removed,
-    /// It refers to the inode that had the other name of the operation.
+    /// The name receives the inode of the operation's other name.
     Exchanged,
-    /// It refers to an inode that the result does not tell.
+    /// The name refers to a new whiteout inode, which the result does not identify.
     Whiteout,
 }
 
-/// What an operation does to the content of a file.
+/// The effect of an operation on a file's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContentUse {
-    /// It writes its extents.
+    /// The operation's extents are written at their offsets.
     Written,
-    /// It adds them at the end.
+    /// The operation's extents are appended.
     Appended,
-    /// It changes size or extents in a way that only the cluster knows.
+    /// The size or extents change in a way that a mount cannot predict.
     Reshaped,
 }
 
@@ -132,13 +132,13 @@ impl<'a> Signature<'a> {
         self.names.into_iter().flatten()
     }
 
-    /// Returns the directories of these names, and the other inodes that it refers to; not those that it finds by a name.
+    /// Returns the parent directories and other inodes that the operation refers to directly. Inodes found by name are excluded.
     pub fn inodes(self) -> impl Iterator<Item = Target> {
         let directories = self.names().map(|(directory, ..)| directory);
         directories.chain(self.inodes.into_iter().flatten())
     }
 
-    /// Whether it changes size or extents of a file in a way that only the cluster knows.
+    /// Whether the operation changes a file's size or extents in a way that a mount cannot predict.
     pub fn reshapes(self) -> bool {
         matches!(self.content, Some((_, ContentUse::Reshaped)))
     }
@@ -179,23 +179,23 @@ impl<'a> Signature<'a> {
 }
 
 impl Command {
-    /// Returns those of its operations.
+    /// Returns the signatures of the command's operations.
     pub fn signatures(&self) -> impl Iterator<Item = Signature<'_>> {
         self.operations.iter().map(Operation::signature)
     }
 
-    /// Returns the operations, each with the inode that was stated before it if it was held back.
+    /// Returns each operation together with the inode from its deferral marker, if it has one.
     pub fn with_deferred(&self) -> impl Iterator<Item = (Option<InodeNumber>, &Operation)> {
         let stated = self.signatures().map(|before| before.deferred);
         std::iter::once(None).chain(stated).zip(&self.operations)
     }
 
-    /// Whether programs of the sender have seen a change before the command.
+    /// Whether the command contains a deferred operation.
     pub fn is_deferred(&self) -> bool {
         self.with_deferred().any(|(held, _)| held.is_some())
     }
 
-    /// Returns the inodes of these changes.
+    /// Returns the inodes that the deferred operations use.
     pub fn deferred_inodes(&self) -> Vec<InodeNumber> {
         let mut inodes = Vec::new();
         for (held, operation) in self.with_deferred() {
@@ -209,7 +209,8 @@ impl Command {
         inodes
     }
 
-    /// Whether all that needs space in the command was deferred, and so admitted against the allowance of the sender's write leases.
+    /// Whether every operation that needs space was deferred, and is therefore covered by the allowance of the sender's write
+    /// leases.
     pub fn is_within_allowance(&self) -> bool {
         let mut operations = self.with_deferred();
         self.is_deferred()

@@ -1,4 +1,4 @@
-//! What a command needs of the disks.
+//! Estimates the disk space that a command needs.
 
 use std::ops::Range;
 
@@ -7,8 +7,7 @@ use crate::ids::InodeNumber;
 use crate::lease::Allowance;
 
 impl Command {
-    /// Whether the command uses no more space than is used before it, or next to none. Such a command is accepted even if
-    /// the disks are full.
+    /// Whether the command needs little or no additional space. Such commands are accepted even if the disks are full.
     pub fn frees_space(&self) -> bool {
         self.chunks.is_empty() && !self.signatures().any(|signature| signature.needs_space)
     }

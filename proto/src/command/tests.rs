@@ -1,4 +1,4 @@
-//! Bounds of commands.
+//! Tests of command validation.
 
 use super::*;
 use crate::chunk::Sha256;

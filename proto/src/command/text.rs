@@ -1,4 +1,5 @@
-//! A command in a line of the log: what it does to which names and inodes. It has no content, no values and no tokens.
+//! Formats a command for log messages. The text shows operations, names and inodes, but never file data, attribute values or
+//! tokens.
 
 use std::fmt;
 

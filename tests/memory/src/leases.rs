@@ -1,4 +1,4 @@
-//! The leases of a cluster in memory: the decisions are those of a leader ([`quorumfs_leases`]), the messages are calls.
+//! Leases for the in-memory cluster. The real lease table ([`quorumfs_leases`]) decides, and function calls replace the messages.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use quorumfs_proto::{InodeNumber, SessionId};
 
 use crate::LEASE_NUMBER;
 
-/// Returns the inodes as the table lists those that a call needs.
+/// Converts `inodes` to the list that the lease table expects for a call.
 fn listed(inodes: &ShownInodes) -> Vec<InodeNumber> {
     match inodes {
         ShownInodes::These(inodes) => inodes.clone(),
@@ -25,13 +25,13 @@ fn listed(inodes: &ShownInodes) -> Vec<InodeNumber> {
     }
 }
 
-/// Longer than any test, so that nothing lapses.
+/// Longer than any test, so that nothing expires.
 const LENGTH: Duration = Duration::from_secs(3600);
 
-/// Pause of an answer that must wait.
+/// The polling interval of a reply that must wait.
 const SETTLE_INTERVAL: Duration = Duration::from_micros(200);
 
-/// A recall whose session has not answered yet.
+/// A recall whose session has not replied yet.
 pub(crate) struct OpenRecall {
     session: SessionId,
     number: u64,
@@ -98,7 +98,7 @@ impl Leases {
         self.writes.lock().insert(session, WriteLeases::default());
     }
 
-    /// Returns what `session` holds back.
+    /// Returns the kinds of changes that `session` defers.
     pub(crate) fn holding(&self, session: SessionId) -> Holding {
         match self.write_back.lock().get(&session) {
             None => Holding::Nothing,
@@ -121,7 +121,7 @@ impl Leases {
     /// Grants a write lease outside quotas. There is no other leader, so it need not be recorded.
     pub(crate) fn grant_write(&self, tenure: Tenure, inode: InodeNumber, as_of: u64) {
         let (now, session) = (self.began.elapsed(), tenure.session);
-        // Both locks, so that no recall comes in between.
+        // Hold both locks, so that no recall can intervene.
         let (mut writes, mut table) = (self.writes.lock(), self.table.lock());
         if let Some(own) = writes.get_mut(&session)
             && table.grant_write(session, inode, (as_of, Some(as_of)), (&[], as_of), now)
@@ -136,7 +136,7 @@ impl Leases {
         }
     }
 
-    /// Waits until no other session can hold back changes of what a command of `session` needs.
+    /// Waits until no other session holds a write lease on the `needed` inodes.
     pub(crate) async fn begin_call(&self, session: SessionId, needed: &ShownInodes) {
         self.table.lock().begin_call(session, &listed(needed));
         self.recall_writes(session, needed).await;
@@ -150,7 +150,7 @@ impl Leases {
         self.table.lock().may_lack_names(as_of)
     }
 
-    /// Waits until no other session can hold back changes of `shown`. Returns whether there was one.
+    /// Recalls other sessions' write leases on `shown`. Returns whether there were any.
     pub(crate) async fn recall_writes(&self, session: SessionId, shown: &ShownInodes) -> bool {
         let mut has_waited = false;
         loop {
@@ -176,7 +176,7 @@ impl Leases {
         }
     }
 
-    /// Recalls what an entry makes outdated, before its effect is visible.
+    /// Recalls the leases that an entry invalidates, before its effect is visible.
     pub(crate) fn applied(&self, index: u64, effects: &Effects) -> Vec<OpenRecall> {
         let by = effects.changed_by.unwrap_or(SessionId(0));
         let recalls = self
@@ -206,7 +206,7 @@ impl Leases {
         }
     }
 
-    /// Waits until an answer may be given; returns whether the session has a lease on what it shows.
+    /// Waits until a reply may be given; returns whether the session has a lease on what it shows.
     pub(crate) async fn cover(&self, session: SessionId, shown: &ShownInodes, as_of: u64) -> bool {
         loop {
             if let Some(covers) = self.try_cover(session, shown, as_of) {
@@ -216,7 +216,7 @@ impl Leases {
         }
     }
 
-    /// Returns `None` if the answer must wait.
+    /// Returns `None` if the reply must wait.
     fn try_cover(&self, session: SessionId, shown: &ShownInodes, as_of: u64) -> Option<bool> {
         let now = self.began.elapsed();
         let mut table = self.table.lock();

@@ -1,7 +1,7 @@
-//! A cluster in the memory of one process, for tests: the state machine of the nodes (`quorumfs_metadata`), a map of
-//! chunks in place of their content stores, and injected faults.
+//! An in-process cluster for tests, with fault injection. It runs the real state machine (`quorumfs_metadata`) and keeps chunks in
+//! a map.
 //!
-//! Its answers and its leases are those of a real cluster, because the same code decides them. It has no log and no network.
+//! Its replies and leases match those of a real cluster, because the same code produces them. It has no Raft log and no network.
 
 mod leases;
 
@@ -30,11 +30,11 @@ use quorumfs_proto::{
     SessionId, Sha256, Timestamp,
 };
 
-/// The number of every session's lease, which never lapses.
+/// The number of every session's lease, which never expires.
 const LEASE_NUMBER: u64 = 1;
 /// How long the kernel may keep what is leased.
 const KERNEL_TIME: Duration = Duration::from_secs(2);
-/// Most rows freed by one reclaim step.
+/// Maximum number of rows freed by one reclaim step.
 const RECLAIM_WORK_MAX: u32 = 1_000;
 
 use self::leases::{Leases, OpenRecall};
@@ -43,7 +43,7 @@ use self::leases::{Leases, OpenRecall};
 struct State {
     store: MetadataStore,
     index: u64,
-    /// Changes of locks that their sessions were not told yet.
+    /// Lock changes whose sessions have not been notified yet.
     lock_news: Vec<(SessionId, InodeNumber)>,
     /// The sequence of the last mutation of each session.
     sequences: BTreeMap<SessionId, u64>,
@@ -75,7 +75,7 @@ pub struct MemoryCluster {
     pub is_full: AtomicBool,
     /// Whether the next mutation with chunks fails with [`FsError::ChunkDead`].
     pub kill_chunks: AtomicBool,
-    /// Held for writing, it blocks all puts.
+    /// Taking this lock for writing blocks all puts.
     pub put_gate: tokio::sync::RwLock<()>,
 }
 
@@ -89,7 +89,7 @@ pub struct Connection {
     pauses: Arc<AtomicU64>,
 }
 
-/// A chunk that no command has named.
+/// A chunk that no command references yet.
 #[derive(Clone)]
 pub struct MemoryChunk {
     id: ChunkId,
@@ -150,7 +150,7 @@ impl State {
 }
 
 impl MemoryCluster {
-    /// Makes an empty cluster.
+    /// Creates an empty cluster.
     pub fn new() -> Arc<MemoryCluster> {
         let folder = tempfile::tempdir().expect("a folder for the state");
         let options = MetadataOptions {
@@ -280,7 +280,7 @@ impl MemoryCluster {
         }
     }
 
-    /// Applies a command; the recalls must be answered before its verdict is given.
+    /// Applies a command. The caller must wait for the recalls before it returns the result.
     fn apply(&self, session: SessionId, command: Command) -> (Result<Outcome, FsError>, Vec<OpenRecall>) {
         if let Err(error) = command.validate(session) {
             return (Err(error), Vec::new());
@@ -342,7 +342,7 @@ impl MemoryCluster {
         }
     }
 
-    /// Tells the sessions whose locks have changed, without holding the state.
+    /// Unlocks the state, then notifies the sessions whose locks have changed.
     fn notify_lock_changes(&self, mut state: MutexGuard<'_, State>) {
         let news = std::mem::take(&mut state.lock_news);
         drop(state);
@@ -368,7 +368,7 @@ impl MemoryCluster {
         self.leases.evict(session).await;
     }
 
-    /// Ends the session, as the leader does when it has not heard of it for long.
+    /// Ends the session, as the leader does after the session timeout.
     pub fn end_session(&self, session: u64) {
         let mut state = self.state.lock();
         let session = SessionId(session);
@@ -377,7 +377,7 @@ impl MemoryCluster {
         self.notify_lock_changes(state);
     }
 
-    /// Returns the answer and the index of the state that it shows.
+    /// Returns the reply and the index of the state that it shows.
     fn answer(&self, query: &Query) -> (Result<Reply, FsError>, u64) {
         let view = self.state.lock().view();
         if let Query::Space = query {
@@ -398,13 +398,13 @@ impl MemoryCluster {
 }
 
 impl Connection {
-    /// Continues with another session, as a mount does whose session has ended.
+    /// Switches to a new session, as a mount does when its session has ended.
     pub fn renew(&self, session: u64) {
         self.cluster.connect(session);
         self.session.store(session, Ordering::SeqCst);
     }
 
-    /// Grants a write lease, unless quotas exist: their allowances are the business of a real leader.
+    /// Grants a write lease, unless quotas exist: only a real leader computes their allowances.
     fn grant_write(&self, inode: InodeNumber, as_of: u64) {
         let view = self.cluster.state.lock().view();
         if !view.has_quotas() {
@@ -432,7 +432,7 @@ impl Cluster for Connection {
         self.pause().await;
         let leases = &self.cluster.leases;
         let wanted = WantedWrites::by(&command, leases.holding(self.session()));
-        // Names are not locked here, so any inode may have them when the command is applied.
+        // Names are not locked here, so a name may refer to any inode by the time the command is applied.
         let needed = if command.finds_by_name() {
             ShownInodes::Any
         } else {

@@ -1,7 +1,7 @@
-//! The data folders of earlier versions are read, and so are the files in them.
+//! Data directories of earlier releases open, and their files are intact.
 //!
-//! `formats/VERSION.tar.xz` is the data folder of the only node of a cluster of that version, made by the commands in [`MADE_BY`].
-//! A change of a format adds none: a release does.
+//! `formats/VERSION.tar.xz` is the data directory of a single-node cluster of that version, filled by the commands in [`MADE_BY`].
+//! Add an archive for each release, not for each format change.
 
 use quorumfs_tests::{Cluster, Sandbox, shell};
 

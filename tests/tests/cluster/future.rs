@@ -1,6 +1,6 @@
-//! A data folder that a later program wrote is refused with the version that it needs, and stays as it is.
+//! A node rejects a data directory written by a newer version, names the required version, and modifies nothing.
 //!
-//! Each format in turn gets a version that does not exist yet, with the checksums that such a program would write.
+//! The test gives each on-disk format in turn an unknown version number, with valid checksums.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;

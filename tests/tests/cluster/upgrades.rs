@@ -1,5 +1,5 @@
-//! Upgrades from the real programs of earlier releases, which `scripts/earlier.sh` builds: the data folders that they leave, and
-//! their nodes and mounts beside today's.
+//! Upgrade tests with the real binaries of earlier releases, which `scripts/earlier.sh` builds. They cover old data directories,
+//! and old nodes and mounts running alongside current ones.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,18 +1,14 @@
-//! Audits: all nodes compare their metadata, and a node that differs from a majority rebuilds its own.
+//! Audits detect nodes whose metadata has diverged from the majority's.
 //!
-//! Applying the same log must give the same state on every node. An error of memory, of a disk beneath its checksums,
-//! or of a program would make a node answer wrong for ever. From time to time the leader logs an entry at which every
-//! node keeps a view. Each node computes the digest of that view in the background, asks the other voters for theirs,
-//! and decides for itself whether it agrees with the majority.
+//! Applying the same log must produce the same state on every node. A memory error, undetected disk corruption or a bug could
+//! otherwise make a node serve wrong results forever. The leader periodically logs an audit entry, at which every node takes a view
+//! of its metadata. Each node hashes that view in the background, requests the other voters' digests, and compares them itself.
 //!
-//! A node that a majority contradicts sets log and metadata aside and takes part as a new incarnation, which gets its
-//! state from the others as a snapshot and keeps its content. If it leads, another node takes over first. If no
-//! majority agrees, the nodes only report it.
+//! A node that differs from a majority quarantines its log and metadata, keeps its chunks, and rejoins as a new incarnation from a
+//! Raft snapshot. If it is the leader, it transfers leadership first. If no majority agrees, the nodes only report that.
 //!
-//! Audits happen at an interval, and soon after events that may have given a node with other metadata influence: a
-//! start, a new leader, rows that contradict each other. [`schedule`] decides.
-//!
-//! This module does not know how a node is rebuilt.
+//! Audits also run soon after a node starts, the leader changes or inconsistent rows are found; see [`schedule`]. Rebuilding the
+//! node is outside this module.
 
 mod schedule;
 
@@ -37,26 +33,26 @@ use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, StorageFault, View, 
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Purpose, Transport};
 
-/// Interval at which the auditor looks for a view to digest.
+/// The interval at which the auditor checks for work.
 const POLL_INTERVAL_MS: u64 = 200;
-/// Number of digests kept for questions of other nodes.
+/// The number of recent digests kept for other nodes to query.
 const DIGESTS_KEPT: usize = 4;
-/// Interval at which the other voters are asked until they answer.
+/// The interval between queries to voters that have not supplied a digest yet.
 const QUERY_INTERVAL_MS: u64 = 500;
-/// Longest time for which they are asked: they may be slower, or away.
+/// Maximum time to wait for the digests of slow or unreachable voters.
 const QUERY_TIMEOUT_MS: u64 = 600_000;
-/// Most time for an answer, which comes from memory.
+/// The timeout of one query, which the peer serves from memory.
 const REPLY_TIMEOUT_MS: u64 = 2_000;
 
 /// The result of an audit for this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AuditOutcome {
-    /// A majority of the voters has the same metadata.
+    /// This node's metadata matches that of a majority of the voters.
     Agreed,
-    /// A majority has the same, but other metadata: this node rebuilds its own.
+    /// A majority agrees on different metadata, so this node rebuilds its own.
     Contradicted,
-    /// No majority has the same metadata: too few answered, or the nodes differ among themselves.
+    /// No majority agrees: too few voters responded, or their metadata differs.
     Undecided,
 }
 
@@ -67,11 +63,11 @@ pub struct AuditReport {
     pub index: u64,
     /// SHA-256 of this node's metadata at that entry, in hexadecimal.
     pub sha256: String,
-    /// The result; null while other voters are being asked.
+    /// The result, or null while the audit is in progress.
     pub outcome: Option<AuditOutcome>,
-    /// Slots of voters with the same metadata.
+    /// Node IDs of the voters whose metadata matches this node's.
     pub same: Vec<u16>,
-    /// Slots of voters with other metadata.
+    /// Node IDs of the voters whose metadata differs from this node's.
     pub different: Vec<u16>,
     /// Time of the audit, in milliseconds since 1970.
     pub unix_ms: u64,
@@ -79,7 +75,7 @@ pub struct AuditReport {
     pub digest_ms: u64,
 }
 
-/// The auditor of a node; see the module documentation.
+/// The auditor of a node.
 pub struct Auditor {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
@@ -94,13 +90,12 @@ pub struct Auditor {
     note: Arc<NoteContradicted>,
 }
 
-/// Makes it durable that a majority contradicts this node at an entry. Blocking.
+/// Durably records the log index at which this node differed from a majority. May block.
 type NoteContradicted = dyn Fn(u64) + Send + Sync;
 
 impl Auditor {
-    /// Makes an auditor; as leader, it has all nodes compared every `interval`. It does nothing before
-    /// [`Auditor::start`]. `note` is called before anything else with the entry at which a majority contradicts this
-    /// node: after a restart the node must know that.
+    /// Creates an auditor, which is idle until [`Auditor::start`]. On the leader it starts an audit every `interval`. If this node
+    /// differs from a majority, `note` receives the log index before the rebuild begins, so that the result survives a restart.
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
@@ -137,10 +132,10 @@ impl Auditor {
         self.last.lock().clone()
     }
 
-    /// Has all nodes compared now. For the leader.
+    /// Starts an audit on all nodes. Must be called on the leader.
     ///
     /// # Errors
-    /// [`ProposeError`] if the entry is not decided, or not all members know audits.
+    /// [`ProposeError`] if the entry cannot be committed, or the feature level does not allow audits yet.
     pub async fn begin(&self) -> Result<(), ProposeError> {
         let unavailable = |reason: String| ProposeError::Unavailable { reason };
         let view = self.metadata.view();
@@ -149,7 +144,8 @@ impl Auditor {
             .feature_level();
         if level < level::AUDITS {
             return Err(unavailable(
-                "not all members are known to take part in audits yet".to_string(),
+                "not all nodes have confirmed that they support audits; retry shortly, or upgrade them"
+                    .to_string(),
             ));
         }
         let command = LogCommand {
@@ -159,7 +155,7 @@ impl Auditor {
         self.consensus.propose(command).await.map(drop)
     }
 
-    /// Resolves with the entry when a majority has contradicted this node.
+    /// Waits until this node is found to differ from a majority, and returns the audit's log index.
     pub async fn contradicted(&self) -> u64 {
         let mut heard = self.contradicted.subscribe();
         let found = heard.wait_for(Option::is_some).await.map(|index| *index);
@@ -181,9 +177,7 @@ impl Auditor {
         loop {
             tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             if self.consensus.take_suspicion() {
-                warn!(
-                    "rows of this node's metadata contradict each other: all nodes will compare their metadata"
-                );
+                warn!("this node's metadata has inconsistent rows; requesting an audit");
                 schedule.suspect();
             }
             let last = self
@@ -202,12 +196,12 @@ impl Auditor {
                 Some(Step::AskLeader) => self.ask_leader().await,
             };
             if let Err(error) = begun {
-                debug!(%error, "cannot begin an audit; it is tried again later");
+                debug!(%error, "cannot start an audit; will retry");
             }
         }
     }
 
-    /// Asks the leader to have all nodes compared.
+    /// Requests an audit from the leader.
     async fn ask_leader(&self) -> Result<(), String> {
         let leader = self.consensus.leader().ok_or("no leader is known")?;
         let peer = self.transport.peer(&leader, Purpose::Control);
@@ -216,7 +210,7 @@ impl Auditor {
         match tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), asked).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) => Err(status.message().to_string()),
-            Err(_) => Err("the leader does not answer".to_string()),
+            Err(_) => Err("the leader did not respond".to_string()),
         }
     }
 
@@ -261,7 +255,7 @@ impl Auditor {
         }
     }
 
-    /// Asks the other voters until the result is clear.
+    /// Polls the other voters for their digests until the result is known.
     async fn compare(&self, index: u64, own: Sha256) {
         let began = Instant::now();
         let mut answers = BTreeMap::from([(self.consensus.id(), own)]);
@@ -273,11 +267,11 @@ impl Auditor {
             for (member, answer) in open.iter().zip(join_all(asked).await) {
                 answers.extend(answer.map(|digest| (member.id, digest)));
             }
-            // Nodes that have left do not count; a learner compares itself and does not count for others.
+            // Ignore nodes that have left. A learner checks itself, but other nodes do not use its digest.
             answers.retain(|node, _| voters.contains(node) || *node == self.consensus.id());
             let outcome = outcome_of(&answers, own, voters.len());
             let all_answered = voters.iter().all(|voter| answers.contains_key(voter));
-            // Outstanding answers cannot make this node's metadata right.
+            // Once a majority disagrees with this node, further replies cannot change the result.
             let is_over = all_answered
                 || outcome == AuditOutcome::Contradicted
                 || began.elapsed() >= Duration::from_millis(QUERY_TIMEOUT_MS);
@@ -326,7 +320,7 @@ fn conclude(index: u64, outcome: AuditOutcome, different: &[u16]) {
         AuditOutcome::Agreed => warn!(
             index,
             ?different,
-            "some nodes have other metadata than the majority; they rebuild theirs"
+            "the metadata of some nodes differs from the majority's; they will rebuild it"
         ),
         AuditOutcome::Undecided => {
             warn!(
@@ -339,7 +333,7 @@ fn conclude(index: u64, outcome: AuditOutcome, different: &[u16]) {
             error!(
                 index,
                 ?different,
-                "this node's metadata differs from that of a majority: it will be set aside and rebuilt from the other nodes"
+                "this node's metadata differs from that of a majority: it will be quarantined and rebuilt from the other nodes"
             );
         }
     }
@@ -368,7 +362,7 @@ fn outcome_of(answers: &BTreeMap<NodeId, Sha256>, own: Sha256, voters: usize) ->
     }
 }
 
-/// Computes the digest; half of the time is left to other work.
+/// Computes the digest, sleeping half of the time to leave CPU for other work.
 fn digest(view: &View) -> Result<Sha256, StorageFault> {
     let mut since = Instant::now();
     view.digest(|| {

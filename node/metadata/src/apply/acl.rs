@@ -1,4 +1,4 @@
-//! Access control lists: extended attributes that agree with the mode. The kernels of the mounts check them.
+//! Stores ACLs as extended attributes and keeps them consistent with the mode. The kernel on each mount's machine enforces them.
 
 use bytes::Bytes;
 use quorumfs_proto::{Acl, AclKind, FileKind, FsError, InodeNumber};
@@ -13,7 +13,7 @@ impl Transaction<'_> {
         self.writer.summary.feature_level >= level::RANGES
     }
 
-    /// Sets a list, and the mode that says the same as far as it can. A list that says no more than the mode is not kept.
+    /// Sets an ACL. An access ACL also updates the mode, and is not stored if the mode alone can express it.
     pub(super) fn set_acl(
         &mut self,
         inode: InodeNumber,
@@ -40,7 +40,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Makes the access control list of an inode agree with its mode, which a program has set.
+    /// Updates the access ACL of an inode after a chmod.
     pub(super) fn follow_mode(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         let mode = self.inode(inode)?.attributes.mode;
         if !self.has_acls() {

@@ -1,4 +1,4 @@
-//! Extended attributes, and times of access.
+//! Applies changes to extended attributes and access times.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{Privileges, Target, XattrMode};
@@ -12,14 +12,14 @@ use super::super::tables::{Inodes, Xattrs};
 use super::saving::KeptFor;
 use super::transaction::Transaction;
 
-/// Most extended attributes of an inode. A command may have to read all their names.
+/// Maximum number of extended attributes of an inode. A command may have to read all their names.
 const XATTRS_MAX: u32 = 1024;
 /// File capabilities (capabilities(7)); the kernel asks for them before it executes a file.
 const CAPABILITY: &[u8] = b"security.capability";
 
 impl Transaction<'_> {
-    /// Applies [`quorumfs_proto::Operation::Accessed`]. The inodes are not part of the outcome, and their ctime stays, so
-    /// no client is told.
+    /// Applies [`quorumfs_proto::Operation::Accessed`]. No client is notified: the outcome omits the inodes, and ctime is
+    /// unchanged.
     pub(super) fn note_accesses(
         &mut self,
         files: &[(InodeNumber, Timestamp)],
@@ -36,8 +36,8 @@ impl Transaction<'_> {
         Ok(OperationResult::Done)
     }
 
-    /// Drops what a write or a truncation removes. Whether set-user-id is dropped too depends on the program that
-    /// writes; file capabilities are always dropped, as on Linux.
+    /// Drops privileges after a write or truncation. `privileges` decides whether setuid and setgid are cleared. File capabilities
+    /// are always dropped, as on Linux.
     pub(super) fn lose_privileges(
         &mut self,
         inode: InodeNumber,
@@ -128,7 +128,7 @@ impl Transaction<'_> {
         let inode = self.resolve(target)?;
         self.inode(inode)?;
         let existed = self.take_xattr(inode, name)?;
-        // As on Linux' own filesystems, an inode without a list is like one whose list was removed.
+        // As on local Linux filesystems, removing an absent ACL succeeds.
         let may_be_absent = self.has_acls() && AclKind::of(name).is_some();
         match existed || may_be_absent {
             true => Ok(OperationResult::Entry {

@@ -1,4 +1,4 @@
-//! Conditions: what must be true for a command to take effect.
+//! Checks the preconditions of a command.
 
 use quorumfs_proto::command::Condition;
 use quorumfs_proto::{FsError, OperationResult};

@@ -1,7 +1,9 @@
-//! The content of files: write, append, truncate.
+//! Applies writes, appends and truncations to the extents of a file.
 //!
-//! Invariants: the extents of an inode never overlap. Extents that no cut hides are below the inode's size.
-//! `allocated_bytes` is the sum of all extents, and each extent counts once in its chunk's references.
+//! A truncation that cannot free all its extents in one command leaves a *cut*, which hides the rest until later steps free them.
+//!
+//! Invariants: the extents of an inode never overlap, and all visible extents are within the file's size. `allocated_bytes` is the
+//! total length of all extents, and each extent holds one reference to its chunk.
 
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{Privileges, Target};
@@ -27,15 +29,16 @@ impl Transaction<'_> {
         let inode = self.resolve(target)?;
         self.require_file(inode)?;
         let now = self.now;
-        // The client estimates the leader's clock. A change must not seem earlier than one that happened before it.
+        // The client only estimates the leader's clock. Cap its time, so that later changes cannot appear to be older than this
+        // one.
         let latest = |time: Timestamp| match self.writer.summary.feature_level {
             level::BOUNDED_WORK.. => time.min(now),
             _ => time,
         };
         let mtime = mtime.map(latest).map(valid_time).transpose()?;
         if self.writer.summary.feature_level >= level::LOCKS {
-            // What programs saw before the commit stays true: git and rsync compare ctime. A time that was set after the write
-            // has changed it already.
+            // Keep the ctime that applications saw before the commit, because git and rsync compare it. If there is no mtime, a
+            // later `utimens` has already updated ctime.
             self.now = mtime.unwrap_or_default();
         }
         self.put_extents(inode, extents, 0)?;
@@ -66,8 +69,7 @@ impl Transaction<'_> {
         Ok(OperationResult::Appended { offset })
     }
 
-    /// Truncates a file (truncate(2)): content beyond `size` is cut off, a new part is a hole. The work is bounded,
-    /// whatever the size of the file.
+    /// Sets a file's size, like truncate(2). The work is bounded regardless of the size of the file.
     pub(super) fn truncate(&mut self, inode: InodeNumber, size: u64) -> Result<(), Failure> {
         self.require_file(inode)?;
         let attributes = &mut self.inode_mut(inode)?.attributes;
@@ -94,7 +96,7 @@ impl Transaction<'_> {
         }
         let all_freed = self.free_extents(inode, size, u64::MAX)?.is_none();
         let record = self.inode_mut(inode)?;
-        // Older cuts that hid only what this one hides too are dropped.
+        // Drop the older cuts that this truncation covers.
         record.cuts.retain(|cut| cut.from < size);
         if !all_freed {
             record.trim_cursor = match record.cuts.is_empty() {
@@ -107,8 +109,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Removes the extents that begin in `from..to`, as many as this command may; parts beyond `to` stay. Returns the offset
-    /// of the next one.
+    /// Removes the extents that start in `from..to`, within this command's budget, and keeps any part beyond `to`. Returns the
+    /// offset of the first extent that is left in the range.
     pub(super) fn free_extents(
         &mut self,
         inode: InodeNumber,
@@ -155,8 +157,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Puts `extents` over the existing content; their offsets count from `base`. The file grows if they reach beyond
-    /// its end.
+    /// Writes `extents` at offsets relative to `base`, extending the file if necessary.
     fn put_extents(&mut self, inode: InodeNumber, extents: &[Extent], base: u64) -> Result<(), Failure> {
         if extents.is_empty() {
             return Ok(());
@@ -205,8 +206,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Cuts the extent that begins below `from` and reaches beyond it, if there is one: the parts below `from` and
-    /// above `to` stay.
+    /// Splits the extent that spans `from`, if there is one, and keeps only its parts below `from` and above `to`.
     pub(super) fn cut_extent_across(
         &mut self,
         inode: InodeNumber,

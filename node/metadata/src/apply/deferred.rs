@@ -1,7 +1,7 @@
-//! Operations that a session has shown to its programs before the cluster decides them.
+//! Applies deferred operations, whose effects applications saw before they were committed.
 //!
-//! A session defers changes under its write leases. While it has them, what it knew when it decided an operation is still true. After
-//! an eviction, another session may have changed the same inodes: then the operation must not destroy what that session has made.
+//! A session defers changes under write leases, which keep the state that it relied on valid. After an eviction, another session
+//! may have changed the same inodes. A deferred operation must then fail instead of destroying that session's work.
 
 use quorumfs_proto::command::SeenState;
 use quorumfs_proto::lease::Tenure;
@@ -42,7 +42,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Applies an operation that was held back, as of the time at which programs saw its effect.
+    /// Applies a deferred operation, using the time at which applications saw its effect.
     pub(super) fn operate_deferred(
         &mut self,
         operation: &Operation,
@@ -64,7 +64,7 @@ impl Transaction<'_> {
         }
         let now = self.now;
         self.now = deferred.at.min(now);
-        // Only a creation looks at it.
+        // A creation takes its inode number from here.
         self.deferred = Some(deferred);
         let result = self.operate(operation);
         self.deferred = None;
@@ -132,10 +132,10 @@ impl Transaction<'_> {
         Ok(self.tenure != Some(tenure))
     }
 
-    /// Returns the inodes whose write leases a leader recalls for `command` in the present state.
+    /// Returns the inodes whose write leases a leader recalls for `command` in the current state.
     pub(super) fn recalled_for(&self, command: &Command) -> Vec<InodeNumber> {
         command.concerned_inodes(|directory, name| {
-            // The operation itself reports a fault.
+            // Ignore storage faults here: the operation itself will report them.
             let entry = self.writer.get::<Dirents>(&DirentKey::new(directory, name));
             Some(entry.ok()??.inode)
         })
@@ -164,24 +164,24 @@ impl Transaction<'_> {
         }
     }
 
-    /// Applies [`Operation::ReserveInodes`]. No row says who has the numbers, so nothing is left to free when a mount dies.
+    /// Applies [`Operation::ReserveInodes`]. The owner of the numbers is not recorded, so a mount that dies leaves nothing to free.
     pub(super) fn reserve_inodes(&mut self, count: u32) -> Result<OperationResult, Failure> {
         let first = self.take_numbers(count)?;
         Ok(OperationResult::Reserved { first })
     }
 
-    /// Whether a creation may take this number: it was given out, and no inode has it.
+    /// Whether a creation may use this number: it has been issued, and no inode has it.
     pub(super) fn is_reserved(&self, inode: InodeNumber) -> Result<bool, Failure> {
         let summary = &self.writer.summary;
         let was_given = (InodeNumber::ROOT.0..summary.next_inode).contains(&inode.0);
         Ok(summary.feature_level >= level::WRITE_BACK && was_given && self.peek(inode)?.is_none())
     }
 
-    /// Gives `attributes` to the inode of their number, which the session has made without a name, and not used since: so mounts of
-    /// earlier versions get their numbers.
+    /// Turns an unused, unnamed inode of this session into a new inode with `attributes`. Older mounts reserve inode numbers this
+    /// way.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if there is none of that number.
+    /// [`FsError::Stale`] if no such inode has that number.
     pub(super) fn adopt_unnamed(&mut self, attributes: Attributes) -> Result<(), Failure> {
         let inode = attributes.inode;
         let unnamed = &self.inode(inode)?.attributes;

@@ -1,13 +1,13 @@
-//! Locks on files; [`quorumfs_proto::lock`] has the rules for ranges.
+//! Applies file lock operations. The rules for ranges are in [`quorumfs_proto::lock`].
 //!
-//! A session that alone has locks on a file decides on them itself, so that they cost no command. When another session
-//! wants one, its lock is queued and the first one is asked to state what it holds. From then on every lock is a command,
-//! until one session is alone again.
+//! If only one session has locks on a file, it becomes the *decider* and manages them locally, without commands. When another
+//! session requests a lock, the request is queued and the decider is told to report its locks. From then on each lock operation is
+//! a command, until only one session is left again.
 //!
-//! A queued lock is granted here, in turn, and its session is told ([`RowWriter::lock_news`]). One that cannot be granted
-//! nor wait leaves the queue: its session asks again, and gets the verdict.
+//! Queued requests are granted in order, and their sessions are notified ([`RowWriter::lock_news`]). A request that can neither be
+//! granted nor wait is dropped from the queue. Its session then retries and receives the error.
 //!
-//! Invariant: `LockSessions` and `LockWaits` are what `Locks` says, by session.
+//! Invariant: `LockSessions` and `LockWaits` are exact indexes of `Locks` by session.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use super::sessions::Left;
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 
-/// Most owners that are looked at to find a deadlock. Linux looks at ten (`MAX_DEADLK_ITERATIONS`).
+/// Maximum number of owners that deadlock detection visits. Linux visits ten (`MAX_DEADLK_ITERATIONS`).
 const DEADLOCK_OWNERS_MAX: usize = 64;
 
 impl Transaction<'_> {
@@ -35,7 +35,7 @@ impl Transaction<'_> {
         let result = match (self.peek(inode)?, action) {
             (Some(_), _) => self.writer.change_locks(session, inode, action)?,
             (None, LockAction::Take { .. }) => return Err(FsError::Stale.into()),
-            // They ended with the file.
+            // The locks were removed together with the file.
             (None, _) => LockResult::Released,
         };
         Ok(OperationResult::Locks(result))
@@ -52,7 +52,8 @@ impl RowWriter {
         let before = self.get::<Locks>(&inode)?.unwrap_or_default();
         let mut file = before.clone();
         if file.decider == Some(session) {
-            // It states its locks, or has never learned that it decides; then they are as they were.
+            // Either the session is reporting its locks, or it never learned that it was the decider and the stored locks are
+            // current.
             file.decider = None;
         }
         let result = match action {
@@ -122,7 +123,7 @@ impl RowWriter {
         })
     }
 
-    /// Grants the queued locks that conflict with none. Removes those that cannot wait.
+    /// Grants the queued requests that have no conflict, and drops those that cannot wait.
     fn grant_queued(&mut self, inode: InodeNumber, file: &mut FileLocks) -> Result<(), StorageFault> {
         if file.decider.is_some() {
             return Ok(());
@@ -143,8 +144,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Whether a program that holds what `wanted` waits for waits for the owner of `wanted`, directly or not. `file` has the
-    /// locks on `inode`. As on Linux, only processes are looked at: an open file is no one's alone.
+    /// Whether a process that blocks `wanted` is itself waiting, directly or indirectly, for the owner of `wanted`. `file` holds
+    /// the locks on `inode`. As on Linux, only process locks are considered, because several processes may share an open file.
     fn would_deadlock(
         &self,
         inode: InodeNumber,
@@ -177,7 +178,7 @@ impl RowWriter {
                         &stored
                     }
                 };
-                // What a session holds that decides alone, it will say.
+                // A decider's locks are unknown until it reports them.
                 if there.decider.is_some() {
                     continue;
                 }
@@ -193,7 +194,7 @@ impl RowWriter {
         Ok(false)
     }
 
-    /// Writes the locks on a file, and what each session has to do with them.
+    /// Stores the locks on a file and updates the per-session indexes.
     fn put_locks(&mut self, inode: InodeNumber, before: &FileLocks, after: &FileLocks) {
         if before == after {
             return;
@@ -206,7 +207,7 @@ impl RowWriter {
         self.put_sessions::<LockWaits>(inode, &waiting(before), &waiting(after));
     }
 
-    /// Changes the rows of a file in a table by session.
+    /// Updates a file's rows in one per-session index.
     fn put_sessions<R>(
         &mut self,
         inode: InodeNumber,
@@ -223,7 +224,7 @@ impl RowWriter {
         }
     }
 
-    /// Ends the locks of `session` on at most `max` files. Returns whether some are left, and on how many files they ended.
+    /// Releases the locks of `session` on at most `max` files. Returns whether any may be left, and the number of files processed.
     pub(super) fn drop_locks(&mut self, session: SessionId, max: u32) -> Result<(Left, u32), StorageFault> {
         let prefix = KeyRange::prefix(&session.0.to_be_bytes());
         let locked = self.collect_keys::<LockSessions>(prefix, max as usize)?;
@@ -240,7 +241,7 @@ impl RowWriter {
         Ok((Left::after(dropped, max), dropped))
     }
 
-    /// Ends all locks on a file that is removed for good.
+    /// Releases all locks on a file that is being freed.
     pub(super) fn drop_locks_on(&mut self, inode: InodeNumber) -> Result<(), StorageFault> {
         if let Some(file) = self.get::<Locks>(&inode)? {
             let wanted = file.queue.iter().map(|queued| (queued.lock.session, inode));
@@ -251,7 +252,7 @@ impl RowWriter {
     }
 }
 
-/// Adds a lock to the queue, unless it is there.
+/// Queues a lock request, unless it is already queued.
 fn queue(file: &mut FileLocks, lock: &Lock, waits: bool) -> Result<(), FsError> {
     if let Some(queued) = file.queue.iter_mut().find(|queued| queued.lock == *lock) {
         queued.waits |= waits;
@@ -264,7 +265,7 @@ fn queue(file: &mut FileLocks, lock: &Lock, waits: bool) -> Result<(), FsError> 
     Ok(())
 }
 
-/// Returns the sessions that have something to do with the locks.
+/// Returns the sessions that hold, request or manage locks on the file.
 fn sessions(file: &FileLocks) -> BTreeSet<SessionId> {
     let held = file.held.iter().map(|lock| lock.session);
     held.chain(file.decider).chain(waiting(file)).collect()

@@ -1,9 +1,9 @@
-//! Applying log entries: the only place where metadata changes.
+//! Applies log entries. This is the only place where metadata changes.
 //!
-//! A [`Batch`](crate::Batch) applies entries one after the other to its own copy of the layers, which is then published
-//! as a whole. This file has what all entries share: the time, and the lanes that make a mutation take effect once.
-//! `writer` has the rows and the rollback of a refused mutation, `transaction` runs the operations of one mutation, the
-//! other files are its operations. Those of names and attributes are [`quorumfs_rules`], on `rows`.
+//! A [`Batch`](crate::Batch) applies entries in order to a private copy of the layers, and then publishes it atomically. This file
+//! assigns each entry its time, and uses session lanes to apply each mutation exactly once. `writer` writes and rolls back rows,
+//! `transaction` runs the operations of one mutation, and the other files implement operations. `rows` connects to
+//! [`quorumfs_rules`], which implements the operations on names and attributes.
 
 mod acl;
 mod attributes;
@@ -43,17 +43,16 @@ use writer::without_effects;
 
 pub(super) use writer::RowWriter;
 
-/// The result of a mutation that its lane had not decided before.
+/// The result of running a mutation for which its lane has no stored result.
 enum Decision {
-    /// The mutation is decided, finally.
+    /// The mutation has a final result.
     Made(Result<Outcome, FsError>, Effects),
     /// The mutation is not decided: [`ApplyResult::TooFragmented`].
     TooFragmented(TooFragmented),
 }
 
 impl RowWriter {
-    /// Applies one entry as a whole, or returns a verdict and changes nothing. After a fault the writer and the node
-    /// must stop.
+    /// Applies one entry atomically. After a storage fault, the writer must not be used again and the node must stop.
     pub(super) fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
         self.saving = Saving::default();
         let mut applied = self.apply_body(index, entry);
@@ -62,7 +61,7 @@ impl RowWriter {
             effects,
         }) = &mut applied
         {
-            // The leases on snapshots end for their sender, too.
+            // Leases on snapshots are recalled from the sender too.
             for leased in outcome.changed_snapshots() {
                 effects.changed.push(ChangedInode::without_names(leased));
                 effects.changed_by = None;
@@ -111,7 +110,7 @@ impl RowWriter {
                 })
             }
             LogBody::SetReplicas { replicas } => {
-                // Below this level some nodes might not do this; then no node does.
+                // Below this level some nodes may not support the entry, so all nodes ignore it.
                 if self.summary.feature_level >= level::AUDITS {
                     self.summary.replicas = Replicas {
                         count: *replicas,
@@ -124,7 +123,8 @@ impl RowWriter {
                 check_feature_level(*level)?;
                 let before = self.summary.feature_level;
                 self.summary.feature_level = before.max(*level);
-                // Programs of then knew no tokens, and must go on working. (A new cluster begins at level 1.)
+                // Clients of a cluster that predates tokens must keep working without one. A new cluster is exempt, as it starts at
+                // level 1.
                 if (level::AUDITS..level::TOKENS).contains(&before) && *level >= level::CONDITIONS {
                     self.put::<OpenUntilToken>(&(), &());
                 }
@@ -210,8 +210,8 @@ impl RowWriter {
         }
     }
 
-    /// Decides a mutation once. The session's lane shows whether it was decided before; if not, `run` decides it, given
-    /// the session's low-water mark.
+    /// Applies a mutation exactly once. Returns the result stored in the session's lane if there is one. Otherwise calls `run` with
+    /// the session's low-water mark, and stores its result.
     fn decide(
         &mut self,
         request: &RequestId,
@@ -225,8 +225,8 @@ impl RowWriter {
         }
         // A session that has ended still gets earlier results; it gets no new ones.
         let Some(&low_water) = self.summary.living.get(&request.session) else {
-            // While an ended session is known, its lanes are complete, and it never lives again. So the next mutation
-            // of a lane was not decided, whoever sent it and however often.
+            // The lanes of an ended session stay complete until it is forgotten, and it can never be reopened. This proves that the
+            // next mutation of a lane was never applied, however often it was sent.
             let is_next = last_sequence.checked_add(1) == Some(request.sequence);
             let is_remembered = is_next && self.get::<Sessions>(&request.session)?.is_some();
             return Ok(without_effects(match is_remembered {

@@ -1,12 +1,12 @@
-//! Inodes without a name below feature level 3, and the freeing of unreachable data. (From level 3 on `unlinked` keeps
-//! track of the sessions that keep an inode.)
+//! Frees unreachable data, and tracks inodes that were unlinked below feature level 3 (*orphans*). From level 3 on, the module
+//! `unlinked` does the tracking.
 //!
-//! An unlinked inode stays as long as a session may have it open. Every session that is alive when the last name is
-//! removed is asked, and each sends [`quorumfs_proto::Operation::ReleaseUnlinked`] or ends. Then the inode's content is
-//! freed: at once if that is little work, else in steps that the leader proposes.
+//! An unlinked inode is kept while any session may have it open. Each session that is alive when the last name is removed pins the
+//! inode, until it sends [`quorumfs_proto::Operation::ReleaseUnlinked`] or ends. A small inode is then freed immediately, and a
+//! large one in steps that the leader proposes.
 //!
-//! `orphans` and `pins` are one relation, stored in both directions. `reclaimable` has all orphans that no session
-//! holds and all files with cuts (and sometimes an inode that is no longer either, until the next step looks at it).
+//! Invariants: `orphans` and `pins` store the same relation in both directions. `reclaimable` contains every unpinned orphan and
+//! every file with cuts. It may also contain stale entries, which the next step removes.
 
 use quorumfs_proto::command::{Held, NewInode, NewKind};
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, Timestamp};
@@ -57,7 +57,7 @@ impl Transaction<'_> {
         Ok(OperationResult::Entry { inode, created: true })
     }
 
-    /// Makes an orphan of the inode, which has lost its last name.
+    /// Starts tracking an inode that has lost its last name.
     pub(super) fn make_orphan(&mut self, inode: InodeNumber, held: Held) -> Result<(), Failure> {
         if self.writer.summary.feature_level >= level::BOUNDED_WORK {
             return self.make_unlinked(inode, held);
@@ -82,17 +82,17 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Ends the orphan state of an inode that never had a name and gets one.
+    /// Stops tracking an unnamed inode that is about to get its first name.
     ///
     /// # Errors
-    /// [`FsError::NotFound`] if the inode's last name was removed, or if another session made it: for link(2) such an
-    /// inode does not exist.
+    /// [`FsError::NotFound`] if the inode's last name was removed, or if another session created it: for link(2) such an inode does
+    /// not exist.
     pub(super) fn prepare_first_link(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         if let Some(record) = self.writer.get::<Unlinked>(&inode)? {
             return self.link_unnamed(inode, &record);
         }
         let orphan = self.writer.get::<Orphans>(&inode)?.ok_or_else(|| {
-            StorageFault::inconsistent(format!("inode {inode} has no name and is no orphan"))
+            StorageFault::inconsistent(format!("inode {inode} has no name but is not an orphan"))
         })?;
         if orphan.maker != Some(self.session()?) {
             return Err(FsError::NotFound.into());
@@ -128,7 +128,7 @@ impl Transaction<'_> {
         Ok(OperationResult::Done)
     }
 
-    /// Frees what can be freed of the inode, as far as `extents_left` allows.
+    /// Frees the unreachable data of an inode, within the budget `extents_left`.
     pub(super) fn reclaim(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         if self.peek(inode)?.is_none() {
             self.writer.remove::<Reclaimable>(&inode);
@@ -141,7 +141,7 @@ impl Transaction<'_> {
                 Some(record) => {
                     kept_for = KeptFor::Before(record.since);
                     let is_kept = self.is_kept(inode, &record)?;
-                    // Whoever is in a removed directory keeps only the directory.
+                    // A process inside a removed directory keeps only the directory itself, and not its entries.
                     let is_removed = self.inode(inode)?.attributes.links == 0;
                     if (is_removed || !is_kept) && !self.empty(inode)? {
                         return Ok(());
@@ -192,7 +192,7 @@ impl Transaction<'_> {
         }
         self.extents_left -= freed;
         let attributes = &mut self.inode_mut(inode)?.attributes;
-        // Queries are answered for unlinked inodes until the end, so the count must be right in between.
+        // An unlinked inode can be queried until it is gone, so the count must stay correct between steps.
         attributes.xattr_count -= freed.min(attributes.xattr_count);
         if attributes.xattr_count > 0 || self.extents_left == 0 {
             return Ok(());
@@ -207,14 +207,14 @@ impl Transaction<'_> {
         self.drop_inode(inode)
     }
 
-    /// Frees extents of an orphan; returns whether none are left. Each step begins where the last one ended: a scan
-    /// passes removed rows one by one until they are flushed from memory.
+    /// Frees extents of an unlinked inode, and returns whether all are gone. Each step resumes at a cursor, because a scan from the
+    /// start would have to skip every unflushed tombstone.
     fn free_all_extents(&mut self, inode: InodeNumber) -> Result<bool, Failure> {
         if !self.bounded_work() {
             return Ok(self.free_extents(inode, 0, u64::MAX)?.is_none());
         }
         let record = self.inode(inode)?;
-        // If there are cuts, the cursor counts extents that were looked at, not extents that were freed.
+        // If there are cuts, the cursor belongs to `trim`, which leaves live extents below it.
         let from = match record.cuts.is_empty() {
             true => record.trim_cursor,
             false => 0,
@@ -233,7 +233,7 @@ impl Transaction<'_> {
         Ok(false)
     }
 
-    /// Frees cut-off extents from where the last step ended. After the last extent it removes the cuts.
+    /// Frees truncated extents, starting at the cursor. Removes the cuts once all extents have been examined.
     fn trim(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         let record = self.inode(inode)?.clone();
         if record.cuts.is_empty() {

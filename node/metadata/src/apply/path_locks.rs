@@ -1,7 +1,7 @@
-//! Locks on paths; [`quorumfs_proto::path_lock`] says whose they are.
+//! Applies operations on WebDAV path locks ([`quorumfs_proto::path_lock`]).
 //!
-//! A lock ends at its time, or when nothing has the path any more: mounts remove and move names without knowing of locks. One that has
-//! ended counts as absent. Its row is removed when another lock is taken, or a directory above is removed.
+//! A lock ends when it expires or when its path no longer exists, since mounts remove and rename files regardless of path locks.
+//! Ended locks are ignored. Their rows are deleted when another lock is acquired or an ancestor directory is removed.
 
 use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::path_lock::{LockToken, PathLock, PathLockAction, PathUse};
@@ -13,11 +13,11 @@ use super::super::overlay::KeyRange;
 use super::super::tables::{DirentKey, Dirents, PathLocks, RowOf, Rows as _};
 use super::transaction::Transaction;
 
-/// Which of the locks on a path concern a change elsewhere.
+/// Selects which of the locks on a path are relevant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Concerning {
     All,
-    /// Those that cover everything below.
+    /// Only recursive locks.
     Covering,
 }
 
@@ -63,14 +63,15 @@ impl Transaction<'_> {
         Ok(OperationResult::Done)
     }
 
-    /// Checks that no lock forbids `change` to who shows `tokens`. The locks on what it removes end.
+    /// Checks that no lock forbids `change` for the holder of `tokens`, and releases the locks on the paths that the change
+    /// removes.
     pub(super) fn require_unlocked(
         &mut self,
         path: &Vec<Name>,
         change: PathUse,
         tokens: &[LockToken],
     ) -> Result<(), Failure> {
-        // Of several who share a lock, each may change what it covers.
+        // Any one holder of a shared lock may make the change.
         let permits =
             |locks: &[PathLock]| locks.is_empty() || locks.iter().any(|lock| tokens.contains(&lock.token));
         let here = self.living_locks(path, Concerning::All)?;
@@ -123,7 +124,7 @@ impl Transaction<'_> {
         Ok(locks)
     }
 
-    /// Returns the living locks on what is below a path, and removes the others.
+    /// Returns the active locks below a path, and deletes those that have ended.
     fn locks_below(&mut self, path: &Vec<Name>) -> Result<Vec<RowOf<PathLocks>>, Failure> {
         let within = KeyRange::prefix(&PathLocks::key(path));
         let mut living = Vec::new();
@@ -142,10 +143,10 @@ impl Transaction<'_> {
         Ok(living)
     }
 
-    /// Removes the locks that have ended.
+    /// Deletes the locks that have ended.
     ///
     /// # Errors
-    /// [`FsError::NoLocks`] if there are too many others.
+    /// [`FsError::NoLocks`] if the remaining locks have reached the limit.
     fn forget_ended_locks(&mut self) -> Result<(), Failure> {
         let at_root = self.living_locks(&[], Concerning::All)?.len();
         let below: usize = self

@@ -1,16 +1,15 @@
-//! Quotas: what counts towards them, and when a mutation exceeds one.
+//! Quota accounting and enforcement.
 //!
-//! Each inode states the innermost directory above it with a quota (`counts_towards` in `tables::records`), and each quota the next
-//! one outwards. When a mutation ends, what its inodes counted for before is taken off there, and what they count for
-//! after it is added. An inode counts towards one quota, so a name that would make it count towards a second is refused, and so is the
-//! move of a directory with entries, which would have to be counted one by one.
+//! Each inode records its innermost quota directory, and each quota records the enclosing quota. At the end of a mutation, the
+//! previous usage of its inodes is subtracted along that chain, and their new usage is added. An inode has only one quota
+//! directory, so a hard link across a quota boundary is rejected. So is moving a non-empty directory across one, because that would
+//! require recounting its subtree.
 //!
-//! When a directory with entries gets or loses its quota, all entries of the filesystem are looked at, in steps
-//! ([`super::LogBody::CountForQuotas`]) in the order of their keys. Meanwhile a new or moved inode does not ask its directory
-//! what to count towards, but looks for the quota on the way to the root.
+//! When a non-empty directory gains or loses a quota, [`super::LogBody::CountForQuotas`] steps through all directory entries of the
+//! filesystem in key order. During this recount, a new or moved inode finds its quota by walking up to the root, because its
+//! parent's record may be stale.
 //!
-//! Invariant: `used` of a quota is the sum over all inodes with a name that state its directory, and over all quotas directly
-//! inside.
+//! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas directly inside it.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +29,7 @@ use super::saving::KeptFor;
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 
-/// Whether something is added to a quota or taken off.
+/// Whether usage is added to a quota or subtracted from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     Add,
@@ -52,7 +51,7 @@ impl Ledger<'_> {
         self.changed.get_mut(&directory)
     }
 
-    /// Changes the quota of `directory`, and all around it.
+    /// Updates the usage of the quota of `directory` and of all enclosing quotas.
     fn count(&mut self, directory: InodeNumber, change: Change, counted: QuotaUse) {
         let apply = |count: &mut u64, by: u64| {
             *count = match change {
@@ -68,8 +67,8 @@ impl Ledger<'_> {
         }
     }
 
-    /// Notes that `directory` counts towards the quota of `around` now, or is removed. If it has a quota itself, all that counts
-    /// towards that comes along.
+    /// If `directory` has its own quota, moves its usage to the enclosing quota `around`. `None` means that the directory was
+    /// removed.
     fn follow(&mut self, directory: InodeNumber, around: Option<InodeNumber>) {
         let Some(quota) = self.quota(directory) else {
             return;
@@ -107,17 +106,17 @@ impl Transaction<'_> {
         let quota = QuotaRecord { limits, used, around };
         self.writer.put_quota(directory, quota);
         if has_entries && had_limits != limits.is_some() {
-            // From the first entry on, also if an earlier count goes on.
+            // Restart from the first entry, even if a recount is already in progress.
             self.writer.put::<QuotaCount>(&(), &Bytes::new());
             self.writer.summary.counts_for_quotas = true;
         }
         Ok(OperationResult::Done)
     }
 
-    /// Makes an inode that gets a name in `directory` count there. It keeps `names_left` names elsewhere.
+    /// Assigns an inode that is being linked into `directory` to that directory's quota. The inode keeps `names_left` other names.
     ///
     /// # Errors
-    /// [`FsError::CrossesQuota`] if something else than the inode would have to be counted anew.
+    /// [`FsError::CrossesQuota`] if its other names or its subtree would belong to a different quota.
     pub(super) fn count_in(
         &mut self,
         inode: InodeNumber,
@@ -134,9 +133,9 @@ impl Transaction<'_> {
         let (kind, parent, has_entries) = (attributes.kind, attributes.parent, attributes.size > 0);
         let summary = &self.writer.summary;
         let leaves_others = match kind {
-            // All that is below a directory with a quota of its own counts towards that.
+            // The subtree of a directory with its own quota stays in that quota.
             FileKind::Directory if !has_entries || summary.has_quota(inode) => false,
-            // What is below may not be counted yet, so the record cannot tell.
+            // The subtree may not have been recounted yet, so the record is not reliable.
             FileKind::Directory => self.quota_within(parent)? != towards,
             _ => names_left > 0 && !is_known && !summary.counts_for_quotas,
         };
@@ -154,15 +153,15 @@ impl Transaction<'_> {
         summary.quota_within(directory, |inode| self.peek(inode))
     }
 
-    /// Counts what the mutation has changed.
+    /// Charges the mutation's changes to the quotas.
     ///
     /// # Errors
-    /// [`FsError::QuotaExceeded`] if a quota that was not shown to be kept before is exceeded, or exceeded by more.
+    /// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under a write lease.
     pub(super) fn count_changes(&mut self) -> Result<(), Failure> {
         if self.writer.summary.quotas.is_empty() {
             return Ok(());
         }
-        // Cheap: the two share their nodes.
+        // This clone is cheap, because the maps share their nodes.
         let before = self.writer.summary.quotas.clone();
         let mut ledger = Ledger {
             before: &before,

@@ -1,7 +1,7 @@
-//! Ranges of a file as a whole: fallocate(2) and copy_file_range(2).
+//! Applies fallocate(2) and copy_file_range(2).
 //!
-//! No bytes are moved: a copy refers to the chunks of its source. The work of one command is bounded; a longer range is
-//! processed in part, and the sender goes on from there.
+//! No data is moved: a copy references the chunks of its source. Because the work of a command is bounded, a long range is
+//! processed only in part, and the sender continues with another command.
 
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{FileRange, Privileges, Target};
@@ -13,9 +13,9 @@ use super::super::past::Moment;
 use super::super::tables::{ExtentRecord, InodeRecord};
 use super::transaction::Transaction;
 
-/// Most extents that one command copies: those of 1 GiB that was written sequentially, some 10 ms of work.
+/// Maximum number of extents that one command copies: 1 GiB of sequentially written data, or about 10 ms of work.
 const COPIED_EXTENTS_MAX: usize = if cfg!(test) { 3 } else { 1024 };
-/// Most bytes of an extent without content.
+/// Maximum length of an extent that only reserves space.
 const RESERVED_BYTES_MAX: u32 = if cfg!(test) { 20 } else { 1 << 30 };
 
 impl Transaction<'_> {
@@ -47,7 +47,7 @@ impl Transaction<'_> {
         Ok(OperationResult::Processed { bytes: done - offset })
     }
 
-    /// Sets space aside where `from..to` has no extents, as much as one command may. Returns the offset up to which it did.
+    /// Reserves space for the holes in `from..to`, within this command's budget. Returns the offset reached.
     fn reserve(&mut self, inode: InodeNumber, from: u64, to: u64) -> Result<u64, Failure> {
         let record = self.inode(inode)?.clone();
         let version = record.attributes.content_version;
@@ -65,7 +65,7 @@ impl Transaction<'_> {
                 added += 1;
                 let length = (begin - at).min(u64::from(RESERVED_BYTES_MAX)) as u32;
                 let next = at + u64::from(length);
-                // Extents that a truncation has cut off may be left.
+                // The range may still contain extents hidden by a truncation.
                 self.clear_range(inode, at, next)?;
                 self.add_extent(inode, at, &ExtentRecord::reserved(length, version))?;
                 at = next;
@@ -124,7 +124,7 @@ impl Transaction<'_> {
         Ok(OperationResult::Processed { bytes: length })
     }
 
-    /// Returns the file from which a copy is made, and its snapshot, if it is in one.
+    /// Returns the source file of a copy, and its snapshot if it is in one.
     fn source(&mut self, from: Target) -> Result<(Option<Moment>, InodeRecord), Failure> {
         let Some(past) = from.number().filter(|inode| inode.is_past()) else {
             let source = self.file_with_ranges(from)?;
@@ -144,7 +144,7 @@ impl Transaction<'_> {
         Ok(inode)
     }
 
-    /// Removes the content of `from..to`, as much as this command may. Returns the offset up to which it did.
+    /// Punches a hole in `from..to`, within this command's budget. Returns the offset reached.
     fn clear_some(&mut self, inode: InodeNumber, from: u64, to: u64) -> Result<u64, Failure> {
         if self.inode(inode)?.attributes.allocated_bytes == 0 {
             return Ok(to);
@@ -153,7 +153,7 @@ impl Transaction<'_> {
         Ok(self.free_extents(inode, from, to)?.unwrap_or(to))
     }
 
-    /// Notes a change of the content of a file, which then has at least `size_min` bytes. Returns its version.
+    /// Records a change to a file's data, and extends the file to at least `size_min` bytes. Returns the new content version.
     fn change_content(
         &mut self,
         inode: InodeNumber,

@@ -1,7 +1,7 @@
-//! Rewriting: small extents are replaced by one with the same bytes in one chunk.
+//! Defragmentation: replaces a run of small extents with one extent that has the same data.
 //!
-//! Invariant: a rewrite changes no byte, no time and no content version, so no client has to be informed. It replaces
-//! exactly the extents that its proposer read, or nothing.
+//! Invariant: a rewrite does not change the file's data, timestamps or content version. It replaces exactly the extents that its
+//! proposer read, or nothing.
 
 use quorumfs_proto::chunk::{Extent, NewChunk};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Sha256, Timestamp};
@@ -15,9 +15,8 @@ use super::super::tables::{ExtentRecord, Extents, Fragmented, Rows as _};
 use super::transaction::Transaction;
 use super::writer::{RowWriter, without_effects};
 
-/// A file is noted at the small writes whose content version is a multiple of this: often enough that a file of many
-/// small extents is found soon, seldom enough to cost almost nothing. A prime, so that no regular pattern of a program
-/// avoids it.
+/// A small write marks its file as fragmented if the content version is a multiple of this number. That finds fragmented files soon
+/// at negligible cost. The number is prime, so that regular write patterns do not miss it.
 const NOTED_EVERY_VERSIONS: u64 = if cfg!(test) { 3 } else { 61 };
 
 /// The extents that a rewrite replaces.
@@ -75,7 +74,7 @@ impl Transaction<'_> {
         {
             return Err(FsError::InvalidArgument.into());
         }
-        // Extents that a truncation cut off are not content, and may lie between those that are.
+        // Extents hidden by a truncation may lie between the live ones.
         if !record.cuts.is_empty() {
             return Err(FsError::Stale.into());
         }
@@ -103,7 +102,7 @@ impl Transaction<'_> {
         self.add_extent(inode, replaced.from, &extent)
     }
 
-    /// Notes a file that was just written in small extents.
+    /// Occasionally marks a file as fragmented when it is written in small extents.
     pub(super) fn note_fragments(&mut self, inode: InodeNumber, extents: &[Extent], version: u64) {
         let small = extents
             .iter()

@@ -1,4 +1,4 @@
-//! The tables as the rules of names and attributes see them ([`quorumfs_rules`]), and the books that these rules leave to a node.
+//! Connects [`quorumfs_rules`] to the tables, and implements the accounting hooks that only a node can perform.
 
 use quorumfs_proto::command::{NewInode, NewKind, Privileges, Target};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp};
@@ -33,7 +33,7 @@ impl Rows for Transaction<'_> {
 
     fn set_entry(&mut self, directory: InodeNumber, name: &Name, entry: Option<Entry>) {
         let written = self.names.entry(directory).or_default();
-        // A name that is replaced is removed and set.
+        // Replacing a name removes it and sets it again; list it only once.
         if !written.iter().rev().take(2).any(|before| before == name) {
             written.push(name.clone());
         }
@@ -71,7 +71,7 @@ impl Rows for Transaction<'_> {
 }
 
 impl Transaction<'_> {
-    /// Returns the record of a new inode. Without a directory it inherits nothing.
+    /// Creates an inode that inherits from `directory`, if one is given, and returns its number.
     pub(super) fn make_inode(
         &mut self,
         new: &NewInode,

@@ -1,6 +1,6 @@
-//! What a change of a row keeps for the snapshots: its value before, once. See [`crate::past`].
+//! Copy-on-write for snapshots: saves the old value of a row on its first change after a snapshot. See [`crate::past`].
 //!
-//! The entry is written like any row, so a rollback takes it back too.
+//! History entries are written like any other row, so a rollback undoes them too.
 
 use crate::fault::StorageFault;
 use crate::overlay::{Cell, Layers};
@@ -14,19 +14,19 @@ use crate::tables::{ExtentRecord, History, HistoryKey, RowKey, RowOf, Table};
 pub(super) enum KeptFor {
     #[default]
     All,
-    /// Those before this entry of the log, with which the inode lost its last name. Later ones must not keep its content.
+    /// Only snapshots older than this log index, at which the inode lost its last name. Newer snapshots must not retain its data.
     Before(u64),
-    /// Times of access and counts for quotas: else one `grep -r` would copy every inode.
+    /// No snapshot. Used for access times and quota recounts, since otherwise one `grep -r` would copy every inode.
     None,
 }
 
-/// The state of saving during one entry of the log.
+/// The copy-on-write state of the log entry that is being applied.
 #[derive(Default)]
 pub(super) struct Saving {
     pub(super) kept_for: KeptFor,
     /// The extents that were saved: each is one more reference to its chunk.
     pub(super) extents: Vec<ExtentRecord>,
-    /// Why a row could not be read. Writing a row does not fail; the entry as a whole does.
+    /// A fault from reading a row. Row writes cannot return errors, so it is reported at the end of the entry.
     pub(super) fault: Option<StorageFault>,
 }
 
@@ -75,8 +75,8 @@ impl Saving {
             row: row.clone(),
             until: moment.id,
         };
-        // The entry of a later snapshot serves this one too, even if that is deleted. Mostly there was none, and a look for one key
-        // is cheaper than a scan.
+        // The entry of a later snapshot also serves this one, even if the later snapshot was deleted. Usually there is no later
+        // snapshot, and a point lookup is cheaper than a scan.
         let is_saved = match moment.id == summary.snapshot_counter.last {
             true => layers.contains::<History>(&key)?,
             false => layers.saved(&key)?.is_some(),

@@ -1,4 +1,4 @@
-//! Sessions are opened, ended and forgotten. Their lanes keep the results of their mutations.
+//! The life cycle of a session: it is opened, then ended, and finally forgotten together with the results stored in its lanes.
 
 use imbl::OrdMap;
 use quorumfs_proto::{SessionId, Timestamp};
@@ -35,7 +35,7 @@ impl RowWriter {
         }
     }
 
-    /// Like [`RowWriter::open_session`], but the session is not asked about inodes that were unlinked before.
+    /// Like [`RowWriter::open_session`], but the session is not queried about inodes that were unlinked before.
     pub(super) fn open_session_with_key(
         &mut self,
         now: Timestamp,
@@ -57,7 +57,7 @@ impl RowWriter {
         Ok(opened)
     }
 
-    /// Like [`RowWriter::open_session_with_key`], for a session that never holds an unlinked inode: it is never asked.
+    /// Like [`RowWriter::open_session_with_key`], for a session that never holds an unlinked inode: it is never queried.
     pub(super) fn open_content_session(
         &mut self,
         now: Timestamp,
@@ -133,7 +133,7 @@ impl RowWriter {
     pub(super) fn raise_low_water(&mut self, session: SessionId, to: u64) -> Result<(), StorageFault> {
         let mut record = self
             .get::<Sessions>(&session)?
-            .ok_or_else(|| StorageFault::inconsistent(format!("living session {session} has no row")))?;
+            .ok_or_else(|| StorageFault::inconsistent(format!("live session {session} has no row")))?;
         record.chunk_low_water = to;
         self.put::<Sessions>(&session, &record);
         OrdMap::insert(&mut self.summary.living, session, to);
@@ -149,7 +149,7 @@ impl RowWriter {
             self.remove::<Pins>(&(session, inode));
             let Some(mut orphan) = self.get::<Orphans>(&inode)? else {
                 return Err(StorageFault::inconsistent(format!(
-                    "pinned inode {inode} is no orphan"
+                    "pinned inode {inode} is not an orphan"
                 )));
             };
             orphan.waiting_for.retain(|waiting| *waiting != session);

@@ -1,4 +1,4 @@
-//! Making and deleting snapshots, which is one row each, and removing what they no longer need.
+//! Creates and deletes snapshots, which takes constant work, and prunes the history that they no longer need.
 
 use bytes::Bytes;
 use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind};
@@ -14,7 +14,7 @@ use crate::pruning::kept_extent;
 use crate::tables::{History, HistoryKey, SnapshotCounter, SnapshotSchedule, SnapshotState, Snapshots};
 
 impl RowWriter {
-    /// Changes nothing if it returns a verdict.
+    /// Applies a snapshot action. A rejected action changes nothing.
     pub(super) fn change_snapshots(
         &mut self,
         now: Timestamp,
@@ -88,7 +88,7 @@ impl RowWriter {
         Ok(snapshot)
     }
 
-    /// Notes that no automatic snapshot is like the present.
+    /// Records that the live filesystem differs from every automatic snapshot.
     pub(super) fn note_change(&mut self) {
         let mut counter = self.summary.snapshot_counter;
         if counter.unchanged_since.take().is_some() {
@@ -103,8 +103,8 @@ impl RowWriter {
 }
 
 impl Transaction<'_> {
-    /// At the levels that reserve the name, refuses a new entry that would hide the snapshots of its directory, unless the programs of
-    /// an earlier mount have seen it.
+    /// Rejects a new entry named `.snapshots` at the feature levels that reserve this name. A deferred creation from an older mount
+    /// is accepted, because applications have already seen it.
     pub(super) fn require_unreserved(&self, name: &Name) -> Result<(), FsError> {
         match name.is_of_snapshots()
             && (level::SNAPSHOTS..level::UNRESERVED_NAMES).contains(&self.writer.summary.feature_level)

@@ -1,4 +1,4 @@
-//! Applies changes of tokens.
+//! Applies changes to API tokens.
 
 use quorumfs_proto::{FsError, Timestamp};
 
@@ -11,7 +11,7 @@ use crate::tables::{OpenUntilToken, Tokens};
 use crate::tokens::{Token, TokenId};
 
 impl RowWriter {
-    /// Makes or replaces a token, or removes it. The verdict is [`FsError::NoSpace`] if there are too many.
+    /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many tokens.
     pub(super) fn set_token(
         &mut self,
         now: Timestamp,

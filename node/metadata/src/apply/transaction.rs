@@ -1,9 +1,8 @@
-//! One mutation in progress: the inodes it has loaded, the references to chunks it has changed, its results.
+//! Runs the operations of one mutation atomically.
 //!
-//! Inodes are loaded once, changed in memory and written once by `finish`; the same list becomes the touched inodes of
-//! the outcome. Changes of references are summed up, so that a chunk whose extents are only split or moved is never
-//! dead in between. All other rows are written at once and rolled back with the writer's journal if the mutation is
-//! refused.
+//! Each inode is loaded once, modified in memory, and written once by `finish`, which also reports it in the outcome. Changes to
+//! chunk reference counts are summed first, so a chunk whose extents are only split or moved never drops to zero in between. All
+//! other rows are written immediately, and the writer's undo log rolls them back if the mutation is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -25,7 +24,7 @@ use super::super::tables::{
 };
 use super::writer::RowWriter;
 
-/// Most directories that one command walks on the way to the root: far more than a path of PATH_MAX bytes has names.
+/// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has far fewer components.
 const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };
 
 /// An inode that the mutation has loaded.
@@ -36,7 +35,7 @@ pub(super) struct Loaded {
     ctime_before: Timestamp,
     /// The version of its content before the mutation.
     pub(super) version_before: u64,
-    /// What it counted for before the mutation.
+    /// Its quota usage before the mutation.
     pub(super) counted_before: Option<Counted>,
 }
 
@@ -50,7 +49,7 @@ impl Loaded {
         self.record.attributes.kind
     }
 
-    /// Returns what the inode counts for in its present state.
+    /// Returns the inode's current quota usage.
     pub(super) fn counted(&self) -> Option<Counted> {
         match self.state {
             LoadedState::Gone => None,
@@ -58,7 +57,7 @@ impl Loaded {
         }
     }
 
-    /// Returns what has changed of the inode, in which the entries of `names` were written.
+    /// Describes the inode's change for lease recalls. `names` are the directory entries that were written in it.
     fn change(&self, names: Vec<Name>) -> Option<ChangedInode> {
         let attributes = &self.record.attributes;
         let has_new_content =
@@ -85,7 +84,7 @@ enum LoadedState {
     Gone,
 }
 
-/// What [`Operation::Deferred`] states about the next operation.
+/// The arguments of [`Operation::Deferred`], which apply to the next operation.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deferred {
     pub(super) at: Timestamp,
@@ -93,28 +92,28 @@ pub(super) struct Deferred {
     pub(super) other: Option<InodeNumber>,
 }
 
-/// A mutation in progress; see the module documentation.
+/// A mutation in progress.
 pub(super) struct Transaction<'w> {
     pub(super) writer: &'w mut RowWriter,
     /// `None` for the cluster's own maintenance.
     pub(super) session: Option<SessionId>,
     pub(super) now: Timestamp,
     pub(super) inodes: BTreeMap<InodeNumber, Loaded>,
-    /// The names whose entries it has written, by directory.
+    /// The names written so far, by directory.
     pub(super) names: BTreeMap<InodeNumber, Vec<Name>>,
     /// For each chunk, the change of the number of extents that refer to it.
     references: BTreeMap<ChunkId, i64>,
-    /// Change of the bytes that are set aside.
+    /// The change in the number of bytes reserved by fallocate.
     reserved_change: i64,
     fresh: BTreeMap<ChunkId, &'w NewChunk>,
     results: Vec<OperationResult>,
-    /// What the last operation states about the next one.
+    /// Set if the previous operation marked the next one as deferred.
     pub(super) deferred: Option<Deferred>,
-    /// Whether programs have seen the effect of an operation before: it is too late for a refusal.
+    /// Whether applications have already seen the effect of an operation, so that it is too late to reject it.
     pub(super) has_deferred: bool,
     /// Whether the command's growth was granted with write leases, so that quotas do not reject it.
     pub(super) is_within_allowance: bool,
-    /// The present tenure of the session, once it has been read. Each deferred removal is compared with it.
+    /// The current tenure of the session, once it has been read. Each deferred removal is compared with it.
     pub(super) tenure: Option<Tenure>,
     /// How many more extents this command may free beyond those it overwrites.
     pub(super) extents_left: u32,
@@ -125,7 +124,7 @@ pub(super) struct Transaction<'w> {
 }
 
 impl<'w> Transaction<'w> {
-    /// Runs the whole mutation. After a verdict the writer must be rolled back.
+    /// Runs the mutation. If it is rejected, the caller must roll back the writer.
     pub(super) fn run(
         writer: &'w mut RowWriter,
         index: u64,
@@ -146,7 +145,7 @@ impl<'w> Transaction<'w> {
                 .operations
                 .iter()
                 .map(|operation| operation.extents().len());
-            // Extents of a command that overlap each other are its own work: it is never refused because of them.
+            // Extend the budget, so that overlaps among the command's own extents never exhaust it.
             transaction.replaced_left = COMMAND_FREED_EXTENTS_MAX as usize + 2 * extents.sum::<usize>();
             transaction.ancestors_left = COMMAND_ANCESTORS_MAX;
         }
@@ -154,7 +153,7 @@ impl<'w> Transaction<'w> {
             transaction.register_chunk(chunk, low_water)?;
         }
         for operation in &command.operations {
-            // Some nodes might not know it.
+            // Some nodes may not support the operation yet.
             if operation.signature().level > transaction.writer.summary.feature_level {
                 return Err(FsError::NotSupported.into());
             }
@@ -174,7 +173,7 @@ impl<'w> Transaction<'w> {
         transaction.finish(index)
     }
 
-    /// Makes a transaction for a step that belongs to no client.
+    /// Creates a transaction for a step that belongs to no client.
     pub(super) fn for_maintenance(
         writer: &'w mut RowWriter,
         now: Timestamp,
@@ -208,7 +207,7 @@ impl<'w> Transaction<'w> {
     /// Ends a mutation that would replace too many extents: see [`super::super::command::ApplyResult::TooFragmented`].
     pub(super) fn too_fragmented(&mut self, place: TooFragmented) -> Failure {
         self.writer.too_fragmented = Some(place);
-        // This verdict is not returned to a client.
+        // This error only unwinds the mutation, and never reaches a client.
         FsError::TooBig.into()
     }
 
@@ -262,15 +261,15 @@ impl<'w> Transaction<'w> {
         Ok((outcome, effects))
     }
 
-    /// Ends a step of the cluster's own maintenance, after its work is `done`. `name` tells in a fault what the step did: no rule
-    /// of the filesystem can forbid it, so a verdict means damage.
+    /// Finishes a maintenance step whose work returned `done`. No filesystem rule can reject such a step, so a rejection is
+    /// reported as inconsistent metadata, with `name` describing the step.
     pub(super) fn finish_step(
         self,
         done: Result<(), Failure>,
         index: u64,
         name: impl Display,
     ) -> Result<Effects, StorageFault> {
-        // No session sees towards which quota a directory counts, nor can it ask for what is freed.
+        // These changes need no recall: sessions cannot see a directory's quota assignment, and cannot query a freed inode.
         let is_unseen = |loaded: &Loaded| {
             let attributes = &loaded.record.attributes;
             loaded.state == LoadedState::Gone
@@ -422,7 +421,7 @@ impl<'w> Transaction<'w> {
         Ok(attributes)
     }
 
-    /// Returns the inode in its present state, without counting it as touched.
+    /// Returns the inode in its current state, without counting it as touched.
     pub(super) fn peek(&self, inode: InodeNumber) -> Result<Option<InodeRecord>, StorageFault> {
         match self.inodes.get(&inode) {
             Some(loaded) if loaded.state == LoadedState::Gone => Ok(None),
@@ -442,7 +441,7 @@ impl<'w> Transaction<'w> {
         Ok(first)
     }
 
-    /// Adds an inode whose number no other has.
+    /// Adds an inode with an unused number.
     pub(super) fn add_record(&mut self, attributes: Attributes) {
         let inode = attributes.inode;
         self.writer.summary.inode_count += 1;
@@ -503,12 +502,12 @@ impl<'w> Transaction<'w> {
         }
     }
 
-    /// Registers a chunk that the command brings.
+    /// Registers a new chunk of the command.
     pub(super) fn register_chunk(&mut self, chunk: &'w NewChunk, low_water: u64) -> Result<(), Failure> {
         if chunk.id.counter < low_water {
             return Err(FsError::ChunkDead.into());
         }
-        // A chunk is named for the first time only once, and one id has one content.
+        // A chunk ID may be introduced only once, so it always identifies the same data.
         let known = self.writer.layers.contains::<Chunks>(&chunk.id)?;
         if known || self.fresh.insert(chunk.id, chunk).is_some() {
             return Err(FsError::InvalidArgument.into());

@@ -1,12 +1,11 @@
-//! Whole trees: removed with one command, however much is in them, and made apart before they get their name.
+//! Operations on entire trees: removing one with a single command, and building a detached one before linking it.
 //!
-//! A removed tree loses the name of its top. What is below is freed in steps of bounded work ([`super::LogBody::Reclaim`]), as what
-//! sessions do not hold open: a directory without a name loses its entries first, and these their links. So a file in the tree that
-//! has another name elsewhere stays.
+//! Removing a tree only unlinks its top directory. [`super::LogBody::Reclaim`] then frees the rest in bounded steps, by unlinking
+//! the entries of each unlinked directory. A file that is open or has a hard link outside the tree therefore survives.
 //!
-//! Until then the directories below still take new entries from programs that are in them. These are removed like the others.
+//! Until a subdirectory is reached, processes inside it can still create entries. These are removed like the others.
 //!
-//! Invariant: a directory without a name that has entries is in `Reclaimable`, except one that its session still fills.
+//! Invariant: every non-empty directory without a name is in `Reclaimable`, unless it is detached and its session still holds it.
 
 use quorumfs_proto::command::{Held, NewInode, NewKind, Target};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult, level};
@@ -30,7 +29,7 @@ impl Transaction<'_> {
         })
     }
 
-    /// Removes one link of what an entry named. Returns whether it was the last.
+    /// Drops one link to the entry's inode, and returns whether it was the last.
     fn drop_tree(&mut self, entry: &DirentRecord) -> Result<bool, Failure> {
         let last = drop_link(self, *entry, Held::Open)?;
         if entry.kind == FileKind::Directory && self.inode(entry.inode)?.attributes.size > 0 {
@@ -60,10 +59,10 @@ impl Transaction<'_> {
         Ok(OperationResult::Entry { inode, created: true })
     }
 
-    /// Checks that this session has made the directory apart, so that it may get a name.
+    /// Checks that `directory` is a detached directory of this session, and may therefore be linked.
     ///
     /// # Errors
-    /// [`FsError::NotPermitted`] for any other: directories have one name only.
+    /// [`FsError::NotPermitted`] otherwise, because a directory can have only one name.
     pub(super) fn require_detached(&mut self, directory: InodeNumber) -> Result<(), Failure> {
         let record = self.writer.get::<Unlinked>(&directory)?;
         let is_detached = self.inode(directory)?.attributes.links > 0;
@@ -73,7 +72,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Removes entries of a directory without a name, as many as this command may. Returns whether none are left.
+    /// Removes entries of an unlinked directory, within this command's budget. Returns whether it is empty.
     pub(super) fn empty(&mut self, directory: InodeNumber) -> Result<bool, Failure> {
         let attributes = &self.inode(directory)?.attributes;
         if attributes.kind != FileKind::Directory || attributes.size == 0 {
@@ -83,10 +82,10 @@ impl Transaction<'_> {
             return Ok(false);
         }
         let record = self.inode_mut(directory)?;
-        // From now on nobody adds entries.
+        // This prevents new entries.
         record.attributes.links = 0;
         let mut range = KeyRange::prefix(&directory.0.to_be_bytes());
-        // A scan passes removed rows one by one until they are flushed from memory.
+        // Resume at the cursor, because a scan from the start would have to skip every unflushed tombstone.
         if let Some(first) = record.removal_cursor {
             range = range.starting_at(&[directory.0.to_be_bytes(), first.to_be_bytes()].concat());
         }

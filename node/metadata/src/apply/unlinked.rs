@@ -1,18 +1,16 @@
-//! Inodes without a name, and the sessions that keep them (from feature level 3 on).
+//! Tracks which sessions keep unlinked inodes open, from feature level 3 on.
 //!
-//! An unlinked inode stays as long as a session has it open. An unlink writes two rows, however many sessions there
-//! are: `unlinked`, with the log index at which the last name was removed, and an entry in the queue of inodes about
-//! which sessions are asked. Each session has a mark: the log index up to which it has answered. It answers for a range
-//! of the queue with one [`UnlinkedReply`], which lists the inodes it holds, and its mark advances. So a session that
-//! holds many inodes delays no other. The mark of a new session is the index of its opening, so it is not asked about
-//! inodes unlinked before.
+//! An unlink writes two rows regardless of the number of sessions: one in `unlinked`, with its log index, and one in the queue of
+//! inodes about which sessions are queried. Each session has a *mark*, the log index up to which it has replied. An
+//! [`UnlinkedReply`] covers a range of the queue, lists the inodes that the session holds open, and advances the mark. A session
+//! that holds many inodes therefore does not delay others. A new session's mark starts at the index at which it was opened.
 //!
-//! Queue entries up to the lowest mark leave the queue with the next [`super::LogBody::Reclaim`]. Their inodes are
-//! freed if no session holds them, or else when the last hold is dropped.
+//! [`super::LogBody::Reclaim`] dequeues the entries up to the lowest mark. It frees their inodes unless a session holds them, in
+//! which case they are freed when the last hold is dropped.
 //!
-//! Sessions of clients that do not answer in order have no mark. For them each unlink adds a hold at once.
+//! Sessions of older clients, which do not send these replies, have no mark. Each unlink adds a hold for them immediately.
 //!
-//! Invariants: `holds` of an `unlinked` row is the number of its rows in `Holds`. An inode without a name that is
+//! Invariants: the `holds` field of an `unlinked` row equals the inode's number of rows in `Holds`. An unlinked inode that is
 //! neither queued nor held is in `Reclaimable`.
 
 use quorumfs_proto::command::Held;
@@ -29,8 +27,8 @@ use super::transaction::Transaction;
 use super::writer::RowWriter;
 
 impl Transaction<'_> {
-    /// Records that the inode has lost its last name. All sessions are asked whether they have it open; the sender too,
-    /// whatever it stated: it answers like the others.
+    /// Records that the inode has lost its last name. Every session with a mark is queried about it, including the sender,
+    /// regardless of `held`.
     pub(super) fn make_unlinked(&mut self, inode: InodeNumber, held: Held) -> Result<(), Failure> {
         // `None` if the cluster itself frees a tree.
         let sender = self.session;
@@ -62,7 +60,7 @@ impl Transaction<'_> {
         self.writer.put::<Holds>(&(maker, inode), &());
     }
 
-    /// Gives a name to an inode that never had one, if its maker asks; see [`Transaction::prepare_first_link`].
+    /// Stops tracking an unnamed inode, which only its creator may link; see [`Transaction::prepare_first_link`].
     pub(super) fn link_unnamed(
         &mut self,
         inode: InodeNumber,
@@ -93,7 +91,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Whether sessions are still asked about the inode, or hold it.
+    /// Whether a session holds the inode, or may still report that it does.
     pub(super) fn is_kept(&self, inode: InodeNumber, record: &UnlinkedRecord) -> Result<bool, StorageFault> {
         Ok(record.holds > 0
             || self
@@ -120,7 +118,7 @@ impl Transaction<'_> {
         let max = self.extents_left as usize;
         let range = self.writer.summary.reclaimable();
         let ready = self.writer.collect::<Reclaimable>(range, max)?;
-        // Rows exist only from the first one on. If the search found none at all, none exist up to the newest inode.
+        // The next scan can start at the first row found, or after the newest inode if there was none.
         if max > 0 {
             let first = ready.first().map(|(inode, ())| *inode);
             let newest = InodeNumber(self.writer.summary.next_inode);
@@ -136,7 +134,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Removes from the queue the inodes for which all sessions have answered, and frees those that no session holds.
+    /// Removes from the queue the inodes for which all sessions have replied, and frees those that no session holds.
     fn reclaim_answered(&mut self) -> Result<(), Failure> {
         let lowest = self.writer.summary.marks.lowest();
         let mut answered = self.writer.summary.queued();
@@ -166,7 +164,7 @@ impl Transaction<'_> {
 /// Whether a session holds an inode after another has dropped its hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Holding {
-    /// A session holds it, or may: sessions are still asked.
+    /// A session holds the inode, or may still report that it does.
     Somebody,
     Nobody,
 }
@@ -181,10 +179,9 @@ impl RowWriter {
     fn drop_hold(&mut self, session: SessionId, inode: InodeNumber) -> Result<Holding, StorageFault> {
         self.remove::<Holds>(&(session, inode));
         let mut record = self.unlinked(inode)?;
-        record.holds = record
-            .holds
-            .checked_sub(1)
-            .ok_or_else(|| StorageFault::inconsistent(format!("inode {inode} has a hold too many")))?;
+        record.holds = record.holds.checked_sub(1).ok_or_else(|| {
+            StorageFault::inconsistent(format!("inode {inode} has more holds than it counts"))
+        })?;
         self.put::<Unlinked>(&inode, &record);
         if record.holds > 0 || self.layers.contains::<UnlinkedQueue>(&(record.since, inode))? {
             return Ok(Holding::Somebody);
@@ -247,7 +244,7 @@ impl RowWriter {
             if !self.summary.living.contains_key(&session) {
                 continue;
             }
-            // An answer with another start has been applied before.
+            // A reply that does not start at the mark has already been applied.
             let is_due = self.summary.marks.of(session) == Some(answer.from);
             if is_due && answer.through > answer.from {
                 for inode in &answer.held {
@@ -259,7 +256,7 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Adds a hold of the session, if the inode lost its last name within the range of the answer.
+    /// Adds a hold of the session, if the inode lost its last name within the range of the reply.
     fn hold(
         &mut self,
         session: SessionId,
@@ -302,7 +299,7 @@ impl RowWriter {
         }
     }
 
-    /// Forgets the silence of a session that was heard or has ended.
+    /// Clears the recorded silence of a session that has sent a message or has ended.
     pub(super) fn forget_silence(&mut self, session: SessionId) {
         if self.summary.silences.remove(&session).is_some() {
             self.remove::<Silences>(&session);

@@ -44,7 +44,7 @@ impl RowWriter {
         Ok(ApplyResult::Done)
     }
 
-    /// Removes all that is recorded of the write leases of a session that ends.
+    /// Removes the recorded write leases and the eviction count of a session that ends.
     pub(super) fn end_write_leases(&mut self, session: SessionId) -> Result<(), StorageFault> {
         if self.layers.contains::<Evictions>(&session)? {
             self.remove::<Evictions>(&session);
@@ -72,7 +72,7 @@ impl RowWriter {
     }
 
     fn remove_write_leases(&mut self, session: SessionId, through: u64) -> Result<(), StorageFault> {
-        // Few rows: the leader replaces those of a session by one twice a second.
+        // There are few rows, because the leader merges each session's rows twice a second.
         let keys =
             self.collect_keys::<WriteLeases>(KeyRange::prefix(&session.0.to_be_bytes()), usize::MAX)?;
         for key in keys.iter().filter(|(_, index)| *index <= through) {

@@ -1,4 +1,4 @@
-//! The rows as a batch reads and changes them, and the rollback to an earlier moment of the batch.
+//! Reads and writes rows for a batch, and keeps the undo log that rolls back a rejected mutation.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub(crate) struct Change {
     pub(crate) previous: Option<Cell>,
 }
 
-/// The rows as the batch reads and changes them.
+/// A batch's private, writable copy of the state.
 pub(crate) struct RowWriter {
     pub(crate) layers: Layers,
     pub(crate) summary: Summary,
@@ -28,13 +28,13 @@ pub(crate) struct RowWriter {
     pub(crate) undo_log: Vec<Change>,
     /// Set by a mutation that stopped because it would replace too many extents.
     pub(crate) too_fragmented: Option<TooFragmented>,
-    /// Sessions that must look at the locks on a file: theirs was granted or refused, or another session wants one.
+    /// The sessions to notify about a file's locks, because their request was granted or dropped, or another session wants a lock.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
-    /// What the present entry keeps for snapshots.
+    /// The copy-on-write state of the current entry.
     pub(in crate::apply) saving: Saving,
 }
 
-/// A moment of a [`RowWriter`] to which it can be rolled back.
+/// A savepoint to which a [`RowWriter`] can be rolled back.
 pub(in crate::apply) struct Mark {
     undo_length: usize,
     lock_news_length: usize,
@@ -99,8 +99,8 @@ impl RowWriter {
         self.undo_log.push(Change { table, key, previous });
     }
 
-    /// Sets the times of the root directory. It is created before a time is known, and gets its times as soon as all
-    /// members can set them.
+    /// Sets the root directory's timestamps. The root is created before any time is known, so this happens when the feature level
+    /// first allows it.
     pub(in crate::apply) fn initialize_root_times(&mut self, now: Timestamp) -> Result<(), StorageFault> {
         let Some(mut root) = self.get::<Inodes>(&InodeNumber::ROOT)? else {
             return Err(StorageFault::inconsistent("there is no root directory"));
@@ -136,7 +136,7 @@ impl RowWriter {
     }
 }
 
-/// Returns a result without effects on the content store.
+/// Returns a result without effects on the chunk store.
 pub(in crate::apply) fn without_effects(result: ApplyResult) -> Applied {
     Applied {
         result,

@@ -1,4 +1,4 @@
-//! The tables of snapshots. What their rows mean is in [`crate::past`].
+//! The tables that store snapshots and their history. [`crate::past`] explains how they are read.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use super::{RowKey, Rows, Table};
 
 impl Table {
-    /// Whether snapshots show its rows; then its keys begin with the number of an inode. The books of the cluster exist in the
-    /// present alone.
+    /// Whether snapshots preserve this table, in which case its keys start with an inode number. Bookkeeping tables have no
+    /// history.
     pub(crate) fn has_history(self) -> bool {
         matches!(
             self,
@@ -46,7 +46,7 @@ pub(crate) struct HistoryKey {
 }
 
 impl HistoryKey {
-    /// Returns how the keys of all entries of one row begin. No name has a NUL, so entries sort like their rows.
+    /// Returns the key prefix shared by all history entries of one row. Names cannot contain NUL, so entries sort like their rows.
     pub(crate) fn beginning(table: Table, row: &[u8]) -> Vec<u8> {
         [&[table.number()], row, &[0]].concat()
     }

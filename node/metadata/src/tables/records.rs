@@ -1,4 +1,4 @@
-//! The records: the values in the tables.
+//! The records stored in the tables, in the form that the state machine uses. The module `versions` defines their encodings.
 
 use bytes::Bytes;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
@@ -11,21 +11,21 @@ use serde::{Deserialize, Serialize};
 /// The number of nodes that hold each chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replicas {
-    /// Number of copies, if there are as many nodes.
+    /// The number of replicas, provided that the cluster has enough nodes.
     pub count: u8,
-    /// The log index since which it applies; 0 means always.
+    /// The log index at which the count was set, or 0 for the default.
     pub since_index: u64,
 }
 
 impl Replicas {
-    /// The number of copies until it is set.
+    /// The number of replicas until it is set.
     pub const DEFAULT: Replicas = Replicas {
         count: 3,
         since_index: 0,
     };
 }
 
-/// The state as a whole, at one log index.
+/// The log position and the global counters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MetaRecord {
     pub(crate) index: u64,
@@ -46,8 +46,8 @@ pub(crate) struct MetaRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InodeRecord {
     pub(crate) attributes: Attributes,
-    /// Truncations that left more extents behind than one step frees, ascending in both fields; mostly empty. Each
-    /// stands for thousands of extents that were written since the previous one, so there are few.
+    /// Truncations that left more extents than one step frees, ascending in both fields. The list is usually empty and always
+    /// short, because each cut hides thousands of extents written since the previous one.
     pub(crate) cuts: Vec<Cut>,
     /// The file offset at which freeing extents resumes, after a truncation or after the last name was removed.
     pub(crate) trim_cursor: u64,
@@ -97,7 +97,7 @@ impl InodeRecord {
 /// An entry of a directory.
 pub(crate) use quorumfs_rules::Entry as DirentRecord;
 
-/// Stands in an extent for content that was not written. No session has this number.
+/// The chunk ID of an extent that only reserves space. No session has the ID 0.
 pub(crate) const NO_CHUNK: ChunkId = ChunkId {
     session: SessionId(0),
     counter: 0,
@@ -109,12 +109,12 @@ pub(crate) struct ExtentRecord {
     pub(crate) length: u32,
     pub(crate) chunk: ChunkId,
     pub(crate) chunk_offset: u32,
-    /// The content version of the file that wrote the extent.
+    /// The file's content version when the extent was written.
     pub(crate) version: u64,
 }
 
 impl ExtentRecord {
-    /// Returns an extent of `length` bytes whose space is set aside, and that has no content: it reads as zeros.
+    /// Returns an extent that reserves `length` bytes and reads as zeros.
     pub(crate) fn reserved(length: u32, version: u64) -> ExtentRecord {
         ExtentRecord {
             length,
@@ -124,7 +124,7 @@ impl ExtentRecord {
         }
     }
 
-    /// Whether the extent has no content.
+    /// Whether the extent only reserves space.
     pub(crate) fn is_reserved(&self) -> bool {
         self.chunk == NO_CHUNK
     }
@@ -144,7 +144,7 @@ pub struct ChunkRecord {
 /// The record of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// Description for people: host, process, mount point.
+    /// Human-readable description: host, process, mount point.
     pub description: String,
     /// Time of opening.
     pub opened: Timestamp,
@@ -154,7 +154,7 @@ pub struct SessionRecord {
     pub chunk_low_water: u64,
 }
 
-/// The last mutation that a lane decided.
+/// The sequence number and result of a lane's last mutation, kept for retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LaneRecord {
     pub(crate) sequence: u64,
@@ -166,7 +166,7 @@ pub(crate) struct LaneRecord {
 pub(crate) struct OrphanRecord {
     /// Sessions that may have it open.
     pub(crate) waiting_for: Vec<SessionId>,
-    /// For an inode that never had a name, the session that made it and may name it.
+    /// For an inode that never had a name, the session that created it and may name it.
     pub(crate) maker: Option<SessionId>,
 }
 
@@ -175,7 +175,7 @@ pub(crate) struct OrphanRecord {
 pub(crate) struct UnlinkedRecord {
     /// The log index at which the last name was removed, or at which the inode was created without one.
     pub(crate) since: u64,
-    /// For an inode that never had a name, the session that made it and may name it.
+    /// For an inode that never had a name, the session that created it and may name it.
     pub(crate) maker: Option<SessionId>,
     /// Number of sessions that hold it.
     pub(crate) holds: u32,
@@ -186,9 +186,9 @@ pub(crate) struct UnlinkedRecord {
 pub(crate) struct QuotaRecord {
     /// `None` after the quota was removed, until nothing is counted towards it any more.
     pub(crate) limits: Option<QuotaLimits>,
-    /// What counts towards it, also through the quotas inside.
+    /// The usage, including that of nested quotas.
     pub(crate) used: QuotaUse,
-    /// The directory of the next quota outwards; 0 if there is none.
+    /// The directory of the enclosing quota, or 0 if there is none.
     pub(crate) around: InodeNumber,
 }
 

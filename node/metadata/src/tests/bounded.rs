@@ -1,4 +1,4 @@
-//! The work of one command is bounded, whatever content it meets. (In tests a command frees three extents.)
+//! Tests that the work of one command is bounded for any file. In unit tests, a command frees at most three extents.
 
 use bytes::Bytes;
 use quorumfs_proto::command::*;

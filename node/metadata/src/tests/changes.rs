@@ -1,4 +1,4 @@
-//! What an entry says that it has changed: the leases on that are recalled.
+//! Tests of the changes that an entry reports, which determine the leases to recall.
 
 use quorumfs_proto::command::{AttributeChanges, Held, NewKind, RenameMode, Target};
 use quorumfs_proto::lease::ContentChange;

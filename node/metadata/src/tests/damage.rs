@@ -1,4 +1,4 @@
-//! A database that is damaged on disk, and one made by an earlier version.
+//! A database that is corrupt on disk, and one created by an earlier version.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;

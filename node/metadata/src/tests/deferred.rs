@@ -1,4 +1,4 @@
-//! Changes that a session has shown to its programs before.
+//! Tests of deferred operations.
 
 use quorumfs_proto::command::{Command, Held, NewKind, Operation, RenameMode, Target};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};

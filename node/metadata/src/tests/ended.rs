@@ -1,4 +1,4 @@
-//! What the lanes of an ended session report about its mutations.
+//! Tests of the results that an ended session gets for its mutations.
 
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;

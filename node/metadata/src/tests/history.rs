@@ -1,4 +1,4 @@
-//! The present state of a random history, beside the model's: its commands, and the comparisons.
+//! Runs a random history on both the state machine and the model, and compares them.
 
 use std::collections::BTreeMap;
 

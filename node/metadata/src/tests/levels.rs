@@ -96,7 +96,7 @@ fn a_level_that_is_not_known_stops_the_node() {
         },
     };
     let refused = batch.apply(1, &unknown).unwrap_err();
-    assert!(refused.to_string().contains("use a newer program"), "{refused}");
+    assert!(refused.to_string().contains("upgrade QuorumFS"), "{refused}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Directories and trees are listed whole, in pages, while they change.
+//! Tests that paged listings are complete, even while the directory changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

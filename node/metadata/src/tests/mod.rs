@@ -1,21 +1,5 @@
-//! Tests of the whole crate:
-//! - `against_model` compares random histories with a simple model.
-//! - `scripts` runs the golden scripts: the rules of names and attributes, for people to read.
-//! - `signatures` holds what all tests apply against what its operations state.
-//! - `stories` checks single rules.
-//! - `freeing` checks the freeing of unreachable data.
-//! - `listing` checks directories and trees in pages.
-//! - `unlinked` checks inodes without a name.
-//! - `levels` checks feature levels and digests.
-//! - `bounded` checks the bounds of the work of a command.
-//! - `rewriting` checks the combining of small extents.
-//! - `locks` checks locks on files.
-//! - `deferred` checks changes that a session has shown before.
-//! - `quotas` checks quotas.
-//! - `tokens` checks the tokens of the REST interface.
-//! - `snapshots` checks earlier states, and their history.
-//! - `full_disk` checks Raft's snapshots without space.
-//! - `damage` checks damage on disk.
+//! Tests of the entire state machine. `against_model` compares random histories with a simple model, and `scripts` runs the golden
+//! scripts. The other modules each cover one feature or provide helpers.
 
 mod against_model;
 mod bounded;

@@ -1,4 +1,4 @@
-//! Ranges of files that become holes or share the content of others, and access control lists.
+//! Tests of hole punching, range copies and ACLs.
 
 use bytes::Bytes;
 use proptest::prelude::*;

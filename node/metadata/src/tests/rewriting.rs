@@ -1,4 +1,4 @@
-//! Small extents are combined without a visible change. (In tests two neighbours are enough, and three are the most.)
+//! Tests that merging small extents has no visible effect. In unit tests, a run has two or three extents.
 
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;

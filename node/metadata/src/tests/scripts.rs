@@ -1,4 +1,4 @@
-//! Runs the golden scripts in `node/metadata/scripts`: commands in, verdicts and changed rows out. The README there has their
+//! Runs the golden scripts in `node/metadata/scripts`: commands in, results and changed rows out. The README there has their
 //! language.
 //!
 //! The crate goldenscript does the same for any system, but turns on features of memchr and scopeguard: tokio and all above it

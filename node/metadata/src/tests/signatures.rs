@@ -1,4 +1,4 @@
-//! No command changes what its signatures leave out. The other tests call this for all that they apply.
+//! Asserts that a command changes only what its signatures declare. All other tests call this for every entry.
 
 use quorumfs_proto::command::{NameUse, Target};
 use quorumfs_proto::lease::ContentChange;

@@ -1,4 +1,4 @@
-//! Snapshots: each shows what was when it was made, costs what has changed, and leaves nothing behind.
+//! Tests that snapshots preserve the state at their creation, store only changes, and leave nothing behind when deleted.
 
 use std::collections::BTreeMap;
 

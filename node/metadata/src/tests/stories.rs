@@ -1,4 +1,4 @@
-//! Single rules, each as a short story.
+//! One short scenario for each rule of the state machine.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Helpers that the tests share: a store in its own folder, short commands, and the rows of the state.
+//! Helpers that the tests share: a store in its own directory, short commands, and the rows of the state.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Whole trees: removed with one command, and made apart before they get their name.
+//! Tests of removing entire trees, and of detached directories and files.
 
 use quorumfs_proto::command::*;
 use quorumfs_proto::quota::QuotaLimits;

@@ -1,5 +1,4 @@
-//! Inodes without a name from feature level 3 on: the cost of an unlink, the sessions that keep an inode, and its
-//! freeing.
+//! Tests of unlinked inodes from feature level 3 on: the cost of an unlink, holds by sessions, and freeing.
 
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;

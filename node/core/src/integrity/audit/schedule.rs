@@ -1,18 +1,18 @@
-//! Decides when nodes compare their metadata. Pure.
+//! Decides when to run an audit. This module does no I/O and reads no clock.
 //!
-//! The leader begins audits; a node that has a reason for one asks it. Reasons besides the interval: a leader has led
-//! for a while and has not been compared since, a node has started and has not been compared, rows contradict each
-//! other. Audits always leave most of the time to other work, because each reads all metadata.
+//! The leader starts audits, and other nodes request them from it. Besides the regular interval, an audit is due when a new leader
+//! or a recently started node has not been audited yet, and when a node finds inconsistent rows. Audits are spaced out, because
+//! each one reads all metadata.
 
 use std::time::{Duration, Instant};
 
-/// A leader that has led for this long is compared. If leaders change more often, [`SPACING`] applies.
+/// The delay before a new leader is audited. [`SPACING`] limits the rate if leaders change frequently.
 const AFTER_CHANGE: Duration = Duration::from_secs(30);
-/// A node that started this long ago is compared. Later than a new leader, whose audit compares all nodes.
+/// The delay before a started node requests an audit. It is longer than a new leader's delay, because that audit covers all nodes.
 const AFTER_START: Duration = Duration::from_secs(60);
-/// Least time between two audits outside the interval …
+/// Minimum time between audits, unless the configured interval is shorter.
 const SPACING: Duration = Duration::from_secs(60);
-/// … which is also at least this multiple of the duration of the last one on this node.
+/// Minimum time between audits, as a multiple of the time that this node needed for its last digest.
 const SPACING_DIGESTS: u32 = 20;
 
 /// The next action.
@@ -27,22 +27,22 @@ pub enum Step {
 /// The situation of this node.
 #[derive(Clone, Copy, Debug)]
 pub struct AuditState {
-    /// The term in which it leads, if it leads.
+    /// The current term, if this node is the leader.
     pub leads_in: Option<u64>,
-    /// The entry of the last audit that it took part in, and the duration on this node in milliseconds.
+    /// The log index of this node's last audit, and the time its digest took in milliseconds.
     pub last: Option<(u64, u64)>,
-    /// Whether it is taking part in one now.
+    /// Whether an audit is in progress on this node.
     pub is_comparing: bool,
 }
 
-/// The schedule of audits; see the module documentation.
+/// The schedule of audits.
 #[derive(Debug)]
 pub struct Schedule {
     interval: Duration,
-    /// The term in which it leads, and the time since which it does.
+    /// The term in which this node is the leader, and the time at which it took over.
     leads_since: Option<(u64, Instant)>,
     began: Instant,
-    /// The last audit that was seen, and the time.
+    /// The log index of the last audit, and the time at which it was observed.
     seen: Option<(u64, Instant)>,
     /// The time of the last action.
     stepped: Option<Instant>,
@@ -50,7 +50,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Makes the schedule of a node that starts at `now`.
+    /// Creates the schedule of a node that starts at `now`.
     pub fn new(interval: Duration, now: Instant) -> Schedule {
         Schedule {
             interval,

@@ -1,4 +1,4 @@
-//! Reads the commands of a script. It finds the inodes that paths mean, and decides nothing else.
+//! Parses the commands of a golden script, and resolves their paths to inodes.
 
 use std::str::FromStr;
 
