@@ -385,13 +385,13 @@ mod tests {
             });
             nodes.collect()
         };
-        let judge = |digests: &[&str], voters| outcome_of(&said(digests), digest(digests[0]), voters);
-        assert_eq!(outcome_of(&["a", "a", "a"], 3), AuditOutcome::Agreed);
-        assert_eq!(outcome_of(&["a", "a", "b"], 3), AuditOutcome::Agreed);
-        assert_eq!(outcome_of(&["a", "b", "b"], 3), AuditOutcome::Contradicted);
-        assert_eq!(outcome_of(&["a", "b", "c"], 3), AuditOutcome::Undecided);
-        assert_eq!(outcome_of(&["a", "b"], 3), AuditOutcome::Undecided);
-        assert_eq!(outcome_of(&["a", "b", "b"], 5), AuditOutcome::Undecided);
-        assert_eq!(outcome_of(&["a"], 1), AuditOutcome::Agreed);
+        let outcome = |digests: &[&str], voters| outcome_of(&said(digests), digest(digests[0]), voters);
+        assert_eq!(outcome(&["a", "a", "a"], 3), AuditOutcome::Agreed);
+        assert_eq!(outcome(&["a", "a", "b"], 3), AuditOutcome::Agreed);
+        assert_eq!(outcome(&["a", "b", "b"], 3), AuditOutcome::Contradicted);
+        assert_eq!(outcome(&["a", "b", "c"], 3), AuditOutcome::Undecided);
+        assert_eq!(outcome(&["a", "b"], 3), AuditOutcome::Undecided);
+        assert_eq!(outcome(&["a", "b", "b"], 5), AuditOutcome::Undecided);
+        assert_eq!(outcome(&["a"], 1), AuditOutcome::Agreed);
     }
 }
