@@ -1,4 +1,4 @@
-//! `quorumfs-node`: arguments, logging, signals.
+//! The `quorumfs-node` binary: parses arguments, sets up logging and signal handling, and runs the server.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -25,18 +25,18 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 /// The exit code for invalid settings, the same as clap's for unknown flags.
 const EXIT_USAGE: u8 = 2;
 
-/// The first argument that selects the recovery by hand instead of running a node.
+/// The subcommand that runs a manual recovery instead of a node.
 const RECOVER: &str = "recover";
 
-/// Most time for background tasks to end after the important ones have ended.
+/// Maximum time to wait for background tasks after the server has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longest idle time of a thread for blocking work. The idle threads are used in turn: with tokio's 10 s, one piece of such work in a
-/// second keeps ten of them.
+/// Idle timeout of blocking threads. Tokio uses idle threads in rotation, so with its default of 10 s, one blocking task per second
+/// would keep ten threads alive.
 const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_millis(200);
 
-/// A command makes some hundred small allocations, often freed on another thread: a `mkdir` costs the three nodes 6 % less
-/// processor time than with glibc's allocator (jemalloc 3 %), and what is in use after 600 MiB of writes is the same.
+/// A command makes a few hundred small allocations, often freed on another thread. With mimalloc, a `mkdir` on three nodes uses 6 %
+/// less CPU time than with glibc's allocator (jemalloc saves 3 %), and memory use after 600 MiB of writes is the same.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -78,14 +78,14 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(again) if again.is::<StartAgain>() => {
             error!("{again:#}");
-            // Restarts in the same process, so that no service manager is needed; everything that was open is closed.
+            // Re-execute in the same process, so that no service manager is needed. The exec closes all open files.
             let mut command = std::process::Command::new("/proc/self/exe");
             let failed = command.args(std::env::args_os().skip(1)).exec();
             error!(%failed, "cannot start again");
             ExitCode::FAILURE
         }
         Err(failed) => {
-            // The log goes to standard error too: once is enough.
+            // The log also goes to standard error, so print the error only once.
             match tracing::enabled!(tracing::Level::ERROR) {
                 true => error!("{failed:#}"),
                 false => eprintln!("quorumfs-node: {failed:#}"),
@@ -147,25 +147,24 @@ fn recover_by_hand(settings: RecoverSettings) -> ExitCode {
 
 fn run(config: Config) -> anyhow::Result<()> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // A call is a chain of short tasks; moving it from one thread to another costs a context switch. Half the cores
-    // leave enough for the other work (the log, the content store, other programs). tokio's own TOKIO_WORKER_THREADS
-    // overrides this.
+    // A call is a chain of short tasks; moving it from one thread to another costs a context switch. Half the cores leave enough for
+    // the other work (the log, the chunk store, other programs). tokio's own TOKIO_WORKER_THREADS overrides this.
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
         runtime.worker_threads((cores / 2).max(1));
     }
-    // The allocator keeps some memory for each thread, so those that a burst of blocking work has made must end soon.
+    // The allocator keeps memory per thread, so the threads created by a burst of blocking work should exit soon.
     runtime.thread_keep_alive(BLOCKING_THREAD_IDLE_MAX);
     let runtime = runtime.enable_all().build().context("cannot start the runtime")?;
     let ended = runtime.block_on(run_until_told(config));
-    // Blocking work (a walk over all content, a log that waits for space) is not awaited: it leaves the same state as a
-    // crash.
+    // Do not wait for long blocking work, such as a scan of all chunks or a log write that waits for space. Abandoning it is as safe
+    // as a crash.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     ended
 }
 
-/// Raises the soft limit of open files. It is 1024 for the sake of select(2), which is not used here; there can be more
-/// connections, log files and segments (getrlimit(2)).
+/// Raises the soft limit on open files, because connections, log files and segments can exceed the usual 1024. That default exists
+/// only for select(2), which the node does not use.
 fn raise_open_files_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -185,18 +184,18 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
             tokio::select! {
                 _ = terminate.recv() => break,
                 _ = interrupt.recv() => break,
-                // Sent when a terminal is closed, and by those who expect a daemon to read its settings again.
+                // SIGHUP arrives when a terminal closes, or when an administrator expects a configuration reload.
                 _ = hangup.recv() => info!("SIGHUP is ignored; settings are read at the start"),
             }
         }
         tell_service_manager(NotifyState::Stopping);
     };
-    // The ports are open: a node that still waits for the others says so there.
+    // Report readiness as soon as the ports are open. A node that is still waiting for its peers says so in `/status`.
     tell_service_manager(NotifyState::Ready);
     server::serve(config, grpc, http, Box::pin(shutdown)).await
 }
 
-/// Tells systemd, if it started this process (sd_notify(3)).
+/// Notifies systemd, if it started this process (sd_notify(3)).
 fn tell_service_manager(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         warn!(%error, "cannot tell the service manager");

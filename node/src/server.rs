@@ -1,8 +1,8 @@
-//! Builds the parts of a node, connects them, and serves the given listeners until it is told to stop.
+//! Builds and connects a node's components, and serves the given listeners until shutdown.
 //!
-//! The edges start before the node knows its cluster: they answer `Hello`, `Discover` and `/status` at once, and refuse
-//! other requests with the reason. Once the cluster is found, the stores are opened, the consensus starts, and
-//! [`Node::parts`] is set.
+//! The gRPC and HTTP services start before the node knows its cluster. They serve `Hello`, `Discover` and `/status` immediately, and
+//! reject other requests with the reason. Once the cluster is known, the node opens its stores, starts Raft, and sets
+//! [`Node::parts`].
 
 mod first_log;
 mod leaving;
@@ -72,30 +72,30 @@ use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_transport::Transport;
 
-/// Most batches of applied entries that wait for recovery and sweeper; those that do not fit are found by their passes.
+/// Maximum number of applied batches queued for recovery and the sweeper. After an overflow, their full passes find the rest.
 const EFFECTS_QUEUED_MAX: usize = 4096;
 
-/// Most time for the last refusals to reach their clients; downloads are not waited for.
+/// Maximum time at shutdown for error responses to reach their clients. Running downloads are not awaited.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The node cannot continue, but can start again in the same process, without a service manager.
 #[derive(Debug, thiserror::Error)]
 pub enum StartAgain {
-    /// Its promises are lost, or its metadata is wrong. Its files were set aside and it has a new incarnation, with
-    /// which it asks the cluster to accept it, with the content that it kept.
+    /// The node's Raft state is lost or its metadata is wrong. The node quarantines both, keeps its chunks, and rejoins as a new
+    /// incarnation.
     #[error(transparent)]
     AsNew(#[from] StateDiscarded),
-    /// It could not be rebuilt after all (other nodes failed at the same time), or need not be: its disk is intact.
+    /// The node restarts unchanged: either its disk is intact, or it cannot be rebuilt because other nodes have failed too.
     #[error("{0}; the node starts again unchanged")]
     AsItWas(String),
-    /// Content was removed from under it. It keeps its identity, and fetches what it lacks.
+    /// Chunk files disappeared while the node was running. The node keeps its identity and fetches the missing chunks.
     #[error("{0}; the node starts again with the content that is left")]
     WithLessContent(Stopped),
 }
 
 /// Runs a node on these listeners until `shutdown` completes, or until the node must stop.
 ///
-/// The futures are boxed, so that the node is compiled here and not once more in the program.
+/// The futures are boxed, so that the node is compiled here and not again in each binary.
 ///
 /// # Errors
 /// The reason why the node must stop; [`StartAgain`] if it should start again.
@@ -115,7 +115,7 @@ async fn serve_with(
     tasks: Arc<Tasks>,
     mut shutdown: BoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
-    // Before the folder is converted: then the program of before could not use it any more.
+    // Check the TLS files before upgrading the data directory, because the previous version cannot use it afterwards.
     let tls = config.tls.as_ref().map(Certificates::read).transpose()?;
     let identity = config.tls.as_ref().and_then(|files| files.identity.as_ref());
     if let Some(identity) = identity.filter(|_| has_others(&config)) {
@@ -199,7 +199,7 @@ async fn serve_with(
         result = &mut http_server => Err(service_ended("HTTP", result)),
     };
     begin_stop.send_replace(true);
-    // Closed while this node still serves: it may be the leader that must be told.
+    // Close the session while this node is still serving, because it may be the leader that has to process the request.
     close_session(&config.data, &closing).await;
     leave(&node, &stop).await;
     node.history().save();
@@ -209,8 +209,7 @@ async fn serve_with(
     result
 }
 
-/// Decides how the node may start again after `error`: before it gives up its state, it makes sure that other nodes
-/// have it.
+/// Decides how the node restarts after `error`. The node discards its state only after confirming that other nodes have it.
 async fn may_start_again(
     config: &Config,
     node: &Node,
@@ -220,7 +219,7 @@ async fn may_start_again(
     let Some(StartAgain::AsNew(why)) = error.downcast_ref() else {
         return error;
     };
-    // A node without a cluster has promised nothing.
+    // A node without a cluster has never voted or acknowledged an entry.
     let Some(membership) = node.membership() else {
         return error;
     };
@@ -238,7 +237,7 @@ async fn may_start_again(
     }
 }
 
-/// Finds the cluster, opens the stores, connects the parts; returns only when the node must stop.
+/// Finds the cluster, opens the stores, connects the components; returns only when the node must stop.
 async fn run_parts(
     config: &Config,
     node: &Arc<Node>,
@@ -305,7 +304,7 @@ async fn run_parts(
         Err(error) => return Err(error).context("cannot start the consensus"),
     };
     let is_new = consensus.is_empty();
-    // A node that was accepted later has no founders with which to create a cluster.
+    // Only the initial members bootstrap the cluster. On a node that joined later, this list is empty.
     if membership
         .founders
         .iter()
@@ -525,10 +524,10 @@ async fn run_parts(
         certificates: transport.certificates(),
     };
     node.begin(parts);
-    // It asks this node too, which answers from now on.
+    // It asks this node too, which responds from now on.
     tasks.supervise("survey", survey, Survey::run);
     info!("the node takes part in its cluster");
-    // A failed flush is never retried: the content of the disk is unknown.
+    // A failed flush is never retried, because the state of the disk is unknown.
     let (reason, storage_failed) = tokio::select! {
         reason = consensus_fault.fatal() => {
             if reason.costs_state() && has_others(config) {
@@ -542,7 +541,7 @@ async fn run_parts(
         stopped = content_fault.fatal() => (stopped.to_string(), true),
         index = audited.contradicted() => return Err(StartAgain::AsNew(StateDiscarded::State { index }).into()),
     };
-    // If content cannot be flushed, the consensus stops too, and its signal may arrive first.
+    // A failed chunk flush also stops Raft, whose signal may arrive first.
     if let Some(stopped) = content_fault.fatal().now_or_never()
         && stopped.files_gone
     {
@@ -555,7 +554,7 @@ async fn run_parts(
     anyhow::bail!("the node stops: {reason}; {advice}")
 }
 
-/// Passes the effects of applied entries on content to recovery and sweeper.
+/// Tells recovery and the sweeper which chunks the applied entries have referenced or released.
 async fn hand_on_effects(
     applied: Arc<tokio::sync::Mutex<tokio::sync::mpsc::Receiver<AppliedEffects>>>,
     recovery: Arc<Recovery>,
@@ -574,7 +573,7 @@ async fn hand_on_effects(
         }
         recovery.on_applied(&effects);
     }
-    // The node is stopping; to return would be reported as a fault.
+    // The node is stopping. Returning would be reported as a task failure.
     std::future::pending().await
 }
 

@@ -1,9 +1,11 @@
-//! One stream of calls: for which sessions it may speak, and how its client is asked for a keep-alive.
+//! Per-stream state of a client: the sessions that the stream may act for, and the channels for notices to the client.
 //!
-//! A session is proven by the secret with which it was opened, shown once on each stream; not by a certificate,
-//! which is renewed while the session lasts. The state keeps the secret's digest. Sessions of clients without a secret are known by
-//! their number alone. One that was opened before all nodes knew of keys gets its key with a keep-alive on the stream that
-//! opened it; on any other nothing tells its client from one that has heard its number, and it stays without.
+//! A client authenticates its session once per stream, with the secret that it opened the session with. The metadata stores the
+//! secret's digest. Certificates are not used for this, because they can be renewed during a session. The sessions of older clients
+//! have no secret and are identified by ID alone.
+//!
+//! A session opened before all nodes supported keys gets its key at a keep-alive, but only on the stream that opened it. On any other
+//! stream, its client cannot be distinguished from one that has merely learned the session ID.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,29 +19,29 @@ use tokio::sync::mpsc;
 use crate::connection_info::Connection;
 use quorumfs_metadata::{Failure, MetadataStore, SessionKey};
 
-/// Sessions that one stream may claim: a client has one at a time, and the next when that is lost.
+/// Maximum number of sessions that one stream may claim. A client has one at a time, and opens another if it loses that one.
 const CLAIMS_MAX: usize = 4;
-/// Notices that wait to be sent on one stream: as many as commands of other clients are usually in progress. The leases of
-/// a session that does not read them lapse.
+/// Maximum number of notices queued per stream, sized for the usual number of other clients' commands in flight. If a session does
+/// not read its notices, its leases expire.
 const NOTICES_QUEUED_MAX: usize = 1024;
 
-/// See the module.
+/// The state of one client's call stream.
 pub struct CallStream {
-    /// The newest last.
+    /// Oldest first.
     claims: Mutex<Vec<Claim>>,
-    /// The session that was proven last; 0: none.
+    /// The most recently authenticated session, or 0.
     proven: AtomicU64,
     connection: Option<Connection>,
-    /// Whether the connection ends at the client itself.
+    /// Whether the client is connected directly, without a proxy.
     is_direct: AtomicBool,
     nudges: mpsc::Sender<()>,
     notices: mpsc::Sender<Notice>,
 }
 
-/// What the leader tells a client without having been asked.
+/// An unsolicited message from the leader to a client.
 #[derive(Debug)]
 pub enum Notice {
-    /// Leases are taken back.
+    /// Leases are recalled.
     Recall(Recall),
     /// The locks on a file have changed.
     ChangedLocks(InodeNumber),
@@ -47,15 +49,15 @@ pub enum Notice {
     Cluster(wire::ClusterView),
 }
 
-/// What is to be sent to a client without having been asked.
+/// The receivers for a stream's unsolicited messages.
 pub struct Notices {
     /// Requests for a keep-alive.
     pub nudges: mpsc::Receiver<()>,
-    /// All others, in order.
+    /// All other notices, in order.
     pub notices: mpsc::Receiver<Notice>,
 }
 
-/// That a client speaks for a session.
+/// A client's claim to own a session.
 #[derive(Clone, Copy)]
 struct Claim {
     session: SessionId,
@@ -64,21 +66,21 @@ struct Claim {
     has_opened: bool,
 }
 
-/// What is known of the session for which a call speaks.
+/// The result of authenticating a call's session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionAuth {
-    /// The call speaks for it.
+    /// The call may act for the session.
     Proven,
-    /// It is not known.
+    /// The session does not exist.
     Unknown,
-    /// The call does not speak for it, or nobody can tell now.
+    /// The call is not authorized, or cannot be checked now.
     Refused(Refusal),
 }
 
 impl CallStream {
-    /// A stream that has shown nothing yet, and what is to be sent on it.
+    /// Creates an unauthenticated stream and the receivers for its notices.
     pub fn new(connection: Option<Connection>) -> (CallStream, Notices) {
-        // One that has not been sent yet is enough.
+        // One pending keep-alive request is enough.
         let (nudges, nudged) = mpsc::channel(1);
         let (notices, noticed) = mpsc::channel(NOTICES_QUEUED_MAX);
         let stream = CallStream {
@@ -96,12 +98,12 @@ impl CallStream {
         (stream, receivers)
     }
 
-    /// The client says for whom it speaks.
+    /// Records the session and secret that the client presents.
     pub fn hello(&self, hello: &wire::SessionHello) {
         self.claim(SessionId(hello.session), Sha256::of(&hello.secret));
     }
 
-    /// How a session that is opened on this stream proves itself from now on.
+    /// Records the claim to a session that is being opened on this stream, and returns the key to store for it.
     pub fn key_of_new(&self, session: SessionId, secret: &SessionSecret) -> SessionKey {
         let secret = Sha256::of(&secret.0);
         self.claim(session, secret);
@@ -127,16 +129,16 @@ impl CallStream {
         });
     }
 
-    /// `session`, which was not known before, was opened on this stream.
+    /// Records that this stream created `session`.
     pub fn has_opened(&self, session: SessionId) {
         for claim in &mut *self.claims.lock() {
             claim.has_opened |= claim.session == session;
         }
     }
 
-    /// Whether calls of this stream speak for `session`, as far as this node's state tells.
+    /// Checks against this node's metadata whether the stream may act for `session`.
     pub fn standing(&self, metadata: &MetadataStore, session: SessionId) -> Result<SessionAuth, Failure> {
-        // A key never changes.
+        // A session's key never changes, so the result can be cached.
         if session.0 != 0 && self.proven.load(Ordering::Relaxed) == session.0 {
             return Ok(SessionAuth::Proven);
         }
@@ -151,13 +153,13 @@ impl CallStream {
                     reason: format!("session {session} is another client's"),
                 }));
             }
-            // It may get a key.
+            // Not cached, because the session may get a key later.
             None => {}
         }
         Ok(SessionAuth::Proven)
     }
 
-    /// How the session proves itself from now on, if it was opened on this stream.
+    /// Returns the key for `session` if this stream created the session.
     pub fn key_of_opened(&self, session: SessionId) -> Option<SessionKey> {
         let claims = self.claims.lock();
         let claim = claims.iter().find(|claim| claim.session == session)?;
@@ -167,14 +169,14 @@ impl CallStream {
         })
     }
 
-    /// Whether this stream has shown what proves the session. How long it takes tells nothing of where secrets differ.
+    /// Whether this stream has presented the session's secret. The comparison runs in constant time.
     pub fn shows(&self, session: SessionId, key: &SessionKey) -> bool {
         let claims = self.claims.lock();
         let claim = claims.iter().find(|claim| claim.session == session);
         claim.is_some_and(|claim| claim.secret.0.ct_eq(&key.secret.0).into())
     }
 
-    /// The client says which addresses its ends of connections have.
+    /// Detects a proxy by comparing the client's local socket `addresses` with the connection's peer address.
     pub fn comes_from(&self, addresses: &[String]) {
         let is_direct = self
             .connection
@@ -183,22 +185,22 @@ impl CallStream {
         self.is_direct.store(is_direct, Ordering::Relaxed);
     }
 
-    /// Whether the connection ends at the client itself, as far as it has said so.
+    /// Whether the client is known to be connected without a proxy.
     pub fn is_direct(&self) -> bool {
         self.is_direct.load(Ordering::Relaxed)
     }
 
-    /// The connection that carries it.
+    /// Returns the connection that carries this stream.
     pub fn connection(&self) -> Option<&Connection> {
         self.connection.as_ref()
     }
 
-    /// Asks the client for a keep-alive, as long as the stream lasts.
+    /// Returns a sender of keep-alive requests that works until the stream ends.
     pub fn nudges(&self) -> mpsc::WeakSender<()> {
         self.nudges.downgrade()
     }
 
-    /// Tells the client, as long as the stream lasts.
+    /// Returns a sender of notices that works until the stream ends.
     pub fn notices(&self) -> mpsc::WeakSender<Notice> {
         self.notices.downgrade()
     }

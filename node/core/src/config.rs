@@ -1,11 +1,9 @@
-//! The settings of a node. Flags override the environment, which overrides a TOML file.
+//! Node configuration. Flags override environment variables, which override a TOML file.
 //!
-//! All settings are checked here, once, with an error that names the setting and its line in the file; a [`Config`] is
-//! valid. `clap` reads flags and environment, `toml` reads the file; only [`Settings::or`] is written here: `figment`
-//! forgets the lines of the file, and `confique` replaces that one function by a second version of `toml` and attributes
-//! around the attributes of each flag.
-//!
-//! This module does not know the effects of the settings.
+//! All settings are validated here, so a [`Config`] is always valid. Errors name the setting and, for parse errors, its line in the
+//! file. `clap` parses flags and the environment, `toml` parses the file, and [`Settings::or`] merges them. A configuration crate
+//! would replace only that function: `figment` loses line numbers, and `confique` needs a second version of `toml` and extra
+//! attributes on every flag.
 
 mod number;
 
@@ -27,26 +25,26 @@ const SLOT_MAX: u16 = 255;
 /// Default NTP server.
 const NTP_DEFAULT: &str = "pool.ntp.org";
 const NTP_PORT: u16 = 123;
-/// Most NTP servers.
+/// Maximum number of NTP servers.
 const NTP_SERVERS_MAX: usize = 8;
-/// Default log filter. It excludes the steps of elections, and the ten heartbeats a second that a dead node misses: the
-/// health monitor reports that once.
+/// Default log filter. It hides election details and the ten failed heartbeats per second to a dead node, which the health monitor
+/// reports once.
 const LOG_DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat=error";
 const DAY_S: u64 = 86_400;
 const YEAR_S: u64 = 365 * DAY_S;
 
-/// One node of a QuorumFS cluster: keeps a copy of every file, takes part in every decision.
+/// Run one node of a QuorumFS cluster. A node stores replicas of file data and takes part in Raft consensus.
 ///
-/// Start one on each machine with the same --members, and with its own --slot and --data. The nodes create the cluster
-/// once all of them are up and empty. `quorumfs-node recover --help` describes the last resort.
+/// Start one node on each machine, with the same --members and its own --slot and --data. The nodes bootstrap the cluster once all of
+/// them are running with empty data directories. For disaster recovery, see `quorumfs-node recover --help`.
 #[derive(Debug, Default, Parser, Deserialize)]
 #[command(name = "quorumfs-node", version, max_term_width = 110)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Settings {
-    /// Slot of this node: its place in --members, counted from 1
+    /// Node ID: this node's position in --members, starting at 1, or an unused number with --join
     #[arg(long, env = "QUORUMFS_SLOT", value_name = "N")]
     slot: Option<u16>,
-    /// The gRPC address of every member in the order of their slots (1, 3, 5 or 7 of them)
+    /// gRPC addresses of all members (1, 3, 5 or 7), in slot order
     #[arg(
         long,
         env = "QUORUMFS_MEMBERS",
@@ -55,7 +53,7 @@ pub struct Settings {
     )]
     #[serde(default, deserialize_with = "list_or_text")]
     members: Option<Vec<String>>,
-    /// Join the running cluster to which a node at any of these gRPC addresses belongs (instead of --members)
+    /// Join a running cluster through any of these gRPC addresses (instead of --members)
     #[arg(
         long,
         env = "QUORUMFS_JOIN",
@@ -64,17 +62,16 @@ pub struct Settings {
     )]
     #[serde(default, deserialize_with = "list_or_text")]
     join: Option<Vec<String>>,
-    /// gRPC address of this node, as other nodes reach it (with --join; else its entry in --members)
+    /// gRPC address that this node advertises (required with --join; default: its entry in --members)
     #[arg(long, env = "QUORUMFS_GRPC", value_name = "HOST:PORT")]
     grpc: Option<String>,
-    /// Take the place of the member in this slot, which is gone for good, although it had another address and was alive a
-    /// moment ago
+    /// Replace the permanently lost member in this slot, even if it had another address and was reachable recently
     #[arg(long, env = "QUORUMFS_REPLACE", num_args = 0..=1, default_missing_value = "true")]
     replace: Option<bool>,
-    /// Folder for this node's log, metadata and content; created if it does not exist
+    /// Data directory for the log, metadata and file data; created if it does not exist
     #[arg(long, env = "QUORUMFS_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
-    /// HTTP address of this node, as clients reach it
+    /// HTTP address that this node advertises to clients
     #[arg(long, env = "QUORUMFS_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,
     /// Address to listen on for gRPC, if it differs from this node's entry in --members
@@ -83,48 +80,47 @@ pub struct Settings {
     /// Address to listen on for HTTP, if it differs from --http
     #[arg(long, env = "QUORUMFS_LISTEN_HTTP", value_name = "HOST:PORT")]
     listen_http: Option<String>,
-    /// PEM file of the authority that signs all nodes' and clients' certificates
+    /// PEM file of the CA certificate that signs the certificates of all nodes and clients
     #[arg(long, env = "QUORUMFS_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// PEM file of this node's certificate
     #[arg(long, env = "QUORUMFS_TLS_CERT", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// PEM file of its private key
+    /// PEM file of this node's private key
     #[arg(long, env = "QUORUMFS_TLS_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Serve other machines without TLS: anyone who reaches the ports can read and change every file
+    /// Allow listening on non-loopback addresses without TLS; anyone who can reach the ports can read and modify every file
     #[arg(long, env = "QUORUMFS_INSECURE_PLAINTEXT", num_args = 0..=1, default_missing_value = "true")]
     insecure_plaintext: Option<bool>,
-    /// Serve REST without tokens, to every user of this machine; on other addresses than loopback only with --insecure-plaintext
+    /// Serve HTTP without requiring tokens; on a non-loopback address, this also needs --insecure-plaintext
     #[arg(long, env = "QUORUMFS_OPEN", num_args = 0..=1, default_missing_value = "true")]
     open: Option<bool>,
-    /// Log level: error, warn, info, debug, trace, or a filter such as `info,quorumfs_consensus=debug` (default:
-    /// info, and only problems of the consensus library)
+    /// Log level: error, warn, info, debug, trace, or a filter such as `info,quorumfs_consensus=debug` (default: info, with only
+    /// warnings and errors from the Raft library)
     #[arg(long, env = "QUORUMFS_LOG", value_name = "LEVEL")]
     log: Option<String>,
-    /// Longest time that a REST request waits for a quorum before it is answered with 503, in milliseconds
+    /// Time that an HTTP request waits for a quorum before it fails with 503, in milliseconds (default: 10000)
     #[arg(long, env = "QUORUMFS_REQUEST_TIMEOUT_MS", value_name = "MS")]
     request_timeout_ms: Option<Number<10_000, 100, 600_000>>,
-    /// Most content that is read again and verified per second, in MiB
+    /// Rate limit of the scrub, which verifies stored data, in MiB per second (default: 16)
     #[arg(long, env = "QUORUMFS_SCRUB_MIB_PER_S", value_name = "MIB")]
-    // The default reads a 1 TiB disk within a day, for a thirtieth of a core.
+    // The default scrubs 1 TiB within a day, using a thirtieth of a CPU core.
     scrub_mib_per_s: Option<Number<16, 1, 100_000>>,
-    /// Time between the starts of two passes of verification, in seconds
+    /// Minimum time between the starts of two scrub passes, in seconds (default: 60)
     #[arg(long, env = "QUORUMFS_SCRUB_INTERVAL_S", value_name = "S")]
     scrub_interval_s: Option<Number<60, 1, DAY_S>>,
-    /// Interval of the search for content that no file refers to any more, in seconds
+    /// Interval between sweeps, which free unreferenced data, in seconds (default: 60)
     #[arg(long, env = "QUORUMFS_SWEEP_INTERVAL_S", value_name = "S")]
     sweep_interval_s: Option<Number<60, 1, DAY_S>>,
-    /// Interval of the comparison of all nodes' metadata, in seconds
+    /// Interval between audits, which compare the metadata of all nodes, in seconds (default: 21600)
     #[arg(long, env = "QUORUMFS_AUDIT_INTERVAL_S", value_name = "S")]
     // An audit reads all metadata.
     audit_interval_s: Option<Number<21_600, 1, YEAR_S>>,
-    /// Most missing content that is fetched from other nodes per second, in MiB
+    /// Rate limit for fetching missing data from other nodes, in MiB per second (default: 100)
     #[arg(long, env = "QUORUMFS_RECOVERY_MIB_PER_S", value_name = "MIB")]
-    // The default is what a gigabit carries.
+    // The default is about the throughput of gigabit Ethernet.
     recovery_mib_per_s: Option<Number<100, 1, 100_000>>,
-    /// NTP servers for the comparison of this node's clock, default port 123 (default: pool.ntp.org); `none` disables
-    /// it
+    /// NTP servers to check this node's clock against, or `none`; the default port is 123 (default: pool.ntp.org)
     #[arg(
         long,
         env = "QUORUMFS_NTP",
@@ -136,17 +132,16 @@ pub struct Settings {
     /// Interval of the NTP queries, in milliseconds (default: 64000)
     #[arg(long, env = "QUORUMFS_NTP_INTERVAL_MS", value_name = "MS", hide = true)]
     ntp_interval_ms: Option<Number<64_000, 100, 600_000>>,
-    /// Interval of the health probes of each other node, in milliseconds (default: 5000)
+    /// Interval between health probes of each peer, in milliseconds (default: 5000)
     #[arg(long, env = "QUORUMFS_PROBE_INTERVAL_MS", value_name = "MS")]
     probe_interval_ms: Option<Number<5_000, 100, 600_000>>,
     /// Preference for this node as leader, from 0 to 100: the healthy voter with the highest priority leads (default: 50)
     #[arg(long, env = "QUORUMFS_LEADER_PRIORITY", value_name = "N")]
     leader_priority: Option<Number<{ LEADER_PRIORITY_DEFAULT as u64 }, 0, 100>>,
-    /// Least time without a heartbeat after which a follower stands for election, in milliseconds; the longest is twice
-    /// that (for tests of a cluster that keeps its leader on a busy machine)
+    /// Minimum election timeout, in milliseconds; the maximum is twice that (for tests that need a stable leader on a busy machine)
     #[arg(long, env = "QUORUMFS_ELECTION_MS", value_name = "MS", hide = true)]
     election_ms: Option<Number<200, 50, 60_000>>,
-    /// Give a cluster without a schedule of snapshots the usual one (false in tests that count entries or space)
+    /// Give the default snapshot schedule to a cluster that has none (false in tests that count log entries or space)
     #[arg(long, env = "QUORUMFS_USUAL_SCHEDULE", hide = true)]
     usual_schedule: Option<bool>,
     /// While this node leads, mounts send all file data to it, even if the cluster has more nodes than replicas [default: false]
@@ -155,14 +150,14 @@ pub struct Settings {
     /// File with the cluster's secret, the same for every node; it is required for /replicate and /delete-content
     #[arg(long, env = "QUORUMFS_SECRET_FILE", value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Interval of the summary of operations in the log, in seconds; no line is logged if nothing happened
+    /// Interval between activity summaries in the log, in seconds; idle intervals are not logged (default: 300)
     #[arg(long, env = "QUORUMFS_METRICS_SUMMARY_S", value_name = "S")]
     metrics_summary_s: Option<Number<300, 1, DAY_S>>,
     /// TOML file with any of these settings (the same names, without the leading dashes)
     #[arg(long, env = "QUORUMFS_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
-    /// Only check the settings, and that the data folder is that of this slot
+    /// Validate the settings, check that the data directory belongs to this slot, and exit
     #[arg(long)]
     #[serde(skip)]
     pub check: bool,
@@ -179,7 +174,7 @@ pub enum ConfigError {
     Invalid {
         /// The flag's name.
         field: &'static str,
-        /// What is wrong, and what would be right.
+        /// The problem and its remedy.
         reason: String,
     },
     /// The file cannot be read or parsed.
@@ -187,7 +182,7 @@ pub enum ConfigError {
     File {
         /// Path of the file.
         file: PathBuf,
-        /// What is wrong.
+        /// The read or parse error.
         reason: String,
     },
 }
@@ -200,13 +195,13 @@ pub struct Config {
     /// gRPC addresses of other nodes: all members in the order of their slots, or any members if [`Config::founds`] is
     /// false.
     pub members: Vec<String>,
-    /// Whether this node is one of those that create the cluster; else it joins a running one.
+    /// Whether this node may bootstrap a cluster (`--members`) rather than only join one (`--join`).
     pub founds: bool,
-    /// Whether it may take the slot of a member at another address that was alive a moment ago.
+    /// Whether this node may replace a recently reachable member that has the same slot and another address.
     pub replace: bool,
     /// This node's gRPC address as others reach it.
     pub grpc: String,
-    /// The data folder.
+    /// The data directory.
     pub data: PathBuf,
     /// This node's HTTP address as others reach it.
     pub http: String,
@@ -220,19 +215,19 @@ pub struct Config {
     pub open: bool,
     /// The log filter.
     pub log: String,
-    /// Longest time that a REST request waits for a quorum, in milliseconds.
+    /// Maximum time that a REST request waits for a quorum, in milliseconds.
     pub request_timeout_ms: u64,
-    /// Most bytes verified per second.
+    /// Maximum number of bytes verified per second.
     pub scrub_bytes_per_s: u64,
-    /// Time between the starts of two passes of verification, in seconds.
+    /// Minimum time between the starts of two scrub passes, in seconds.
     pub scrub_interval_s: u64,
-    /// Interval of the search for dead content, in seconds.
+    /// Interval between sweeps, in seconds.
     pub sweep_interval_s: u64,
-    /// Interval of the comparison of metadata, in seconds.
+    /// Interval between audits, in seconds.
     pub audit_interval_s: u64,
-    /// Most bytes of missing content fetched per second.
+    /// Maximum number of bytes of missing data fetched per second.
     pub recovery_bytes_per_s: u64,
-    /// NTP servers, `HOST:PORT`; empty if none is to be asked.
+    /// NTP servers as `HOST:PORT`; empty if the clock check is disabled.
     pub ntp: Vec<String>,
     /// Interval of the NTP queries, in milliseconds.
     pub ntp_interval_ms: u64,
@@ -240,26 +235,26 @@ pub struct Config {
     pub probe_interval_ms: u64,
     /// Preference for this node as leader; the highest wins.
     pub leader_priority: u8,
-    /// Least time without a heartbeat after which a follower stands for election, in milliseconds, if it is set.
+    /// Minimum election timeout in milliseconds, if overridden.
     pub election_ms: Option<u64>,
-    /// Whether a cluster without a schedule of snapshots gets the usual one.
+    /// Whether a cluster without a snapshot schedule gets the default one.
     pub usual_schedule: bool,
     /// Whether clients send all chunks to this node while it leads.
     pub data_through_leader: bool,
-    /// The secret of the internal endpoints; without it they are closed.
+    /// The secret for the internal endpoints, which are disabled without it.
     pub secret: Option<ClusterSecret>,
     /// Interval of the summary in the log, in seconds.
     pub metrics_summary_s: u64,
 }
 
-/// Makes one node that is down continue alone, as a new cluster, when a majority is lost for good.
+/// Turn one stopped node into a new single-node cluster, after a majority has been permanently lost.
 ///
-/// This is the last resort: changes that other nodes acknowledged and this one does not have are lost. Pass the flags
-/// with which the node is started. Without --accept-loss nothing is changed: examine each remaining node this way, and
-/// choose the one with the newest last entry. The command refuses if a majority is alive.
+/// This is a last resort: acknowledged changes that this node does not have are lost. Pass the flags that the node normally starts
+/// with. Without --accept-loss, the command only prints a report. Run it that way on each surviving node, and choose the node with
+/// the newest log entry. The command refuses to proceed if a majority is alive.
 ///
-/// When that node runs again, run this command with --rejoin on each other remaining node, and start it. Do not empty
-/// its data directory: it may have the only copy of some content.
+/// Once the chosen node is running, run this command with --rejoin on each other survivor, and then start that node. Do not empty its
+/// data directory, which may have the only replica of some data.
 #[derive(Debug, Parser)]
 #[command(
     name = "quorumfs-node-recover",
@@ -268,11 +263,11 @@ pub struct Config {
     max_term_width = 110
 )]
 pub struct RecoverSettings {
-    /// Continue alone, and accept that changes may be missing
+    /// Recover from this node, accepting that acknowledged changes may be lost
     #[arg(long)]
     pub accept_loss: bool,
-    /// Join the cluster that another node has continued, and bring this node's content along. In a cluster that has its majority,
-    /// this rebuilds the node's log and metadata from the other nodes
+    /// Join the cluster that was recovered from another node, keeping this node's file data. In a cluster that still has its
+    /// majority, this rebuilds the node's log and metadata from its peers
     #[arg(long, conflicts_with = "accept_loss")]
     pub rejoin: bool,
     /// The settings with which the node is started
@@ -280,16 +275,16 @@ pub struct RecoverSettings {
     pub node: Settings,
 }
 
-/// Implements what is done to each setting that a file can have.
+/// Generates the methods that handle every setting allowed in the config file.
 macro_rules! each_setting {
     ($($field:ident)*) => {
         impl Settings {
-            /// What is set here, else what `file` sets.
+            /// Fills the unset settings from `file`.
             fn or(self, file: Settings) -> Settings {
                 Settings { $($field: self.$field.or(file.$field),)* config: self.config, check: self.check }
             }
 
-            /// Returns the names in a file of what is set here.
+            /// Returns the config file keys of the settings that are set.
             fn given(&self) -> Vec<String> {
                 let mut given = Vec::new();
                 $(if self.$field.is_some() { given.push(stringify!($field).replace('_', "-")); })*
@@ -322,7 +317,7 @@ impl Settings {
                 let bytes = std::fs::read(path).map_err(|e| fail(e.to_string()))?;
                 let text = settings_text::decode(&bytes).map_err(|e| fail(e.to_string()))?;
                 let file = toml::from_str(&text).or_else(|error| {
-                    // What a flag or the environment overrides does not matter.
+                    // Ignore invalid values that a flag or an environment variable overrides.
                     let mut table: toml::Table = toml::from_str(&text).map_err(|_| error.clone())?;
                     self.given()
                         .into_iter()
@@ -468,7 +463,7 @@ fn founding(members: Vec<String>, slot: u16) -> Result<(Vec<String>, String), Co
     Ok((members, own))
 }
 
-/// Reads a list of a settings file, which may also be written like its flag: as one text with commas.
+/// Deserializes a list from either a TOML array or a comma-separated string.
 fn list_or_text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<Vec<String>>, D::Error> {
     match <toml::Value as serde::Deserialize>::deserialize(value)? {
         toml::Value::String(text) => Ok(Some(text.split(',').map(String::from).collect())),
@@ -508,8 +503,8 @@ fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, ConfigError> {
     given.into_iter().map(with_port).collect()
 }
 
-/// Checks a log filter. The library takes a word that is no level for the name of a module, whose messages are all logged: beside a level
-/// that makes sense, alone it is a mistyped level, and nothing would be logged.
+/// Validates a log filter. `EnvFilter` treats an unknown word as a module name. That is useful next to a level, but on its own the
+/// word is probably a mistyped level, and would silence the log.
 fn check_log_filter(filter: &str) -> Result<(), String> {
     let parts: Vec<&str> = filter.split(',').map(str::trim).collect();
     let is_level = |part: &str| part.parse::<tracing::level_filters::LevelFilter>().is_ok();
@@ -567,7 +562,8 @@ fn listen_address(field: &'static str, address: &str) -> Result<SocketAddr, Conf
     let first = found
         .next()
         .ok_or_else(|| fail(format!("{address} names no address")))?;
-    // A name such as `localhost` may stand for ::1 and 127.0.0.1; IPv4 is more certain to work between members.
+    // A name such as `localhost` may stand for ::1 and 127.0.0.1; IPv4 is preferred because it is more likely to work between
+    // members.
     Ok(found
         .find(|a| matches!(a.ip(), IpAddr::V4(_)))
         .filter(|_| first.is_ipv6())

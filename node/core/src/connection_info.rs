@@ -1,8 +1,7 @@
-//! What is known of an incoming gRPC connection: from where it comes, whether its other end has closed it, and, under TLS,
-//! whose certificate was shown and what role it gives.
+//! Accepts gRPC connections and tracks each one's peer address, whether the peer has closed it, and the role in its TLS certificate.
 //!
-//! A certificate gives a role by a URI among its subject alternative names. Only a node's may speak to the service for
-//! nodes: whoever can speak Raft can overwrite the log.
+//! A certificate's role is a URI among its subject alternative names. Only node certificates may use the peer service, because anyone
+//! who can send Raft messages can overwrite the log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,25 +35,26 @@ const NODE_URI: &str = "quorumfs:node";
 /// The URI in the certificate of an administrator.
 const ADMINISTRATOR_URI: &str = "quorumfs:admin";
 
-/// Most time for a TLS handshake.
+/// Maximum time for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The silence after which a connection is closed and what it holds is freed. The server pings an idle client every five seconds.
+/// A connection is closed, and its resources are freed, after this much silence. The server pings idle clients every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Most handshakes at a time; further connections wait. So many that silent connections do not keep nodes and mounts out.
+/// Maximum number of concurrent handshakes; further connections wait. The limit is high so that stalled handshakes do not lock out
+/// nodes and mounts.
 const HANDSHAKES_MAX: usize = 4096;
 
-/// What a certificate says of its holder.
+/// The role that a certificate grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A node of the cluster.
     Node,
-    /// A person or program that administers the cluster.
+    /// An administrator or an administration tool.
     Administrator,
-    /// Anybody else, for example a mount.
+    /// Any other client, such as a mount.
     Mount,
 }
 
-/// Returns the role that a certificate gives. What cannot be read gives none of its own.
+/// Returns the role that a certificate grants. A certificate without a readable role counts as a mount's.
 pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
     let uris = uris_of(certificate);
     let has = |role: &str| uris.iter().any(|uri| uri == role);
@@ -65,10 +65,10 @@ pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
     }
 }
 
-/// Checks that the other nodes will take this program for a node, by the certificate that it shows.
+/// Checks that this node's certificate has the node role, which its peers require.
 ///
 /// # Errors
-/// What to do, if its certificate dates from before roles, or is that of a mount.
+/// Fails with instructions if the certificate predates roles or has another role.
 pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<()> {
     let file = tls.certificate.display();
     let certificate = CertificateDer::from_pem_file(&tls.certificate)
@@ -83,7 +83,7 @@ pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<
     Ok(())
 }
 
-/// A connection from another program.
+/// An incoming connection.
 #[derive(Clone, Debug)]
 pub struct Connection {
     peer: Option<SocketAddr>,
@@ -92,7 +92,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Whether the other end has closed or reset it: the end of the process does, a cut network does not.
+    /// Whether the peer has closed or reset the connection. That happens when its process exits, but not in a network partition.
     pub fn was_ended_by_peer(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }
@@ -102,16 +102,16 @@ impl Connection {
         Arc::ptr_eq(&self.ended, &other.ended)
     }
 
-    /// Whether one of these addresses, as the other end knows itself, is the one seen here.
+    /// Whether the connection's peer address is among the local `addresses` that the client reports.
     pub fn comes_from(&self, addresses: &[String]) -> bool {
-        // A listener for both families sees IPv4 addresses as mapped ones.
+        // A dual-stack listener sees IPv4 addresses as IPv4-mapped IPv6 addresses.
         let seen = self
             .peer
             .map(|peer| SocketAddr::new(peer.ip().to_canonical(), peer.port()));
         seen.is_some_and(|seen| addresses.contains(&seen.to_string()))
     }
 
-    /// One that is over when `ended` says so.
+    /// Creates a connection that counts as closed once `ended` is set.
     #[cfg(test)]
     pub fn for_tests(ended: Arc<AtomicBool>) -> Connection {
         Connection {
@@ -140,7 +140,7 @@ pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -
     Some(Reports::new(connection.arrivals, work))
 }
 
-/// Refuses a request over TLS from whoever is no node.
+/// Rejects a TLS request unless the client has a node certificate.
 pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     let Some(tls) = request.extensions().get::<TlsConnectInfo<Connection>>() else {
         return Ok(request);
@@ -171,8 +171,8 @@ pub fn incoming(listener: TcpListener) -> impl Stream<Item = io::Result<Incoming
     })
 }
 
-/// Does the TLS handshakes of `incoming`, some at a time. A refusal is logged, for each other end once a minute: it is told only that the
-/// connection ended.
+/// Performs the TLS handshakes of `incoming` concurrently. Failures are logged, at most once a minute per peer and reason, because
+/// the peer sees only a closed connection.
 pub fn protected(
     incoming: impl Stream<Item = io::Result<Incoming>>,
     certificates: Arc<Certificates>,
@@ -188,7 +188,7 @@ pub fn protected(
             let from = stream.connection.peer.map(|peer| peer.ip().to_canonical());
             let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
                 Ok(Ok(stream)) => return Some(Ok(stream)),
-                // It only looked whether the port is open.
+                // The peer was only checking whether the port is open.
                 Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => return None,
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => return None,

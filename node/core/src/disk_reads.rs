@@ -1,7 +1,7 @@
-//! Reads that clients and other nodes wait for, on few threads.
+//! Runs disk reads for clients and peers on a bounded number of threads.
 //!
-//! The allocator keeps up to 7 MiB for each thread that has ever held content. tokio starts a thread for each piece of blocking work
-//! that finds none idle: without a bound, a burst of reads makes dozens of them.
+//! The allocator keeps up to 7 MiB for each thread that has handled file data. Tokio starts a new blocking thread whenever none is
+//! idle, so without a limit a burst of reads would create dozens.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,31 +10,27 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Most threads that read at once. A solid-state disk answers tens of thousands of reads in a second this way.
+/// Maximum number of reader threads, enough for tens of thousands of reads per second on an SSD.
 const THREADS_MAX: usize = 8;
 
-/// Reads for which nobody has a result, because they panicked or the runtime ended.
+/// The read panicked, or the runtime shut down before it finished.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("a read from the disk did not end")]
 pub struct Unfinished;
 
-/// The threads of a node that read from the disk for others.
+/// A bounded pool of reader threads.
 #[derive(Clone, Default)]
 pub struct DiskReads(Arc<Mutex<Queue>>);
 
 #[derive(Default)]
 struct Queue {
-    /// In the order in which they came.
+    /// Pending reads, in FIFO order.
     reads: VecDeque<Box<dyn FnOnce() + Send>>,
     threads: usize,
 }
 
 impl DiskReads {
-    /// Runs `read`, which may wait for the disk and for nothing else, on a thread for that. It may be left out if nobody waits for
-    /// it any more.
-    ///
-    /// # Errors
-    /// [`Unfinished`].
+    /// Runs `read` on a reader thread. It must not block on anything but the disk, and may be skipped if the caller stops waiting.
     pub async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -62,7 +58,7 @@ impl Queue {
         more
     }
 
-    /// Returns the next read; without one the thread that asks has ended.
+    /// Returns the next read. If there is none, the calling thread is deregistered and must exit.
     fn next(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
         let next = self.reads.pop_front();
         self.threads -= usize::from(next.is_none());
@@ -74,7 +70,7 @@ fn work(queue: &Mutex<Queue>) {
     loop {
         let next = queue.lock().next();
         let Some(read) = next else { return };
-        // The panic has been logged, and who waits for the read is told by the end of its channel.
+        // The panic has already been logged, and the caller sees its channel close.
         drop(catch_unwind(AssertUnwindSafe(read)));
     }
 }

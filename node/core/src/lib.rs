@@ -1,21 +1,22 @@
-//! The parts of a node: everything that it does, except to start and to be called.
+//! The core components of a QuorumFS node.
 //!
-//! Each part owes one thing: content and commands on a quorum ([`leader`]), whole copies ([`integrity`]), the right members
-//! ([`membership`]), what an administrator sees ([`observe`]), content where it belongs ([`replication`]). [`node::Node`] holds
-//! them together.
+//! - [`leader`] commits data and commands to a quorum, and serves reads.
+//! - [`integrity`] verifies and repairs replicas, and frees unreferenced chunks.
+//! - [`membership`] bootstraps the cluster and changes its members.
+//! - [`observe`] provides health, metrics and clocks.
+//! - [`replication`] places chunks and transfers them between nodes.
 //!
-//! This crate does not know the services and pages through which others use the parts, nor who builds and connects them: that
-//! is `quorumfs-node`, which compiles while the machine code of this crate is still made.
+//! [`node::Node`] holds the components. The `quorumfs-node` crate builds them and exposes them over gRPC and HTTP. It is a separate
+//! crate so that it can compile while code is still being generated for this one.
 //!
 //! # Layers
 //!
-//! Modules import only downwards: [`node`], [`leader`], [`integrity`], [`membership`], [`observe`], [`replication`], [`config`],
-//! [`call_stream`], [`connection_info`], [`logging`], [`private_files`], [`rate`],
-//! [`disk_reads`], [`wall_clock`].
+//! Each module imports only from those after it: [`node`], [`leader`], [`integrity`], [`membership`], [`observe`], [`replication`],
+//! [`config`], [`call_stream`], [`connection_info`], [`logging`], [`private_files`], [`rate`], [`disk_reads`], [`wall_clock`].
 //!
-//! # Names in the log
+//! # Log filters
 //!
-//! `quorumfs_node=debug` in a log filter covers this crate, too, because its name begins the same.
+//! Filters match by prefix, so `quorumfs_node=debug` also covers this crate.
 
 pub mod call_stream;
 pub mod config;

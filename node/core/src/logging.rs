@@ -1,9 +1,8 @@
-//! Limits repeated messages in the node's log to one a minute.
+//! Rate-limits repeated log messages to one per minute.
 //!
-//! The consensus library logs a warning for every failed attempt: two lines a second while another node is away, more
-//! while there is no leader. [`Limited`] passes each of its warnings once a minute, and for each place in its source a
-//! few different ones. Errors always pass, and so do levels below warnings, if they are enabled. Other code that logs
-//! why it waits uses [`RecentMessages`] itself.
+//! openraft logs a warning for every failed attempt: two per second while a peer is down, and more without a leader. [`Limited`]
+//! passes each distinct warning once a minute, and only a few distinct warnings per call site. Other log levels are not limited. The
+//! node's own retry loops use [`RecentMessages`] directly.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write as _};
@@ -17,7 +16,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 /// Time for which a repeated message is suppressed.
 const SILENCE: Duration = Duration::from_secs(60);
-/// Most different messages within that time.
+/// Maximum number of different messages within that time.
 const DIFFERENT_MAX: usize = 8;
 /// The library whose warnings are limited.
 const LIMITED_TARGET: &str = "openraft";
@@ -30,7 +29,7 @@ pub struct RecentMessages {
 }
 
 impl RecentMessages {
-    /// Whether `text` should be logged: it was not in the last minute, and there were not too many others.
+    /// Whether to log `text`: it has not been logged in the current minute, and the limit on distinct messages is not reached.
     pub fn is_new(&mut self, text: &str) -> bool {
         self.is_new_at(text, Instant::now())
     }

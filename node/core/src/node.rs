@@ -1,6 +1,6 @@
-//! A node as its edges see it: its identity and, once it knows its cluster, its parts.
+//! The node as the API layer sees it: its identity and, once it knows its cluster, its components.
 //!
-//! This module does not know the edges, nor how the parts are built.
+//! This module depends neither on the API layer nor on the code that builds the components.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -38,61 +38,61 @@ use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::{Certificates, ending};
 
-/// What an administrator should know of a cluster that [is open](Node::is_open_until_token).
+/// The warning for a cluster that [requires no tokens yet](Node::is_open_until_token).
 pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster is older than tokens: \
     everybody who reaches the port can read and change every file; the first `quorumfs token create` ends that";
 
-/// A node as its edges see it.
+/// The state of a node that its gRPC and HTTP services share.
 pub struct Node {
     own: Member,
     folder: DataDirectory,
     waiting_for: WaitReason,
-    /// The problem with its state, while it waits to be rebuilt.
+    /// The problem with the node's state, while the node waits to be rebuilt.
     trouble: Mutex<Option<String>>,
     invitation: Invitation,
     metrics: Arc<Metrics>,
     history: History,
     tasks: Arc<Tasks>,
     parts: OnceLock<Components>,
-    /// Set instead of the parts if the state is lost and the log is not: the node only votes.
+    /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
     log_only: OnceLock<(ClusterId, Consensus)>,
 }
 
-/// A node as the gRPC services hold it. Behind `dyn`, because the compiler would otherwise look through all parts of the node in
-/// each of their methods, to find out whether it may pass between threads: half of the time of a check of this crate.
+/// A type-erased reference to the node, for the gRPC services. Without `dyn`, the compiler would check every component for `Send` and
+/// `Sync` in each service method, which doubles the time to type-check the services' crate.
 pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
 
-/// The parts of a node that knows its cluster.
+/// The components of a node that knows its cluster.
 pub struct Components {
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: ClusterId,
     /// The replicated log.
     pub consensus: Consensus,
-    /// The state that results from the log.
+    /// The metadata produced by applying the log.
     pub metadata: Arc<MetadataStore>,
-    /// The content of files.
+    /// The chunk store.
     pub content: Arc<ContentStore>,
     /// The write path.
     pub write_path: Arc<WritePath>,
-    /// Makes snapshots by the schedule, and frees them.
+    /// Takes scheduled snapshots and frees deleted ones.
     pub snapshots: Arc<SnapshotKeeper>,
     /// The read path.
     pub read_path: Arc<ReadPath>,
     /// Fetches missing chunks.
     pub recovery: Arc<Recovery>,
-    /// Verifies held chunks and replaces bad copies.
+    /// Verifies held chunks and replaces corrupt replicas.
     pub repair: Arc<Repair>,
     /// Compares the metadata of all nodes.
     pub auditor: Arc<Auditor>,
     /// Frees dead chunks.
     pub sweeper: Arc<Sweeper>,
-    /// Knows which nodes should hold each chunk.
+    /// Tracks which nodes should hold each chunk.
     pub placement: Arc<Placement>,
-    /// Knows which nodes have space.
+    /// Tracks which nodes have space.
     pub space: Arc<SpaceMonitor>,
-    /// Knows which sessions may answer from memory.
+    /// Tracks which sessions may serve data from their caches.
     pub leases: Arc<Leases>,
-    /// Decides the calls of sessions under their leases.
+    /// Executes commands and queries under the lease protocol.
     pub calls: LeaderCalls,
     /// Adds and removes members.
     pub membership_changes: Arc<MembershipChanges>,
@@ -100,13 +100,13 @@ pub struct Components {
     pub leadership: Arc<Leadership>,
     /// Finds members with new addresses.
     pub relocations: Arc<Relocations>,
-    /// Knows which clients are alive.
+    /// Tracks which clients are alive.
     pub sessions: Arc<SessionTracker>,
-    /// Knows which nodes answer, and the state of this node's clock.
+    /// Tracks the members' reachability, status reports and clocks.
     pub health: Arc<HealthMonitor>,
-    /// Knows what the members say of themselves.
+    /// Tracks what the members say of themselves.
     pub survey: Arc<Survey>,
-    /// Its certificates, if it uses TLS.
+    /// The node's certificates, if it uses TLS.
     pub certificates: Option<Arc<Certificates>>,
 }
 
@@ -123,7 +123,7 @@ impl Components {
     /// Returns the number of entries in the recovery directory, by this node's own metadata. A query through a session would need
     /// a quorum, and could wait for the write leases of a silent mount.
     fn recovered_incidents(&self) -> u64 {
-        // Unreadable metadata is reported as the node's trouble.
+        // Unreadable metadata is reported elsewhere, by `Node::trouble`.
         let (Ok(view), Ok(name)) = (self.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {
             return 0;
         };
@@ -135,7 +135,7 @@ impl Components {
 }
 
 impl Node {
-    /// Makes a node that does not know its cluster yet.
+    /// Creates a node that does not know its cluster yet.
     pub fn new(own: Member, folder: DataDirectory, tasks: Arc<Tasks>) -> Node {
         Node {
             own,
@@ -151,12 +151,12 @@ impl Node {
         }
     }
 
-    /// Sets the parts once the node knows its cluster: from now on its edges serve. Only the first call has an effect.
+    /// Installs the components, which lets the services handle requests. Only the first call has an effect.
     pub fn begin(&self, parts: Components) {
         let _ = self.parts.set(parts);
     }
 
-    /// Sets the consensus of a node that has only its log: it votes, and its edges serve nothing else.
+    /// Enters log-only mode, in which the node votes but serves nothing else.
     pub fn begin_with_log_only(&self, cluster: ClusterId, consensus: Consensus) {
         let _ = self.log_only.set((cluster, consensus));
     }
@@ -168,7 +168,7 @@ impl Node {
         of_parts.or_else(|| alone().map(|(cluster, consensus)| (*cluster, consensus)))
     }
 
-    /// Returns how the cluster is, from what this node knows now. Asks nobody.
+    /// Returns cluster health from the latest known state, without contacting other nodes.
     pub fn judgement(&self) -> ClusterHealth {
         let obstacle = self.obstacle();
         let Some(parts) = self.parts() else {
@@ -209,7 +209,7 @@ impl Node {
             let reason = "the disks of too many nodes are full: no quorum has free space";
             return Some(Obstacle::Full(reason.to_string()));
         }
-        // The cluster does without a follower whose disk is full.
+        // A follower with a full disk does not prevent writes.
         parts
             .consensus
             .why_no_space()
@@ -217,7 +217,7 @@ impl Node {
             .map(Obstacle::Full)
     }
 
-    /// Returns a sentence for each certificate that is to be renewed: of this node, and of the mounts that it hears.
+    /// Returns a warning for each certificate of this node or its mounts that needs renewal.
     pub fn ending_certificates(&self) -> Vec<String> {
         let own = self.parts().and_then(|parts| parts.certificates.as_ref());
         let own = own.map(|own| (format!("node {}", self.own.id.slot), own.ends_unix_s()));
@@ -233,7 +233,7 @@ impl Node {
             .collect()
     }
 
-    /// Whether the cluster is from before tokens, and has had none since.
+    /// Whether the cluster predates tokens and no token has been created since.
     pub fn is_open_until_token(&self) -> bool {
         let view = self.parts().map(|parts| parts.metadata.view());
         matches!(view, Some(Ok(view)) if matches!(view.is_open_until_token(), Ok(true)))
@@ -244,17 +244,17 @@ impl Node {
         self.trouble().or_else(|| self.waiting_for.lock().clone())
     }
 
-    /// Returns why its state is unreliable, if it is.
+    /// Returns why the node's state is unreliable, if it is.
     pub fn trouble(&self) -> Option<String> {
         self.trouble.lock().clone()
     }
 
-    /// Records that its state is unreliable from now on.
+    /// Records that the node's state is unreliable from now on.
     pub fn set_trouble(&self, trouble: String) {
         *self.trouble.lock() = Some(trouble);
     }
 
-    /// Returns its data folder.
+    /// Returns the node's data directory.
     pub fn folder(&self) -> &DataDirectory {
         &self.folder
     }
@@ -264,7 +264,7 @@ impl Node {
         &self.waiting_for
     }
 
-    /// Returns the place for a leader's message that this node was accepted.
+    /// Returns the cell that receives a leader's invitation to join its cluster.
     pub fn invitation(&self) -> &Invitation {
         &self.invitation
     }
@@ -274,17 +274,17 @@ impl Node {
         &self.own
     }
 
-    /// Returns its metrics.
+    /// Returns the node's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
 
-    /// Reads all its counters; `None` while it is starting.
+    /// Reads all the node's counters; `None` while it is starting.
     pub fn reading(&self) -> Option<MetricsReport> {
         self.parts().map(|parts| self.reading_of(parts))
     }
 
-    /// Reads all its counters, for who has its `parts` already.
+    /// Like [`Node::reading`], for a caller that already has the components.
     pub fn reading_of(&self, parts: &Components) -> MetricsReport {
         let recovery = parts.recovery.status();
         let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
@@ -325,27 +325,27 @@ impl Node {
         MetricsReport::gather(&self.metrics, sources, standing)
     }
 
-    /// Returns what it saw in the last hour.
+    /// Returns the node's history of the last hour.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Returns its background tasks.
+    /// Returns the node's background tasks.
     pub fn tasks(&self) -> &Arc<Tasks> {
         &self.tasks
     }
 
-    /// Returns the cluster to which this node's folder belongs.
+    /// Returns the cluster to which this node's directory belongs.
     pub fn membership(&self) -> Option<Membership> {
         self.folder.membership()
     }
 
-    /// Returns the parts, once the node knows its cluster and has opened its state.
+    /// Returns the components, once the node knows its cluster and has opened its state.
     pub fn parts(&self) -> Option<&Components> {
         self.parts.get()
     }
 
-    /// Returns why there are no parts yet.
+    /// Returns why the node is not ready yet.
     pub fn not_ready(&self) -> String {
         self.warning()
             .unwrap_or_else(|| "the node is starting".to_string())

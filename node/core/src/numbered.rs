@@ -1,4 +1,4 @@
-//! Nodes for tests, by their slots.
+//! Creates node IDs from slot numbers, for tests.
 
 use std::collections::BTreeSet;
 

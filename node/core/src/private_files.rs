@@ -1,9 +1,7 @@
-//! Keeps a node's files private to its user: a reader of its log, metadata or segments can read every file.
+//! Keeps a node's files private to its user, because anyone who can read the log, metadata or segments can read every stored file.
 //!
-//! The process creates no file that others may read ([`keep_new_files_private`]); the permissions of files made by an
-//! earlier program are corrected when the data folder is opened ([`make_private`]).
-//!
-//! This module does not know what the files are.
+//! New files are created without access for other users ([`keep_new_files_private`]). The permissions of files from older versions
+//! are corrected when the data directory is opened ([`make_private`]).
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -14,25 +12,21 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Uid, setgid, setuid};
 use tracing::warn;
 
-/// Mode of a folder.
+/// Mode of a directory.
 pub const DIRECTORY_MODE: u32 = 0o700;
 /// Mode of a file.
 pub const FILE_MODE: u32 = 0o600;
 
-/// Most levels of a data folder that are visited; it has two, and files that were set aside are one deeper.
+/// Maximum depth to visit. A data directory has two levels, and quarantined files are one level deeper.
 const DEPTH_MAX: usize = 4;
 
-/// From now on this process creates only files and folders that its user alone can open (umask(2)). Must be called
-/// before threads exist.
+/// Sets the umask so that only this user can access new files and directories. Must be called before any thread is started.
 pub fn keep_new_files_private() {
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
 }
 
-/// Makes a process of root one of the user who owns `file`, for good: the files that root would create beside it, the service could
-/// not open.
-///
-/// # Errors
-/// Those of the system calls.
+/// If the process runs as root, permanently switches to the owner of `file`. Otherwise the service could not open the files that this
+/// process creates.
 pub fn become_owner_of(file: &Path) -> io::Result<()> {
     let owner = fs::metadata(file)?;
     if Uid::effective().is_root() {
@@ -42,8 +36,8 @@ pub fn become_owner_of(file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the permissions of other users from `folder` and everything in it. A file that cannot be examined or changed
-/// is logged and left unchanged: a node must start on a damaged disk too.
+/// Removes the permissions of other users from `folder` and everything in it. A file that cannot be examined or changed is logged and
+/// left unchanged: a node must start even on a failing disk.
 pub fn make_private(folder: &Path) {
     let mut failures = Failures::default();
     failures.note(folder, restrict(folder, DIRECTORY_MODE));
@@ -78,11 +72,11 @@ impl Failures {
         for entry in entries {
             let entry = match entry {
                 Ok(entry) => entry,
-                // A failing listing may never end.
+                // Stop here, because a failing listing may return errors forever.
                 Err(error) => return self.note(folder, Err(error)),
             };
             let path = entry.path();
-            // Links are followed, because content may be on another disk. A file that has been removed needs nothing.
+            // Follow symlinks, because the chunk store may be on another disk. Skip files that have been deleted.
             let kind = match fs::metadata(&path) {
                 Ok(metadata) => metadata.file_type(),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

@@ -1,16 +1,15 @@
-//! Rates: a limit for work that could use all of a disk or a network, and a measurement of work done. Pure: times are
-//! arguments.
+//! A rate limiter for background work, and a throughput meter. Neither reads the clock: times are arguments.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Most time that a [`Pacer`] may catch up: after a busy moment it does not demand all of the missed work at once.
+/// Maximum unused time that a [`Pacer`] carries over, which limits the burst after a delay.
 const SLACK_MS: u64 = 100;
 /// Window of a [`RateMeter`].
 const RATE_WINDOW_MS: u64 = 5_000;
-/// Least divisor: work that has just begun has no rate yet.
+/// Minimum time span of a rate, so that work that has just begun does not show an inflated rate.
 const RATE_SPAN_MS_MIN: u64 = 1_000;
-/// Bounds the memory of a meter: work within less time than this is one entry.
+/// Work within this interval is merged into one entry, which bounds a meter's memory.
 const RATE_STEP_MS: u64 = 100;
 
 /// Limits bytes to a rate.
@@ -21,7 +20,7 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    /// Makes a limit of `bytes_per_s`, at least 1.
+    /// Creates a limit of `bytes_per_s`, at least 1.
     pub fn new(bytes_per_s: u64) -> Pacer {
         Pacer {
             bytes_per_s: bytes_per_s.max(1),

@@ -1,8 +1,8 @@
-//! The time of day, for people to read: nothing is decided by it.
+//! Wall-clock timestamps for reports. No decision depends on them.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Returns the present time in milliseconds since 1970; 0 if the clock shows an earlier time.
+/// Returns the current time in milliseconds since 1970; 0 if the clock shows an earlier time.
 pub fn unix_ms() -> u64 {
     unix_ms_ago(Duration::ZERO)
 }

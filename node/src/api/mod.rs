@@ -1,4 +1,4 @@
-//! The edges: each decodes, calls, encodes; nothing else.
+//! The API layer. Handlers only decode requests, call the node's components, and encode responses.
 
 pub mod grpc;
 pub mod http;

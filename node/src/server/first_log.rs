@@ -1,4 +1,4 @@
-//! The beginning of a node's log: creates the cluster, and records in the data directory that the log exists.
+//! Initializes a node's log: bootstraps the cluster, and records in the data directory that the log exists.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,20 +12,19 @@ use tracing::warn;
 /// Interval at which a node without a log checks whether it has one.
 const TOOK_PART_INTERVAL_MS: u64 = 250;
 
-/// Creates the cluster if this node's log is still empty. Every founder does so; with the same members the result is
-/// the same.
+/// Bootstraps the cluster if this node's log is empty. Every initial member does this, with the same result.
 pub(super) async fn bootstrap(consensus: &Consensus, founders: Vec<Member>) -> anyhow::Result<()> {
     if !consensus.is_empty() {
         return Ok(());
     }
     match consensus.initialize(founders).await {
-        // Another founder was faster, and its first entries are here.
+        // `Initialize` means that another member was faster and its first entries have already arrived.
         Ok(()) | Err(ConsensusError::Initialize(_)) => Ok(()),
         Err(error) => Err(error).context("cannot create the cluster"),
     }
 }
 
-/// Records in the folder that there is a log: if it is missing later, the node knows that it has lost its promises.
+/// Records in the data directory that a log exists. If the log later disappears, the node knows that it has lost its Raft state.
 pub(super) async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
     while !node.folder().took_part() {
         if !consensus.is_empty() {

@@ -1,4 +1,4 @@
-//! How a node ends: another one leads before it stops serving.
+//! Graceful shutdown: the node transfers leadership before it stops serving.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use tokio::sync::watch;
 
 use quorumfs_node_core::node::Node;
 
-/// Most time for open requests to end after a shutdown was requested.
+/// Maximum time for open requests to end after a shutdown was requested.
 const DRAIN_TIMEOUT_MS: u64 = 2_000;
 
-/// Hands on leadership, ends the services through `stop`, and then the consensus.
+/// Transfers leadership, stops the services through `stop`, and then stops Raft.
 pub(super) async fn leave(node: &Node, stop: &watch::Sender<bool>) {
     let consensus = node.consensus().map(|(_, consensus)| consensus);
     if let Some(consensus) = consensus {

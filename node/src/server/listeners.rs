@@ -1,6 +1,6 @@
-//! The two services of a node, on its two ports: gRPC for nodes and mounts, REST for everybody else.
+//! The node's two listeners: gRPC for nodes and mounts, and HTTP for all other clients.
 //!
-//! They are served before the node knows its cluster, and say so until then.
+//! Both start before the node knows its cluster, and report that the node is starting until then.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +74,7 @@ pub async fn serve_grpc(
     Ok(())
 }
 
-/// Serves REST until `stopping` is true, and refuses it until `stopped` is.
+/// Serves HTTP until `stopping` is true, then rejects requests until `stopped` is true.
 pub async fn serve_http(
     config: Config,
     tls: Option<Arc<Certificates>>,
@@ -113,7 +113,7 @@ pub async fn serve_http(
     Ok(connections::serve_isolated(listener, tls, router, "/healthz", limits, stop).await?)
 }
 
-/// Makes what HTTPS needs: requests carry the role of a client that shows a certificate.
+/// Configures HTTPS. If a client presents a certificate, its role is attached to its requests.
 fn https(certificates: Arc<Certificates>) -> Tls {
     Tls::new(certificates, |certificate| {
         let mut introduced = Extensions::new();

@@ -1,9 +1,8 @@
-//! A node whose metadata are lost or known to be wrong when it starts, and whose log is intact: it votes with the log
-//! until it may give up its state.
+//! Log-only mode, for a node that starts with an intact log but lost or incorrect metadata. The node keeps voting until it is allowed
+//! to discard its state. It applies nothing and serves only Raft messages.
 //!
-//! If two of three nodes with damaged metadata only waited, they would wait for ever: the third cannot lead alone, and
-//! no other node could permit them to leave. Entries that they acknowledged may exist only in their logs. Such a node
-//! applies nothing, and serves only messages of the consensus.
+//! Without this mode, two such nodes out of three would wait forever: the third could not become leader alone, and only a leader can
+//! allow a rebuild. They cannot simply discard their logs, which may hold the only record of acknowledged entries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use quorumfs_node_core::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
 use quorumfs_transport::Transport;
 
-/// Name in the data folder of the metadata that stand in for lost ones.
+/// File name of the empty placeholder database that is used instead of the lost metadata.
 const STAND_IN_FILE: &str = "stand-in.redb";
 
 /// A node with only its log.
@@ -27,13 +26,13 @@ pub struct LogOnly<'a> {
     pub node: &'a Node,
     pub transport: &'a Arc<Transport>,
     pub content: &'a Arc<ContentStore>,
-    /// The options with which it would take part if it had its state.
+    /// The Raft options that the node would use with intact metadata.
     pub options: ConsensusOptions,
 }
 
 impl LogOnly<'_> {
-    /// Begins to vote, if the log allows it. The state, lost for the reason `why`, ended at `known` as far as is known.
-    /// Returns how the node starts again once it may.
+    /// Starts voting if the log is usable. `why` is the reason that the metadata was lost, and `known` is its last known position.
+    /// Returns how the node should restart once it has permission.
     pub async fn begin(self, why: StateDiscarded, known: Position) -> StartAgain {
         match self.start(known).await {
             Ok(()) => info!("this node votes with its log, without its metadata"),
@@ -72,7 +71,7 @@ impl LogOnly<'_> {
     }
 }
 
-/// Why such a node cannot vote.
+/// Why log-only mode could not start.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
     #[error("{0:#}")]
@@ -81,7 +80,7 @@ enum Failed {
     Start(ConsensusError),
 }
 
-/// Removes the stand-in metadata of an earlier process.
+/// Removes the placeholder database left by an earlier process.
 pub fn tidy(data: &Path) -> anyhow::Result<()> {
     remove(&data.join(STAND_IN_FILE))
 }

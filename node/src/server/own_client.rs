@@ -1,5 +1,5 @@
-//! The node's own session, which REST uses for reads and writes: opened when there is a leader, closed when the node
-//! stops.
+//! The node's own client session, through which the HTTP API reads and writes files. It is opened once there is a leader, and closed
+//! when the node stops.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use quorumfs_runtime::tls::Certificates;
 
 /// Pause after a failed attempt to open the session.
 const CLIENT_RETRY_INTERVAL_MS: u64 = 500;
-/// Longest time that a stopping node waits for the cluster to end its session.
+/// Maximum time that a stopping node waits for the cluster to end its session.
 const CLOSE_TIMEOUT_MS: u64 = 2_500;
 
-/// Has the session that REST uses opened in the background.
+/// Opens the session in the background.
 pub fn start_client(
     tasks: &Arc<Tasks>,
     config: Config,

@@ -1,4 +1,4 @@
-//! Opens the stores in the data folder, and derives options from the results.
+//! Opens the metadata and chunk stores in the data directory, and derives the Raft options.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use quorumfs_node_core::membership::formats::{CONTENT_DIRECTORY, LOG_DIRECTORY, 
 use quorumfs_node_core::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
 
-/// The metadata, or why they cannot be opened, and the content.
+/// The metadata store (or the error from opening it) and the chunk store.
 type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<ContentStore>);
 
-/// Opens both stores. Without metadata the node may still vote, and the content of its log is needed for that.
+/// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk store.
 pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     let data = config.data.clone();
     let content_options = ContentOptions {
@@ -49,8 +49,7 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     opened.await.context("cannot open the data folder")?
 }
 
-/// Returns the options of this node's consensus in `cluster`: its log is in proportion to the disk that it shares with
-/// content.
+/// Returns this node's Raft options. The log is sized in proportion to the disk, which it shares with the chunk store.
 pub fn consensus_options(
     config: &Config,
     node: &Node,
@@ -82,14 +81,14 @@ pub fn is_corrupt_metadata(error: &anyhow::Error) -> bool {
     fault.is_some_and(StorageFault::is_corruption)
 }
 
-/// Returns the size of a log file on a disk of `capacity_bytes`: the log and its reserve take several files, and a
-/// small disk must have space for content.
+/// Returns the size of a log file on a disk of `capacity_bytes`: the log and its reserve take several files, and a small disk must
+/// have space for data.
 fn log_file_bytes(capacity_bytes: u64) -> u64 {
     const PART_OF_CAPACITY: u64 = 64;
     (capacity_bytes / PART_OF_CAPACITY).clamp(8 << 20, 64 << 20)
 }
 
-/// Returns why a node whose state is lost starts again as a new one.
+/// Converts a fatal metadata error into the reason for rejoining as a new incarnation.
 pub fn lost_state(fatal: &FatalError) -> StateDiscarded {
     StateDiscarded::Metadata {
         reason: fatal.to_string(),

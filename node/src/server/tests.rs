@@ -1,4 +1,4 @@
-//! A whole node in this process, whose background tasks are made to panic.
+//! Runs a complete node in the test process, to check its task supervision and its HTTP reports.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Keeps the history of the cluster: looks at this node's parts every two seconds, and notes the rates of all nodes every ten.
+//! Records the cluster's history: checks for events every two seconds, and samples the rates of all nodes every ten.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -11,7 +11,7 @@ use quorumfs_node_core::observe::history::{SAMPLE_INTERVAL_S, Sample, Situation}
 use quorumfs_node_core::observe::survey::{NodeSummary, NodeView};
 use quorumfs_node_core::wall_clock::unix_ms;
 
-/// Interval at which this node's parts are looked at, in seconds.
+/// Interval between checks for events, in seconds.
 const POLL_INTERVAL_S: u64 = 2;
 /// Interval at which the history is saved if nothing happens, in seconds.
 const SAVE_INTERVAL_S: u64 = 60;
@@ -34,13 +34,13 @@ pub(super) async fn keep_history(node: Weak<Node>) {
             node.history().add_sample(sample(&members));
         }
         if node.history().observe(situation(&node, parts, &members)) || is_due(SAVE_INTERVAL_S) {
-            // A panic there is logged where it happens.
+            // The panic hook has already logged any panic.
             let _ = quorumfs_runtime::blocking(move || node.history().save()).await;
         }
     }
 }
 
-/// Returns the rates of all nodes that answered.
+/// Returns the combined rates of all reachable nodes.
 fn sample(views: &[NodeView]) -> Sample {
     let reports = || views.iter().filter_map(|view| view.says.as_ref());
     let sum = |of: fn(&NodeSummary) -> f64| reports().map(of).sum();
@@ -57,7 +57,7 @@ fn sample(views: &[NodeView]) -> Sample {
 
 fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation {
     let mut voters: BTreeMap<u16, bool> = BTreeMap::new();
-    // While a new incarnation takes the place of an earlier one, a slot has two.
+    // A slot has two members while a new incarnation replaces an old one.
     for member in members {
         *voters.entry(member.slot).or_default() |= member.voter;
     }

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-/// A setting that is a number from `MIN` to `MAX`, which is checked where it is read.
+/// A numeric setting whose range, `MIN..=MAX`, is checked during parsing.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "u64")]
 pub struct Number<const DEFAULT: u64, const MIN: u64, const MAX: u64>(pub u64);

@@ -1,5 +1,5 @@
-//! Checks whether this node holds everything that it would have to hold among certain voters, before a node becomes a
-//! voter and before one leaves.
+//! Checks whether this node holds every chunk that a given voter set would assign to it. The leader requires this check before it
+//! promotes or removes a node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,42 +11,41 @@ use crate::replication::placement::Layout;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Failure, MetadataStore};
 
-/// With this many missing chunks the node is incomplete, and there is no waiting.
+/// With this many missing chunks, the node is reported as incomplete without waiting.
 pub const LACKING_CHUNKS_MAX: usize = 4096;
-/// Longest wait for chunks that files refer to and that are not here yet, mostly on their way from the leader.
+/// Maximum wait for missing chunks, which are usually in transit from the leader.
 const PATIENCE_MS: u64 = 4_000;
-/// Interval at which they are looked for.
+/// Interval between checks while waiting.
 const POLL_INTERVAL_MS: u64 = 100;
 
-/// The chunks of the metadata that are here.
+/// The result of a completeness check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Completeness {
     /// The log index of the metadata that was examined.
     pub through_index: u64,
-    /// Number of chunks that files refer to, that are still alive, and that did not arrive.
+    /// Number of chunks that are still referenced and have not arrived; 1 if that is unknown.
     pub missing: u64,
 }
 
-/// A question about completeness.
+/// The parameters of a completeness check.
 #[derive(Clone, Debug)]
 pub struct Asked {
     /// The placement of chunks.
     pub layout: Layout,
-    /// The node that is asked.
+    /// This node.
     pub own: NodeId,
-    /// Chunks named up to this log index count at least.
+    /// The check covers references at least up to this log index.
     pub through_index: u64,
 }
 
-/// Asks the recovery ledger for everything that files refer to now and that `own` holds by `layout`, and waits a little
-/// for chunks that are not here. Under a steady load some chunk is always on its way, so "nothing is missing at this
-/// moment" would never be true; the question is whether all chunks named up to one index have arrived.
+/// Finds the referenced chunks that the layout assigns to this node and that are missing, and waits briefly for them. Under steady
+/// load some chunk is always in transit, so the check covers only the chunks referenced up to a fixed log index.
 ///
-/// `lacking` answers like [`crate::replication::recovery::Recovery::lacking`], with at most [`LACKING_CHUNKS_MAX`]
-/// chunks. While it has no answer, the node is not known to be complete.
+/// `lacking` behaves like [`crate::replication::recovery::Recovery::lacking`], returning at most [`LACKING_CHUNKS_MAX`] chunks. While
+/// it returns `None`, the node counts as incomplete.
 ///
 /// # Errors
-/// A fault of the metadata.
+/// Fails if the metadata cannot be read.
 pub async fn completeness(
     metadata: Arc<MetadataStore>,
     content: Arc<ContentStore>,
@@ -59,7 +58,7 @@ pub async fn completeness(
         through_index,
     } = asked;
     if !layout.voters().contains(&own) {
-        // A node that should hold nothing lacks nothing, but that is not the question.
+        // A node outside the voter set lacks nothing, but must not be counted as a complete voter.
         return Ok(Completeness {
             through_index: metadata.position().index,
             missing: 1,
@@ -76,7 +75,7 @@ pub async fn completeness(
         }
         tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
     }
-    // Chunks named up to now must be here; later ones do not matter.
+    // Only the chunks referenced so far are required.
     let through_index = metadata.position().index;
     let mut missing = loop {
         match lacking(&layout, through_index) {
@@ -104,7 +103,7 @@ pub async fn completeness(
     }
     let synced = quorumfs_runtime::blocking(move || content.sync()).await;
     if !matches!(synced, Ok(Ok(()))) {
-        // It is unknown whether the chunks here are on disk; the node stops because of that.
+        // The chunks might not be durable. The failed flush also stops the node.
         return Ok(Completeness {
             through_index,
             missing: 1,

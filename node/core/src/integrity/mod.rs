@@ -1,5 +1,4 @@
-//! The integrity of the stored data: copies are verified and repaired, metadata is compared, and chunks that no file
-//! refers to are freed.
+//! Data integrity: verifies and repairs replicas, compares metadata between nodes, and frees unreferenced chunks.
 
 pub mod audit;
 pub mod completeness;

@@ -1,19 +1,16 @@
-//! The sweeper: content that no file refers to is freed, never on the path of a commit.
+//! The sweeper: garbage collection of unreferenced chunks, off the commit path.
 //!
-//! When an apply removes a chunk's last reference, the chunk is dead for ever, and [`Sweeper::dead`] is called. Other
-//! dead chunks are found by passes. A chunk is dead if no file refers to it and its session has ended or has moved its
-//! low-water mark past it. This is judged by a node that has seen everything acknowledged before it looked (otherwise a
-//! session it has not heard of would seem dead). No clock decides, so a chunk that a slow writer has put and not yet
-//! named stays, however slow the writer is.
+//! A chunk that loses its last reference is permanently dead, and is reported to [`Sweeper::dead`]. Periodic passes find the other
+//! dead chunks: those that are unreferenced, and whose session has ended or has moved its low-water mark past them. The node catches
+//! up with the leader before it decides, because a session that it has not seen yet would appear to have ended. No timeout is
+//! involved, so the uncommitted chunks of an arbitrarily slow writer are safe.
 //!
-//! A pass only examines chunks that sessions have moved past since the last one ([`marks`]): chunks that a client put
-//! and never named. All held chunks are examined if something may have been missed (the node has just started, a
-//! snapshot was installed, the queue of effects or the one here was full, content could not be freed), and at least once an
-//! hour, for copies that arrived after everything that could have freed them. Chunks are examined in pages, with
-//! pauses, and never on a runtime thread.
+//! A normal pass examines only the chunks that sessions have moved past since the previous pass ([`marks`]). A full pass runs
+//! whenever something may have been missed: after startup, a Raft snapshot installation, a queue overflow or a failed deletion. One
+//! also runs at least hourly, to catch replicas that arrived late. Passes work in pages, with pauses, on blocking threads.
 //!
-//! Segments of small records with few live ones are rewritten at a bounded rate: their dead records share pages with
-//! live ones, so holes alone free little. All held records are moved, named or not.
+//! Segments of small records that are mostly dead are compacted at a limited rate. Their dead records share pages with live ones, so
+//! punching holes frees little. Compaction moves every stored record, whether or not it is referenced.
 
 mod marks;
 
@@ -33,15 +30,15 @@ use quorumfs_content::{ContentError, ContentStore, Rewritten};
 use quorumfs_metadata::{Failure, MetadataStore, SessionRecord, View};
 use quorumfs_runtime::Tasks;
 
-/// Time for which dead chunks are collected, so that they are punched together.
+/// Time for which dead chunks are collected, so that their holes are punched in one batch.
 const GATHER_MS: u64 = 1_000;
-/// Most dead chunks in the queue; more are left for a pass.
+/// Maximum number of dead chunks in the queue; more are left for a pass.
 const QUEUE_CHUNKS_MAX: usize = 1 << 20;
 /// Chunks freed in one step: punching 1 MiB takes half a millisecond, and reads continue in between.
 const BATCH_CHUNKS: usize = 256;
-/// Interval at which sparse segments are looked for.
+/// Interval between searches for sparse segments.
 const REWRITE_INTERVAL_MS: u64 = 10_000;
-/// Bytes of records moved in one step, during which dead content waits; a segment is moved as a whole.
+/// Bytes moved in one compaction step, during which deletions wait. A step always finishes its segment.
 const REWRITE_SLICE_BYTES: u64 = 8 << 20;
 /// Bytes of records moved per second: a disk that is nearly full of small dead files is usable again within an hour.
 const REWRITE_BYTES_PER_S: u64 = 16 << 20;
@@ -49,32 +46,31 @@ const REWRITE_BYTES_PER_S: u64 = 16 << 20;
 const PAGE_CHUNKS: usize = 4096;
 /// Pause after a page, as a multiple of the time it took: a pass uses at most a quarter of one thread.
 const PAUSE_PER_PAGE: u32 = 3;
-/// Interval at which everything is examined although nothing is known to have been missed.
+/// Maximum time between full passes.
 const COMPLETE_INTERVAL: Duration = Duration::from_secs(3600);
-/// Or after so many passes, if that is sooner: with short intervals more copies come too late for their pass.
+/// Maximum number of passes between full passes. With a short sweep interval, more replicas arrive too late for their pass.
 const COMPLETE_AFTER_PASSES: u32 = 60;
-/// Most dead chunks that are freed again after the next pass; beyond it a copy that arrived late waits for a complete
-/// pass.
+/// Maximum number of freed chunks that are checked again for late replicas. Any others wait for a full pass.
 const FREED_REMEMBERED_MAX: usize = 64 << 10;
 
-/// Why content was not deleted.
+/// Why data was not deleted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeleteError {
-    /// This node has no copy.
+    /// This node has no replica.
     #[error("the chunk is not held here")]
     NotHeld,
     /// Files refer to the chunk.
     #[error("files refer to this chunk, so its content is kept")]
     Referenced,
-    /// The client that put the chunk is alive and may still name it.
+    /// The client that stored the chunk is alive and may still reference it.
     #[error("no file refers to this chunk yet, but the client that put it still may")]
     MayBeNamed,
-    /// It cannot be decided, or the disk failed.
+    /// The chunk's state cannot be determined, or the disk failed.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// The sweeper of a node; see the module documentation.
+/// Frees this node's dead chunks.
 pub struct Sweeper {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
@@ -89,14 +85,14 @@ pub struct Sweeper {
     missed: AtomicU64,
 }
 
-/// Dead chunks that were freed; copies on their way here when the chunks died may have arrived since.
+/// Recently freed chunks. Replicas that were in transit at the time may have arrived since.
 #[derive(Default)]
 struct Freed {
     since_last_pass: Vec<ChunkId>,
     before_it: Vec<ChunkId>,
 }
 
-/// Counts of events that may leave dead content without a report.
+/// Counts of events that may leave dead data without a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Misses {
     effects_dropped: u64,
@@ -113,7 +109,7 @@ struct Passes {
 }
 
 impl Sweeper {
-    /// Makes a sweeper; it does nothing before [`Sweeper::start`].
+    /// Creates a sweeper; it does nothing before [`Sweeper::start`].
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
@@ -145,7 +141,7 @@ impl Sweeper {
         self.added.notify_one();
     }
 
-    /// Starts the tasks that free dead content.
+    /// Starts the tasks that free dead data.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks.supervise("sweep-passes", self.clone(), Self::run_passes);
         tasks.supervise("sweep-rewriting", self.clone(), Self::run_rewriting);
@@ -167,13 +163,10 @@ impl Sweeper {
         }
     }
 
-    /// Discards this node's copy of a chunk if the chunk is dead; returns the bytes of disk that were freed.
-    ///
-    /// # Errors
-    /// [`DeleteError`].
+    /// Discards this node's replica of a chunk if the chunk is dead; returns the bytes of disk that were freed.
     pub async fn delete(&self, id: ChunkId) -> Result<u64, DeleteError> {
         let unavailable = |reason: String| DeleteError::Unavailable(reason);
-        // Checked before the barrier: the opening of the session that put the chunk is then in the view that judges it.
+        // Check this before the barrier, so that the view below includes the session that stored the chunk.
         if !self.content.contains(id) {
             return Err(DeleteError::NotHeld);
         }
@@ -271,7 +264,7 @@ impl Sweeper {
         }
     }
 
-    /// Frees copies of dead chunks that arrived after these had been freed; returns their number.
+    /// Frees replicas that arrived after their chunks had been freed, and returns their number.
     async fn free_what_came_late(&self) -> u64 {
         let mut ids = {
             let mut freed = self.freed.lock();
@@ -303,7 +296,7 @@ impl Sweeper {
         if complete {
             freed += self.look_over(Stretch::ALL).await?;
             passes.progress.all_looked(marks);
-            // Misses from now on are counted beyond these.
+            // Store the counts from before the pass, so that a miss during the pass triggers another full pass.
             passes.complete = Some((began, misses));
         } else {
             for stretch in passes.progress.stretches(&marks) {
@@ -339,8 +332,7 @@ impl Sweeper {
         let mut after = stretch.after;
         let mut freed = 0;
         loop {
-            // Listed before the barrier: the openings of the sessions that put these chunks are then in the view that
-            // judges them.
+            // List the chunks before the barrier, so that the view below includes the sessions that stored them.
             let mut page = self.content.ids_after(after, PAGE_CHUNKS);
             page.retain(|id| stretch.reaches(*id));
             let Some(last) = page.last() else { return Ok(freed) };

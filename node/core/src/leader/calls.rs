@@ -1,7 +1,7 @@
-//! What a leader does around a command or a query of a session: whose leases it recalls before, whom the answer waits for, and
-//! which leases it grants.
+//! Runs a session's commands and queries under the lease protocol. The leader recalls conflicting write leases first, delays the
+//! response until no other session can serve stale data, and then grants new leases.
 //!
-//! This module does not know streams, who may call, or metrics.
+//! Streams, authentication and metrics belong to the API layer.
 
 use std::sync::Arc;
 
@@ -30,21 +30,21 @@ use super::rewrite::Rewriter;
 use super::snapshots::SnapshotKeeper;
 use super::write::WritePath;
 
-/// See the module documentation.
+/// Executes commands and queries on the leader.
 pub struct LeaderCalls {
     /// The leases of all sessions.
     pub leases: Arc<Leases>,
-    /// The names that commands in progress concern.
+    /// Locks on the names that running commands use.
     pub names: NamesInUse,
     /// The sessions that have removed a name recently.
     pub removing: Removers,
-    /// Commits commands.
+    /// Commits commands, compacting extents first if necessary.
     pub rewriter: Arc<Rewriter>,
     /// Records the write leases of listings.
     pub write_path: Arc<WritePath>,
-    /// Answers queries.
+    /// Executes queries.
     pub read_path: Arc<ReadPath>,
-    /// Is told which snapshots are read.
+    /// Tracks which snapshots are being read.
     pub snapshots: Arc<SnapshotKeeper>,
 }
 
@@ -57,14 +57,14 @@ impl LeaderCalls {
         self.leases.grant(call, &ShownInodes::These(Vec::new()), 0, None)
     }
 
-    /// Returns what the sender of `request` may defer from now on. When space runs out, this recalls all write leases while there is
-    /// still room for the changes that programs were told are done.
+    /// Returns which changes the sender of `request` may defer. When space runs low, this recalls all write leases while the changes
+    /// already acknowledged to applications still fit.
     fn holding(&self, view: &View, request: &CallRequest) -> Holding {
         if !self.read_path.space.has_space_for_write_back(0) {
             self.leases.recall_all_writes();
             return Holding::Nothing;
         }
-        // While inodes are counted for a quota, nobody knows how much it has left.
+        // The remaining space of a quota is unknown while its usage is being counted.
         if !request.takes_write_leases
             || view.feature_level() < level::WRITE_LEASES
             || view.counts_for_quotas()
@@ -83,7 +83,7 @@ impl LeaderCalls {
         self.read_path.metadata.view().map_err(Refusal::unavailable)
     }
 
-    /// Decides a mutation; returns when others cannot see the state before it any more.
+    /// Commits a mutation. Returns once no other session can observe the previous state.
     ///
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
@@ -148,14 +148,14 @@ impl LeaderCalls {
 
         let (shown, as_of) = match &reply {
             ClientResponse::Outcome(Ok(outcome)) => (ShownInodes::by_outcome(outcome), outcome.index),
-            // A refusal shows a state up to now.
+            // An error carries no log index, so assume that it reflects the current state.
             ClientResponse::Outcome(Err(_)) => (named, self.read_path.metadata.position().index),
             _ => {
                 debug!(target: "requests", ?reply, "not decided");
                 return Ok((reply, None));
             }
         };
-        // What only its sender knows waits for nobody, so that the changes after it are committed in time.
+        // A change to inodes that only its sender knows need not wait, which lets the sender's later changes commit in time.
         if !(admission == Admission::First && shown.are_among(&deferred)) {
             leases.settle(session, &shown, as_of).await;
         }
@@ -165,8 +165,9 @@ impl LeaderCalls {
         Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))
     }
 
-    /// Takes what the piggybacked operation of `command` needs, if it has one. Removes the operation if that would mean waiting, or if
-    /// a quota counts it, because the session that it would wait for may be waiting for the deferred content.
+    /// Acquires the name locks and lease admission for the piggybacked operation of `command`, if it has one. The operation is
+    /// dropped if it would have to wait or falls under a quota, because the session that it would wait for may itself be waiting for
+    /// the deferred data in this command.
     fn admit_piggyback(
         &self,
         session: SessionId,
@@ -195,9 +196,9 @@ impl LeaderCalls {
         Ok(admitted)
     }
 
-    /// Returns the inodes that `command` reads or writes in the present state.
+    /// Returns the inodes that `command` reads or writes in the current state.
     fn concerned_by(&self, command: &Command) -> ShownInodes {
-        // After corruption the node stops, and changes nothing more.
+        // The fallback is harmless: a node with corrupt metadata stops and applies nothing more.
         self.view().map_or(ShownInodes::Any, |view| {
             footprint::concerned_inodes(&view, command)
         })
@@ -260,7 +261,7 @@ impl LeaderCalls {
         })
     }
 
-    /// Answers a query, after other sessions have committed what they held back of the answer.
+    /// Executes a query, after other sessions have committed any deferred changes that affect the result.
     ///
     /// # Errors
     /// [`Refusal`] if this node cannot be confirmed as leader.
@@ -275,7 +276,7 @@ impl LeaderCalls {
         let mut _needed = None;
         let mut is_leased = call.as_mut().is_some_and(|call| call.skip_confirmation(request));
         let (answer, as_of, shown) = loop {
-            // A repetition waits for the barrier, which lets the state catch up with what the query has waited for.
+            // A retry always waits for the barrier, so that it sees the changes that the query was waiting for.
             if !std::mem::take(&mut is_leased) {
                 self.read_path.barrier().await?;
             }
@@ -304,7 +305,8 @@ impl LeaderCalls {
         if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &answer)
             && let Some(decider) = file.decider.filter(|_| !file.queue.is_empty())
         {
-            // Whoever asks waits for it, so it has not heard, or not answered yet.
+            // The caller is waiting for the session that manages these locks. Notify that session again, in case it missed the
+            // notice.
             self.leases.locks_changed(&[(decider, *inode)]);
         }
         let (mut offer, mut _offered) = (None, None);
@@ -313,7 +315,7 @@ impl LeaderCalls {
             && let Some(removed) = self.removing.directories(session)
         {
             let directories = self.directories_to_empty(session, removed, *inode, page).await;
-            // No other session may be recorded for them meanwhile: a new leader believes the later record.
+            // Keep other sessions from recording leases on these directories meanwhile, because a new leader trusts the later record.
             _offered = Some(
                 self.leases
                     .need(session, &ShownInodes::These(directories.clone())),
@@ -324,8 +326,8 @@ impl LeaderCalls {
         Ok((ClientResponse::Reply(answer), grant))
     }
 
-    /// Returns the directories in which `session` will probably remove names after it has listed `directory`. It has just
-    /// `removed` so many directories.
+    /// Returns the directories that `session` will probably empty after listing `directory`. `removed` is the number of directories
+    /// that it has removed recently.
     async fn directories_to_empty(
         &self,
         session: SessionId,

@@ -2,7 +2,7 @@
 //! returned leases from the log's record.
 //!
 //! Invariants:
-//! - Silence counts only while this node leads a quorum and runs. A new leader counts from zero.
+//! - A holder's silence is timed only while this node is running and leads a quorum. A new leader counts from zero.
 //! - An eviction takes effect only after the log has it, so that `apply` knows which deferred changes are late.
 
 use std::sync::Arc;
@@ -23,19 +23,19 @@ use super::write::WritePath;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The record is trimmed once in this many checks.
 const CHECKS_PER_TRIM: u64 = 2;
-/// The time after which a holder is evicted whose machine has closed its connection. A running mount never closes the connection on
-/// which it was last heard, so its process has ended, unless something else has reset the connection and it connects again.
+/// Eviction timeout for a holder whose host has closed the connection. A running mount never closes its active connection, so either
+/// the process has exited, or something else reset the connection and the mount will reconnect.
 const CLOSED_TIME_MAX: Duration = Duration::from_millis(LEASE_MS as u64);
 
-/// See the module documentation.
+/// Evicts unresponsive holders of write leases.
 pub struct Evictor {
     /// The leases of all sessions.
     pub leases: Arc<Leases>,
-    /// Knows which connections were closed.
+    /// Tracks which connections were closed.
     pub sessions: Arc<SessionTracker>,
-    /// Has the state, the leadership and the free space.
+    /// Provides the metadata, the leadership state and the free space.
     pub read_path: Arc<ReadPath>,
-    /// Commits the changes of the record.
+    /// Commits changes to the recorded leases.
     pub write_path: Arc<WritePath>,
 }
 

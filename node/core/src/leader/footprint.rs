@@ -1,4 +1,4 @@
-//! What a command touches in a given state, as far as write leases are concerned: inodes, quotas and disk space. Pure.
+//! Computes the inodes, quotas and disk space that a command affects, for write-lease decisions. Only reads the given view.
 
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::table::QuotaSpace;
@@ -20,8 +20,8 @@ pub fn concerned_inodes(view: &View, command: &Command) -> ShownInodes {
     ShownInodes::These(command.concerned_inodes(lookup))
 }
 
-/// Whether `command` changes which quotas count a directory. The allowances of all write leases are outdated then, even those of the
-/// sender.
+/// Whether `command` changes which quotas apply to a directory. That invalidates the allowances of all write leases, including the
+/// sender's.
 pub fn changes_quotas(view: &View, command: &Command) -> bool {
     command.with_deferred().any(|(held, operation)| match operation {
         Operation::SetQuota { .. } => true,
@@ -49,12 +49,12 @@ pub fn reserved_bytes(command: &Command) -> u64 {
     reserved.fold(0, u64::saturating_add)
 }
 
-/// Returns the quotas that count `inode`, the innermost first.
+/// Returns the quotas that apply to `inode`, innermost first.
 pub fn rooms_of(view: &View, inode: InodeNumber) -> Vec<QuotaSpace> {
     if !view.has_quotas() {
         return Vec::new();
     }
-    // An inode that does not exist counts nowhere, and after corruption the node stops.
+    // Errors can be ignored: a missing inode has no quotas, and corruption stops the node.
     let quotas = view.quotas(inode).unwrap_or_default();
     Vec::from_iter(quotas.iter().map(QuotaSpace::from))
 }
@@ -71,7 +71,7 @@ pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
     Vec::from_iter(rooms_of_all(view, &inodes).iter().map(|room| room.directory))
 }
 
-/// Returns the quotas that count any of `inodes`, each once.
+/// Returns the distinct quotas that apply to any of `inodes`.
 pub fn rooms_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaSpace> {
     let mut rooms = Vec::from_iter(inodes.iter().flat_map(|inode| rooms_of(view, *inode)));
     rooms.sort_unstable_by_key(|room| room.directory);

@@ -1,11 +1,11 @@
 //! Decides which node should lead, and transfers leadership to it: automatically, or at an administrator's request.
 //!
-//! Every node reports its priority, its round-trip time to a majority ([`distance`]) and whether its disk has been slow. The
-//! leader takes these reports from the [`Survey`] and applies the rule in [`policy`].
+//! Every node reports its priority, its round-trip time to a majority ([`distance`]) and whether its disk has been slow. The leader
+//! takes these reports from the [`HealthMonitor`] and applies the rule in [`policy`].
 //!
-//! A leader that must give up leadership (slow or full disk, shutdown, corruption, removal) does not wait for this module, but
-//! it tries successors in the order that this module has given to [`Consensus::rank_successors`]. The automatic rule never
-//! picks a node that would have to give up leadership for one of these reasons.
+//! A leader that must give up leadership (slow or full disk, shutdown, corruption, removal) does not wait for this module, but it
+//! tries successors in the order that this module has given to [`Consensus::rank_successors`]. The automatic rule never picks a node
+//! that would have to give up leadership for one of these reasons.
 //!
 //! Nothing here is stored or replicated, and safety does not depend on it: a transfer is an ordinary Raft election.
 
@@ -54,7 +54,7 @@ pub enum Transfer {
     Failed(String),
 }
 
-/// Places the leadership; see the module documentation.
+/// Moves leadership to the most suitable node.
 pub struct Leadership {
     priority: u8,
     consensus: Consensus,
@@ -109,7 +109,7 @@ impl Leadership {
             tokio::time::sleep(POLL_INTERVAL).await;
             let members = self.survey.members();
             let measured = self.health.shortest_round_trips();
-            // The reports count a write when it commits. On a slow link its chunks are on their way for a minute before that.
+            // The reports count a write when it commits. On a slow link its chunks are in transit for a minute before that.
             if self.peers.is_busy() || members.iter().filter_map(|view| view.says.as_ref()).any(is_busy) {
                 self.distances.lock().note_load(Instant::now());
             }
@@ -286,7 +286,7 @@ impl Leadership {
         }
     }
 
-    /// Returns this node, if the survey has its report, and the other voters.
+    /// Returns this node (if its status report is available) and the other voters.
     fn candidates(&self, members: &[NodeView]) -> (Option<Candidate>, Vec<Candidate>) {
         let own = members.iter().find(|view| view.id == self.consensus.id());
         let own = own.filter(|view| view.says.is_some());

@@ -1,17 +1,15 @@
-//! The leader's side of the leases: sends the recalls that a change needs, and withholds answers until they are answered.
+//! The leader's side of the lease protocol: sends the recalls that a change requires, and delays responses until the recalls are
+//! acknowledged.
 //!
-//! What is decided, and why it is safe, is in [`quorumfs_leases`]. This module adds the lock, the clock, the streams to
-//! the clients, and the waiting:
+//! [`quorumfs_leases`] has the rules and explains why they are safe. This module adds locking, the clock, client streams and waiting:
 //!
-//! 1. [`Leases::admit`] delays a command, and [`Leases::recall_writes`] a response, as long as another session may have deferred
-//!    changes that it concerns.
-//! 2. [`Observer::changed`] is called for each applied entry before its effect is visible, and sends the recalls.
-//! 3. [`Leases::settle`] holds an answer back as long as another session may still answer with an older state.
-//! 4. [`Leases::grant`] gives the session leases on what the answer shows.
+//! 1. [`Leases::admit`] delays a command, and [`Leases::recall_writes`] delays a query's response, while another session may have
+//!    deferred changes that affect it.
+//! 2. [`Observer::changed`] sends the recalls for each applied entry, before the entry's effect becomes visible.
+//! 3. [`Leases::settle`] delays a response while another session could still serve older state from its cache.
+//! 4. [`Leases::grant`] gives the session leases on the inodes in the response.
 //!
-//! Besides, it tells sessions that the locks on a file have changed.
-//!
-//! The lock is held for one decision, never across an await.
+//! The module also notifies sessions when the locks on a file change. Its mutex is never held across an await.
 
 mod writes;
 
@@ -36,12 +34,12 @@ use super::footprint;
 use crate::call_stream::{CallStream, Notice};
 use quorumfs_consensus::Observer;
 
-/// Bounds of the leases of all sessions.
+/// Limits of the lease table.
 const OPTIONS: LeaseOptions = LeaseOptions {
     length: Duration::from_millis(LEASE_MS as u64),
-    // Some 130 MiB on the leader when all are in use.
+    // About 130 MiB on the leader when all are in use.
     grants_max: 2 << 20,
-    // A second of the highest rate of changes.
+    // One second of changes at the highest rate.
     changes_max: 32 << 10,
     contended_recalls: 8,
     contended_for: Duration::from_secs(1),
@@ -53,24 +51,24 @@ const OPTIONS: LeaseOptions = LeaseOptions {
 /// Maximum time that a snapshot waits for a mount without write leases: as long as any call may wait for the recall of a read lease.
 const COMMIT_TIME_MAX: Duration = Duration::from_millis(2 * LEASE_MS as u64);
 
-/// A query of a session with less of its lease left is confirmed by a quorum, which renews the lease.
+/// If a session's lease has less time left than this, its query is confirmed by a quorum, which renews the lease.
 const UNCONFIRMED_LEASE_MIN: Duration = Duration::from_millis(LEASE_MS as u64 * 3 / 4);
 
-/// See the module documentation.
+/// The leases that this node has granted as leader.
 pub struct Leases {
     state: Mutex<State>,
-    /// Notified when a recall was answered, or a session reported what it holds.
+    /// Notified when a session acknowledges a recall or reports its leases.
     returned: Notify,
     began: Instant,
 }
 
 struct State {
     table: LeaseTable,
-    /// The stream on which each session with leases was heard last.
+    /// The most recent stream of each session that takes leases.
     streams: HashMap<SessionId, mpsc::WeakSender<Notice>>,
     /// Number of recalls that were sent.
     recalls: u64,
-    /// The numbers of the requests to commit that are not answered.
+    /// The sequence numbers of unacknowledged commit requests.
     committing: HashSet<u64>,
 }
 
@@ -85,8 +83,8 @@ pub struct LeaseCall {
 }
 
 impl LeaseCall {
-    /// Lets a query be answered without a quorum's confirmation, if its sender has said that it holds a lease of this leader for long
-    /// enough. Returns whether it may. The sender's clock decides, because that of a suspended leader stands still.
+    /// Decides whether a query may skip the quorum confirmation, which it may if its sender reports enough time left on a lease from
+    /// this leader. The sender's clock is used, because the clock of a suspended leader stands still.
     pub fn skip_confirmation(&mut self, request: &CallRequest) -> bool {
         // The sender rounds the time up.
         let left = Duration::from_millis(request.leases_lapse_in_ms.saturating_sub(1).into());
@@ -116,7 +114,7 @@ impl Leases {
         self.began.elapsed()
     }
 
-    /// Returns the number of leases that sessions may have, and that of the recalls since this node started.
+    /// Returns the number of leases that may be outstanding, and the number of recalls since this node started.
     pub fn counts(&self) -> (usize, u64) {
         let state = self.state.lock();
         (state.table.grants_count(), state.recalls)
@@ -127,8 +125,8 @@ impl Leases {
         self.state.lock().table.term() >= term
     }
 
-    /// Begins to lead in `term`, unless it has begun, or a later one. `living` are the sessions that may hold read leases of an earlier
-    /// leader, and `recorded` the write leases, in the state of `view`.
+    /// Initializes the table for `term`, unless that or a later term has already been entered. `living` lists the sessions that may
+    /// hold read leases from an earlier leader, and `recorded` lists the write leases in `view`.
     pub fn enter(&self, term: u64, living: Vec<SessionId>, recorded: &[RecordedLeases], view: &View) {
         let rooms_of = |(session, inodes): &RecordedLeases| (*session, footprint::rooms_of_all(view, inodes));
         let rooms = Vec::from_iter(recorded.iter().map(rooms_of));
@@ -147,7 +145,7 @@ impl Leases {
         }
     }
 
-    /// Notes when everything has lapsed that was granted to `session`, as it says: others need not wait for it longer.
+    /// Records when all leases of `session` expire, according to the session itself. Other sessions need not wait beyond that.
     pub fn report(&self, session: SessionId, expires_in: Duration) {
         let is_earlier = self.state.lock().table.report(session, expires_in, self.now());
         if is_earlier {
@@ -155,13 +153,13 @@ impl Leases {
         }
     }
 
-    /// Notes that the client of `session` has closed it: nobody waits for its leases.
+    /// Records that the client has closed `session`, so that calls stop waiting for its leases.
     pub fn close(&self, session: SessionId) {
         self.state.lock().table.close(session, self.now());
         self.returned.notify_waiters();
     }
 
-    /// Notes a call of `session` on `stream`.
+    /// Records a call of `session` on `stream`.
     pub fn begin_call(&self, session: SessionId, stream: &CallStream, term: u64) -> LeaseCall {
         let arrived = self.now();
         let mut state = self.state.lock();
@@ -171,7 +169,7 @@ impl Leases {
         };
         if is_new {
             state.streams.insert(session, stream.notices());
-            // Those that were sent on an earlier stream may be lost.
+            // Resend open recalls, which may have been lost with the previous stream.
             for recall in state.table.open_recalls(session) {
                 state.send(session, recall);
             }
@@ -184,7 +182,7 @@ impl Leases {
         }
     }
 
-    /// Notes that `session` has answered a recall, and has given up the directories `released` as well.
+    /// Records that `session` has acknowledged a recall, and has also given up the `released` directories.
     pub fn returned(&self, session: SessionId, number: u64, released: &[InodeNumber]) {
         {
             let mut state = self.state.lock();
@@ -194,12 +192,12 @@ impl Leases {
         self.returned.notify_waiters();
     }
 
-    /// Has every mount commit what its programs have written. No other call waits because of it.
+    /// Makes every mount commit its buffered writes, without blocking other calls.
     ///
-    /// A holder of write leases may have closed files in its queue, which every other call would see, so it is awaited until it has
-    /// answered or is evicted. Other mounts have only open files, and are awaited for at most 4 s.
+    /// A holder of write leases may have closed files in its queue, and any other call would see those files, so the holder is
+    /// awaited until it responds or is evicted. Other mounts buffer only open files, and are awaited for at most 4 s.
     pub async fn have_all_commit(&self) {
-        // The requests of an earlier term are void.
+        // Repeat if the term changes, because that invalidates the requests.
         let mut asked_in = None;
         loop {
             let term = Some(self.state.lock().table.term());
@@ -211,7 +209,7 @@ impl Leases {
     }
 
     async fn request_commits(&self) {
-        // A new leader has heard of all mounts after this.
+        // After this wait, a new leader knows all connected mounts.
         self.settle(SessionId(0), &ShownInodes::These(Vec::new()), 0)
             .await;
         let asked = self.state.lock().request_commits(self.now());
@@ -238,15 +236,14 @@ impl Leases {
         }
     }
 
-    /// Returns when no other session can answer with an older state than an answer to `session` that shows `shown` as of
-    /// the index `as_of`. That is at once unless another session has yet to answer a recall, and takes at most twice
-    /// [`LEASE_MS`].
+    /// Waits until no other session can serve a state of the `shown` inodes older than index `as_of`. Returns immediately unless a
+    /// recall is outstanding, and takes at most twice [`LEASE_MS`].
     pub async fn settle(&self, session: SessionId, shown: &ShownInodes, as_of: u64) {
         self.wait(|state| state.table.must_wait(session, shown, as_of, self.now()))
             .await;
     }
 
-    /// Waits until `must_wait` returns no time at which to ask again.
+    /// Waits until `must_wait` returns `None`. Any other result is the latest time at which to check again.
     async fn wait(&self, must_wait: impl Fn(&mut State) -> Option<Time>) {
         if must_wait(&mut self.state.lock()).is_none() {
             return;
@@ -254,19 +251,19 @@ impl Leases {
         loop {
             let returned = self.returned.notified();
             tokio::pin!(returned);
-            // Before the question, so that no return is missed in between.
+            // Register before checking, so that no notification is missed.
             returned.as_mut().enable();
             let Some(until) = must_wait(&mut self.state.lock()) else {
                 return;
             };
             let deadline = tokio::time::Instant::from_std(self.began + until);
-            // Either is a reason to ask again.
+            // Check again after either a notification or the timeout.
             let _ = tokio::time::timeout_at(deadline, returned).await;
         }
     }
 
-    /// Returns what a decided answer to `call` grants: it shows `shown` as of the index `as_of`, and `offer` has the
-    /// write leases to grant if they are free.
+    /// Grants the leases for a response to `call` that shows the `shown` inodes at index `as_of`. The write leases in `offer` are
+    /// granted if they are available.
     pub fn grant(
         &self,
         call: &LeaseCall,
@@ -310,7 +307,7 @@ impl Leases {
 }
 
 impl Observer for Leases {
-    /// Recalls the leases that an entry makes outdated.
+    /// Recalls the leases that an entry invalidates.
     fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode]) {
         let mut state = self.state.lock();
         let recalls = state
@@ -321,7 +318,7 @@ impl Observer for Leases {
         }
     }
 
-    /// Tells the sessions. What does not arrive they learn when they ask, or when those that wait for them do.
+    /// Notifies the sessions. A session that misses a notice learns of the change when it, or a session waiting for it, polls.
     fn locks_changed(&self, news: &[(SessionId, InodeNumber)]) {
         let state = self.state.lock();
         for (session, inode) in news {
@@ -362,7 +359,7 @@ impl State {
         }
     }
 
-    /// Sends a recall. If that fails, it is sent again on the next stream, or the session's leases lapse.
+    /// Sends a recall. If that fails, it is sent again on the next stream, or the session's leases expire.
     fn send(&mut self, session: SessionId, recall: Recall) {
         self.recalls += 1;
         self.tell(session, Notice::Recall(recall));

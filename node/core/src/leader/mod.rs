@@ -1,5 +1,5 @@
-//! The tasks of the leader: accepting content and commands, answering queries behind a barrier, maintaining sessions
-//! and their leases, combining small extents, keeping snapshots, and transferring leadership to a better node.
+//! The tasks of the leader: accepting data and commands, serving queries behind a barrier, maintaining sessions and their leases,
+//! compacting small extents, managing snapshots, and transferring leadership to a better node.
 //!
 //! Followers use this module to read chunks and to report the leader's address.
 

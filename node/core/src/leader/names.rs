@@ -1,11 +1,10 @@
-//! Names that commands in progress concern, so that a command which finds an inode by its name finds the one whose write lease it had
-//! recalled.
+//! Shared and exclusive locks on directory entry names.
 //!
-//! Such a command asks the mounts to commit their deferred changes of the inode that its name leads to, and takes effect later. If
-//! another command gave the name to another inode in between, the deferred changes of that inode would be lost with it. So the command
-//! has its names for itself, from the lookup until it was applied.
+//! A command that finds an inode by name first recalls that inode's write lease, and is applied later. If another command rebound the
+//! name in between, the first command would act on a different inode, whose deferred changes would be lost. Such a command therefore
+//! locks its names exclusively from the lookup until it is applied.
 //!
-//! This module does not know the commands.
+//! The caller decides which names a command needs.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -17,23 +16,23 @@ use tokio::sync::Notify;
 /// A name in a directory.
 type Key = (InodeNumber, Name);
 
-/// See the module documentation.
+/// The table of name locks.
 #[derive(Debug, Default)]
 pub struct NamesInUse {
     names: Mutex<HashMap<Key, Users>>,
     released: Notify,
 }
 
-/// Who uses a name.
+/// The holders of a name lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Users {
-    /// A command that finds an inode by the name.
+    /// Held exclusively, by a command that finds an inode by this name.
     One,
-    /// So many others.
+    /// Shared by this many commands.
     Many(u32),
 }
 
-/// Names that a command uses, until it is dropped.
+/// A guard that releases a command's name locks when dropped.
 #[derive(Debug)]
 pub struct UsedNames<'a> {
     all: &'a NamesInUse,
@@ -41,14 +40,14 @@ pub struct UsedNames<'a> {
 }
 
 impl NamesInUse {
-    /// Waits until `names` are free for a command, which has them `alone` or with others.
+    /// Waits until `names` can be locked: exclusively if `alone` is set, otherwise shared.
     pub async fn take(&self, mut names: Vec<Key>, alone: bool) -> UsedNames<'_> {
         names.sort();
         names.dedup();
         loop {
             let released = self.released.notified();
             tokio::pin!(released);
-            // Before the attempt, so that no release is missed after it.
+            // Register before trying, so that no release is missed.
             released.as_mut().enable();
             if self.try_take(&names, alone) {
                 return UsedNames { all: self, names };
@@ -57,7 +56,7 @@ impl NamesInUse {
         }
     }
 
-    /// Takes all or none, so that no two commands wait for each other.
+    /// Locks all of the names or none, which prevents deadlocks.
     fn try_take(&self, names: &[Key], alone: bool) -> bool {
         let mut used = self.names.lock();
         let is_free = |name: &Key| match used.get(name) {

@@ -1,10 +1,9 @@
-//! The read path: a barrier, then the present metadata; a chunk from this node, or from a peer.
+//! The read path for metadata and chunks.
 //!
-//! 1. [`ReadPath::barrier`] confirms that this node leads and has applied everything that was acknowledged before the call
-//!    (ReadIndex, Raft dissertation section 6.4). [`ReadPath::query`] then answers from one consistent view.
-//! 2. [`ReadPath::chunk`] reads a range of a chunk whose blocks are checked against their CRCs. A copy that fails its
-//!    check is never served: it is set aside, another node's is served, and repair makes a new one. A chunk that this
-//!    node lacks is fetched for the caller; that is no error.
+//! 1. [`ReadPath::barrier`] confirms that this node leads and has applied every change acknowledged before the call (ReadIndex, Raft
+//!    dissertation section 6.4). [`ReadPath::query`] then reads one consistent view.
+//! 2. [`ReadPath::chunk`] reads a range of a chunk and checks its block CRCs. A corrupt replica is never served: it is quarantined
+//!    and repaired, and the data comes from a peer. A chunk that this node lacks is also fetched from a peer, which is not an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,14 +30,14 @@ use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
 
 /// Time after which the next peer is asked as well, unless bytes are arriving. A client gives this node two seconds.
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
-/// Most time for the search for a chunk that no file refers to. Nearly always it is dead, and a node that has lost power never says that
-/// it has none. If this node is only behind, the client finds the chunk at the others.
+/// Maximum time to search peers for an unreferenced chunk. Such a chunk has almost always been deleted, and a powered-off peer would
+/// never respond. If this node is merely behind, the client finds the chunk on another node.
 const UNNAMED_SEARCH_TIME: Duration = Duration::from_millis(100);
 
-/// What [`ReadPath::query`] returns.
+/// A query's result, the log index that it reflects, and the inodes that it shows.
 type Answered = (Result<Reply, FsError>, u64, ShownInodes);
 
-/// The read path of a node; see the module documentation.
+/// The read path of a node.
 pub struct ReadPath {
     /// Confirms the leadership.
     pub consensus: Consensus,
@@ -46,9 +45,9 @@ pub struct ReadPath {
     pub metadata: Arc<MetadataStore>,
     /// The chunks of this node.
     pub content: Arc<ContentStore>,
-    /// The threads that read content from the disk.
+    /// The threads that read data from the disk.
     pub disk_reads: DiskReads,
-    /// Those that read metadata: whoever reads much content delays no other's look at a name.
+    /// Separate threads for metadata reads, so that bulk reads do not delay lookups.
     pub query_reads: DiskReads,
     /// The chunks of other nodes.
     pub peers: Arc<PeerChunks>,
@@ -56,20 +55,20 @@ pub struct ReadPath {
     pub placement: Arc<Placement>,
     /// Fetches missing chunks.
     pub recovery: Arc<Recovery>,
-    /// Repairs bad copies.
+    /// Repairs corrupt replicas.
     pub repair: Arc<Repair>,
     /// The space of the cluster.
     pub space: Arc<SpaceMonitor>,
-    /// Whether a cluster without a schedule of snapshots is about to get the usual one.
+    /// Whether a cluster without a snapshot schedule is about to get the default one.
     pub begins_schedule: bool,
 }
 
 impl ReadPath {
-    /// Answers a query from this node's state, which the caller knows to be current (P5). Returns the answer with the
-    /// log index of the state, and the inodes, that it shows.
+    /// Executes a query against this node's metadata, which the caller must know to be current (P5). Returns the result, the log
+    /// index that it reflects, and the inodes that it shows.
     ///
     /// # Errors
-    /// [`Refusal`] if nothing can be answered now.
+    /// [`Refusal`] if the metadata cannot be read.
     pub async fn query(&self, query: &Query) -> Result<Answered, Refusal> {
         self.answer(query).await.map_err(|fault| {
             error!(%fault, "cannot read the metadata for a query");
@@ -110,7 +109,7 @@ impl ReadPath {
             && *query == Query::Past(PastQuery::List)
             && matches!(view.schedule(), Ok(None))
         {
-            // A program that changes one setting sends back the others, and must not take them for zero.
+            // Report the upcoming default. A client that changes one setting sends the others back, and would otherwise zero them.
             return Ok(Ok(Reply::Snapshots(SnapshotList {
                 snapshots: view.snapshots().cloned().collect(),
                 schedule: Schedule::USUAL,
@@ -146,7 +145,7 @@ impl ReadPath {
         match &reason {
             ContentError::NotFound { .. } => {}
             bad if bad.is_bad_copy() => self.repair.found_bad(id, reason.to_string()).await,
-            // The state of the copy is unknown; another node serves.
+            // The replica is not known to be corrupt, so keep it and read from a peer.
             ContentError::Io { .. } => {
                 warn!(chunk = %id, %reason, "cannot read a copy; another node serves the chunk")
             }
@@ -162,7 +161,7 @@ impl ReadPath {
             None if self.is_named(id) => {
                 warn!(chunk = %id, %reason, "no reachable node holds a requested chunk")
             }
-            // The file has changed since the client looked: it looks again.
+            // The file has changed since the client read its extents. The client will read them again.
             None => debug!(chunk = %id, "a requested chunk is not part of any file"),
         }
         found.ok_or(reason)
@@ -198,7 +197,7 @@ impl ReadPath {
                         true
                     }
                     Ok(None) => return None,
-                    // A peer whose bytes keep arriving is slow and not stuck, and a second copy would only share the link.
+                    // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would only compete for the link.
                     Err(_) => {
                         !is_named
                             || latest.is_none_or(|member| self.peers.fetch_silence(member) >= patience / 2)
@@ -213,7 +212,7 @@ impl ReadPath {
     }
 }
 
-/// Converts a read that did not end to one that failed.
+/// Converts an aborted read into an I/O error.
 pub fn unread(unfinished: Unfinished) -> ContentError {
     ContentError::Io {
         action: "finish a read of",

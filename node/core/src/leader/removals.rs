@@ -1,7 +1,7 @@
 //! Predicts where `rm -r` goes next, so that one log entry records the write leases for many directories.
 //!
-//! A lease that is not used is returned after a second, but blocks others if its mount vanishes before that. So a prediction reaches
-//! only a few times as far as the session has come.
+//! A lease that is not used is returned after a second, but blocks others if its mount vanishes before that. The size of a prediction
+//! is therefore limited to a small multiple of the directories already removed.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +15,11 @@ use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, Query, Reply, Se
 const REMOVING_TIME: Duration = Duration::from_millis(REMOVING_MS);
 /// Maximum number of directories in one prediction.
 const DIRECTORIES_MAX: usize = 256;
-/// So many directories are predicted for each that the session has removed.
+/// Number of directories to predict for each one that the session has removed.
 const PREDICTED_PER_REMOVED: usize = 8;
-/// A prediction ends after this many entries, which a mount removes before it would return the leases as idle.
+/// A prediction stops after this many entries. A mount can remove that many before it would return the leases as idle.
 const ENTRIES_MAX: usize = 4096;
-/// The size of the page that is read of each directory.
+/// Maximum number of bytes to read from each directory.
 const PAGE_BYTES_MAX: u32 = 64 << 10;
 
 /// The sessions that have removed a name recently.
@@ -29,14 +29,14 @@ pub struct Removers(Mutex<Vec<Remover>>);
 #[derive(Debug)]
 struct Remover {
     session: SessionId,
-    /// The time of its last removal.
+    /// The time of the session's last removal.
     at: Instant,
-    /// How many directories it has removed without a pause of [`REMOVING_TIME`] between two of them, and when the last one.
+    /// The number of directories removed since the last pause of [`REMOVING_TIME`], and the time of the latest one.
     directories: (usize, Instant),
 }
 
 impl Removers {
-    /// Notes what a command of `session` removes.
+    /// Records what a command of `session` removes.
     pub fn note(&self, session: SessionId, command: &Command) {
         let mut names = command.signatures().flat_map(Signature::names);
         if !names.any(|(.., used)| used == NameUse::Removed) {
@@ -75,8 +75,8 @@ pub(super) fn listed(directory: InodeNumber, page: &DirectoryPage) -> Vec<InodeN
     )
 }
 
-/// Returns the directories that a depth-first walk of `parent` visits from its subdirectory `first` on, for a session that has
-/// `removed` so many.
+/// Returns the directories that a depth-first walk of `parent` visits, starting at its subdirectory `first`. The number of
+/// directories already `removed` limits the length of the result.
 pub(super) fn following(
     view: &View,
     parent: InodeNumber,
@@ -99,7 +99,7 @@ pub(super) fn following(
     found
 }
 
-/// Returns the first page of a directory. A failure to read is reported by whoever needs the data.
+/// Returns the first page of a directory. Read errors are ignored here; the code that needs the data reports them.
 fn first_entries(view: &View, directory: InodeNumber) -> Vec<DirectoryEntry> {
     let (query, _) = Query::read_directory(directory, 0, PAGE_BYTES_MAX, EntryDetail::Name).into_parts();
     match view.answer(&query) {

@@ -1,8 +1,9 @@
-//! Which snapshots the schedule keeps, in which order they go when space runs short, and what automatic ones are called. Pure.
+//! Snapshot retention: which snapshots the schedule keeps, the order of deletion when space runs low, and the names of automatic
+//! snapshots. Does no I/O.
 //!
-//! A snapshot is made only after a change, so each shows the filesystem from its minute until the next one's. It stays while the
-//! beginning of one of the last so many minutes, hours or days falls into that time. So the state before a change is kept for the
-//! whole schedule, however long ago its snapshot was made.
+//! A snapshot is taken only after a change, so each one represents the period from its own minute until the next snapshot. It is kept
+//! while that period contains the start of a minute, hour or day that the schedule retains. The state before a change is thus kept
+//! for the full length of the schedule, however old its snapshot is.
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
@@ -12,19 +13,19 @@ use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotKind};
 const MINUTE_S: i64 = 60;
 const HOUR_S: i64 = 3600;
 const DAY_S: i64 = 86_400;
-/// How long what a restore has replaced is kept, and of how many restores at most.
+/// Maximum age and number of the snapshots taken before restores.
 const BEFORE_RESTORE_S: i64 = 7 * DAY_S;
 const BEFORE_RESTORE_MAX: usize = 1024;
 
-/// Why a snapshot stays; the weakest reason first.
+/// The reason to keep a snapshot, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reason {
-    /// It has expired.
+    /// The snapshot has expired.
     None,
     Minute,
     Hour,
     Day,
-    /// It is the way back to before whatever fills the disks, or to before a restore of the last day.
+    /// The snapshot is needed to undo whatever is filling the disks, or to undo a restore from the last day.
     LastResort,
 }
 
@@ -42,8 +43,8 @@ impl Retention {
             .to_zoned_datetime(self.zone.clone())
     }
 
-    /// Returns the name of an automatic snapshot of this minute. An hour that comes twice has its names twice: the second time with
-    /// the offset.
+    /// Returns two candidate names for this minute's automatic snapshot. The second includes the UTC offset, for the hour that
+    /// repeats when daylight saving time ends.
     pub(super) fn names(&self) -> [Name; 2] {
         let name = |form: &str| Name::new(self.local(self.now_s).strftime(form).to_string());
         ["%Y-%m-%dT%H%M", "%Y-%m-%dT%H%M%z"].map(|form| name(form).expect("digits and signs are a name"))
@@ -58,7 +59,7 @@ impl Retention {
             && last.is_none_or(|last| minute_of(last.time.seconds) < minute_of(self.now_s))
     }
 
-    /// Returns the snapshots that may go by themselves, in the order in which they do. `all` begins with the oldest.
+    /// Returns the snapshots that may be deleted automatically, in order of deletion. `all` must be sorted oldest first.
     pub(super) fn ranked<'a>(&self, all: &'a [Snapshot]) -> Vec<(Reason, &'a Snapshot)> {
         let of_kind = |kind| all.iter().filter(move |snapshot| snapshot.kind == kind);
         let automatic: Vec<&Snapshot> = of_kind(SnapshotKind::Automatic).collect();
@@ -66,7 +67,7 @@ impl Retention {
             (self.reason(snapshot, automatic.get(at + 1).copied()), *snapshot)
         };
         let mut ranked: Vec<_> = automatic.iter().enumerate().map(reason).collect();
-        // The newest daily one that is older than a day; in a younger cluster the oldest of all.
+        // The last resort is the newest daily snapshot older than a day or, in a younger cluster, the oldest unexpired one.
         let is_old_daily = |(reason, snapshot): &(Reason, &Snapshot)| {
             *reason == Reason::Day && snapshot.time.seconds <= self.now_s - DAY_S
         };

@@ -1,16 +1,16 @@
-//! The leader combines small extents: in the background, and when a write needs it.
+//! Extent compaction on the leader, in the background and on demand.
 //!
-//! A file that is appended to in small writes has an extent and a chunk for each. `apply` notes such files
-//! ([`View::fragmented`]). The loop here looks for runs of neighbouring extents ([`View::runs`]), reads their bytes,
-//! stores them as one chunk on f + 1 voters (P2), and proposes [`LogBody::Rewrite`]. That changes nothing visible to
-//! programs, so no lease is recalled. It is refused if the extents are not those that were read, so concurrent changes
-//! are safe. A client that still knows the old extents finds their chunks gone and looks the extents up again.
+//! Small appends leave a file with one extent and one chunk per write. `apply` marks such files ([`View::fragmented`]). The
+//! background loop finds runs of adjacent extents ([`View::runs`]), stores each run as one chunk on f + 1 voters (P2), and proposes
+//! [`LogBody::Rewrite`]. Applications see no change, so no lease is recalled. The rewrite is rejected if the extents have changed
+//! since they were read, which makes concurrent writes safe. A client that has cached the old extents finds their chunks gone and
+//! looks the extents up again.
 //!
-//! [`Rewriter::mutate`] carries every client's mutation: one that would have to replace more extents than one command
-//! may is proposed again when the extents have been combined.
+//! Every client mutation passes through [`Rewriter::mutate`]. If it would replace more extents than one command may, the extents are
+//! compacted and the mutation is proposed again.
 //!
-//! The new chunks belong to a session of this node, opened when there is work and ended soon: unlinked files wait for
-//! every living session.
+//! The new chunks belong to a session of this node. The session is short-lived, because freeing unlinked files waits for every live
+//! session.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,37 +38,38 @@ use quorumfs_metadata::{
     TooFragmented, View,
 };
 
-/// Interval at which noted files are looked for.
+/// Interval between checks for fragmented files.
 const CHECK_INTERVAL_MS: u64 = 2_000;
-/// Bytes of content rewritten per second in the background.
+/// Bytes of data rewritten per second in the background.
 const REWRITE_BYTES_PER_S: u64 = 8 << 20;
 /// Fixed cost of a command, in bytes of that rate: it bounds the number of commands for runs of tiny extents.
 const COMMAND_COST_BYTES: u64 = 256 << 10;
-/// Noted files examined in one round.
+/// Number of fragmented files listed at a time.
 const FILES_PER_ROUND_MAX: usize = 64;
-/// Shortest and longest time until a file is searched again after a search without result, and its ratio to the
-/// duration of the search: large files that change constantly are not searched constantly.
+/// Bounds on the delay before a file is searched again, and the ratio of that delay to the duration of the search. The delay keeps
+/// large, constantly changing files from being searched all the time.
 const DEFER_MS_MIN: u64 = 5_000;
 const DEFER_MS_MAX: u64 = 600_000;
 const DEFER_PER_SEARCH: u32 = 20;
-/// The shortest for a file whose small extents are in recent snapshots. What it gets meanwhile is combined before the next one.
+/// Minimum delay for a file whose small extents are in recent snapshots. Extents added during the delay are still compacted before
+/// the next snapshot.
 const DEFER_RECENT_MS: u64 = 20_000;
 /// Bytes of one file rewritten before the other files have their turn.
 const TURN_BYTES_MAX: u64 = 256 << 20;
 /// Pause after one page of extents, as a multiple of the time to read it.
 const PAUSE_PER_PAGE: u32 = 3;
-/// Most deferred files; beyond it all are forgotten and examined again.
+/// Maximum number of postponed files. Beyond that, the list is cleared and all files are examined again.
 const DEFERRED_FILES_MAX: usize = 4096;
 /// Lifetime of a session of this node.
 const SESSION_LIFE_MS: u64 = 10_000;
 /// Extents of a run read concurrently.
 const READS_CONCURRENT_MAX: usize = 16;
-/// Longest time spent on one mutation before its client is told to ask again.
+/// Maximum time spent on one mutation before its client is told to ask again.
 const COMBINE_MS_MAX: u64 = 20_000;
-/// Description of the session for people.
+/// The human-readable description of the session.
 const DESCRIPTION: &str = "rewriting of fragmented files";
 
-/// The rewriter of a node; see the module documentation.
+/// Compacts fragmented files.
 pub struct Rewriter {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
@@ -163,7 +164,7 @@ impl Rewriter {
         unavailable(crowded, "")
     }
 
-    /// Combines the extents that are in the way of a mutation, once.
+    /// Makes one compaction pass over the extents that block a mutation.
     async fn combine_extents(&self, crowded: TooFragmented, deadline: Instant) -> Result<(), String> {
         let _turn = self.combining.lock().await;
         let TooFragmented { inode, from, to } = crowded;
@@ -197,7 +198,7 @@ impl Rewriter {
         Ok(())
     }
 
-    /// Rewrites noted files while this node leads; never returns.
+    /// Compacts fragmented files while this node leads. Never returns.
     pub async fn run(self: Arc<Self>) {
         let mut deferred = HashMap::new();
         loop {
@@ -217,7 +218,7 @@ impl Rewriter {
         }
     }
 
-    /// Examines all noted files once.
+    /// Examines each file that is marked as fragmented.
     async fn round(&self, deferred: &mut HashMap<InodeNumber, Instant>) -> Result<(), String> {
         let mut after = None;
         loop {
@@ -253,22 +254,22 @@ impl Rewriter {
         }
     }
 
-    /// Rewrites the runs of one file that are worth it; if there are none, removes its note. Returns the least time until
-    /// the next search, in milliseconds.
+    /// Compacts the worthwhile runs of one file, or clears its mark if there are none. Returns the minimum delay until the next
+    /// search, in milliseconds.
     async fn rewrite_file(&self, inode: InodeNumber) -> Result<u64, String> {
         let (mut at, mut through_version) = (0, None);
         let (mut rewritten, mut turn_bytes, mut has_recent) = (0, 0, false);
         loop {
             let began = Instant::now();
             let Some(found) = self.runs(inode, at, u64::MAX, RunTerms::Worthwhile).await? else {
-                // The file is gone, and so is any later note of it.
+                // The file was deleted, so clear its mark regardless of the version.
                 return self.settle(inode, u64::MAX).await.map(|()| DEFER_MS_MIN);
             };
             let pause = began.elapsed() * PAUSE_PER_PAGE;
             if found.has_cuts {
                 return Ok(DEFER_MS_MIN);
             }
-            // A note made after the first search is not covered by all of them.
+            // Use the version of the first page, because the search may have missed later changes.
             let through = *through_version.get_or_insert(found.content_version);
             has_recent |= found.has_recent;
             for run in &found.runs {
@@ -414,7 +415,7 @@ impl Rewriter {
         }
     }
 
-    /// Returns the session in which chunks are made now.
+    /// Returns the session that owns new chunks, opening one if necessary.
     async fn own_session(&self) -> Result<Arc<OwnSession>, String> {
         let mut own = self.session.lock().await;
         let term = self.consensus.term();
@@ -442,8 +443,7 @@ impl Rewriter {
         }
     }
 
-    /// Ends the session if it is unused and `should_end` returns true. Chunks that were named stay; all have been
-    /// named.
+    /// Ends the session if it is unused and `should_end` returns true. Its referenced chunks are unaffected.
     async fn end_session_if(&self, should_end: impl FnOnce(&OwnSession) -> bool) {
         let mut own = self.session.lock().await;
         let ends = own
@@ -457,20 +457,20 @@ impl Rewriter {
             LogBody::EndSession { session: session.id },
             LogBody::ForgetSession { session: session.id },
         ] {
-            // If this is not decided now, the next leader ends the session because it is silent.
+            // If this is not committed, the next leader ends the session after its timeout.
             if let Err(error) = self.write_path.housekeep(body).await {
                 debug!(%error, "cannot end a session of this node; it lapses");
             }
         }
     }
 
-    /// Drops the session, because the result of its last command is unknown: it lapses.
+    /// Abandons the session and lets it expire, because the result of its last command is unknown.
     async fn forget_session(&self) {
         *self.session.lock().await = None;
     }
 }
 
-/// A range of one chunk that contains several close extents, read at once.
+/// A range of one chunk that covers several nearby extents and is read in one request.
 struct ReadRange {
     /// Offset in the chunk.
     offset: u32,

@@ -1,12 +1,12 @@
-//! The sessions of a cluster, tracked by the leader: which were active recently, which have expired, which must be
-//! asked about unlinked inodes, and what can be freed or must be counted.
+//! Session tracking on the leader. The tracker expires silent sessions, asks sessions which unlinked inodes they have open, and
+//! drives the freeing of deleted files and the counting of quota usage.
 //!
-//! Only the leader knows, in memory, when a session last called. It records silences in the log from time to time, and
-//! the next leader continues from there; a session without a recorded silence has the full time-out from the start of
-//! the term. Sessions are ended by a command, so all nodes agree.
+//! The time of a session's last call is kept only in the leader's memory. The leader periodically logs how long sessions have been
+//! silent, so that its successor can continue counting. A session without a logged silence gets the full timeout from the start of
+//! the term. Sessions are ended by a log entry, so all nodes agree.
 //!
-//! A session is ended sooner if its process is known to have ended: its connection was closed by its own machine
-//! (without a proxy in between), and it did not reconnect in [`RECONNECT_MS_MAX`].
+//! A session ends early if its process has evidently exited: its host closed the connection, no proxy is involved, and the client did
+//! not reconnect within [`RECONNECT_MS_MAX`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,24 +32,23 @@ const CHECK_INTERVAL_MS: u64 = 500;
 const CHECKS_PER_FORGETTING: u64 = 120;
 /// Time for which the results of an ended session are kept, in seconds: a day.
 const RESULTS_KEPT_S: i64 = 24 * 3600;
-/// Most living sessions; each costs a keep-alive every few seconds.
+/// Maximum number of live sessions; each costs a keep-alive every few seconds.
 const SESSIONS_LIVING_MAX: usize = 4096;
-/// Time in which a running client reconnects after its connection ended: its own time-outs for a leader that does not
-/// answer are shorter.
+/// Time within which a running client reconnects. The client's own timeouts for an unresponsive leader are shorter.
 const RECONNECT_MS_MAX: u64 = 10_000;
-/// A silence is recorded from this length on, and again whenever it has grown by as much.
+/// A session's silence is logged each time it has grown by this much.
 const SILENCE_RECORDED_MS: u64 = 10_000;
-/// A new leader ends no session before this time, whatever silence is recorded: three keep-alives.
+/// Grace period in which a new leader lets no session time out: three keep-alive intervals.
 const NEW_LEADER_GRACE_MS: u64 = 15_000;
-/// Most answers of sessions in one command, and most inodes in them.
+/// Maximum number of session replies in one command, and of inodes in those replies.
 const REPLIES_PER_COMMAND_MAX: usize = 256;
 const HELD_PER_COMMAND_MAX: usize = 4096;
-/// Most questions per second to all sessions together.
+/// Maximum rate of keep-alive requests, across all sessions.
 const ASKED_PER_S_MAX: u64 = 200;
 
 /// Rows freed by one command: keeps each apply short.
 const RECLAIM_WORK_MAX: u32 = 1024;
-/// Entries of directories that one command looks at for quotas.
+/// Number of directory entries that one command counts for quotas.
 const COUNTED_ENTRIES_MAX: u32 = 4096;
 /// Below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an inode freed by one command, and
 /// concurrent commands.
@@ -61,7 +60,7 @@ const RECLAIM_CONCURRENCY: usize = 16;
 struct Contact {
     at: Instant,
     connection: Option<Connection>,
-    /// Whether the connection ends at the client itself, without a proxy.
+    /// Whether the connection comes directly from the client, without a proxy.
     is_direct: bool,
     /// The time at which the connection ended.
     ended_at: Option<Instant>,
@@ -93,22 +92,22 @@ impl Contact {
         is_closed.then(|| self.ended_at.get_or_insert_with(Instant::now).elapsed())
     }
 
-    /// Does not count that much time as silence.
+    /// Excludes `duration` from the session's silence.
     fn pass_over(&mut self, duration: Duration) {
         self.at += duration;
         self.ended_at = self.ended_at.map(|at| at + duration);
     }
 }
 
-/// An answer, and the channel to its waiting sender.
+/// A session's reply about unlinked inodes, and the channel on which its caller waits for the commit.
 type PendingReply = (UnlinkedReply, oneshot::Sender<Result<(), Refusal>>);
 
-/// The session tracker of a node; see the module documentation.
+/// The session tracker of a node.
 pub struct SessionTracker {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     stamps: Arc<CommandClock>,
-    /// The living sessions; all are examined in each check.
+    /// The live sessions; all are examined in each check.
     contacts: Mutex<HashMap<SessionId, Contact>>,
     answers: mpsc::Sender<PendingReply>,
     answers_due: tokio::sync::Mutex<mpsc::Receiver<PendingReply>>,
@@ -168,12 +167,12 @@ impl SessionTracker {
         update(contact);
     }
 
-    /// Returns for how long the machine of `session` has had its last connection closed, as it does when the process ends.
+    /// Returns the time since the host of `session` closed its latest connection, as happens when the process exits.
     pub fn closed_for(&self, session: SessionId) -> Option<Duration> {
         self.contacts.lock().get_mut(&session)?.closed_for()
     }
 
-    /// Records a keep-alive of `session`. After the answer the next leader does not regard the session as silent.
+    /// Records a keep-alive, and clears any logged silence so that the next leader does not count it.
     pub async fn note_keep_alive(
         &self,
         session: SessionId,
@@ -198,7 +197,7 @@ impl SessionTracker {
         Ok(())
     }
 
-    /// Gives a key to a session that was opened before all nodes knew keys, on the stream that opened it.
+    /// Gives a key to a session that was opened before all nodes supported keys, on the stream that opened it.
     async fn give_key(&self, view: &View, session: SessionId, stream: &CallStream) -> Result<(), Failure> {
         if view.feature_level() < level::BOUNDED_WORK || view.session_key(session)?.is_some() {
             return Ok(());
@@ -234,7 +233,7 @@ impl SessionTracker {
         }
     }
 
-    /// Returns inodes that the state keeps for `session`, about which it is asked now; each call returns the next ones.
+    /// Returns the next batch of unlinked inodes that are kept for `session`, to ask whether it still has them open.
     pub fn held_to_ask(&self, view: &View, session: SessionId) -> Result<Vec<InodeNumber>, Failure> {
         let after = self
             .contacts
@@ -256,10 +255,10 @@ impl SessionTracker {
         Ok(inodes)
     }
 
-    /// Takes a session's answer; returns when it is in the state. Answers that arrive together share one command.
+    /// Commits a session's reply about unlinked inodes. Replies that arrive together share one command.
     ///
     /// # Errors
-    /// [`Refusal`] if it was not decided.
+    /// [`Refusal`] if the command was not committed.
     pub async fn answer_unlinked(&self, answer: UnlinkedReply) -> Result<(), Refusal> {
         let (sender, decided) = oneshot::channel();
         let stopped = || Refusal::unavailable("the node is stopping");
@@ -276,7 +275,7 @@ impl SessionTracker {
 
     async fn run_expiry(self: Arc<Self>) {
         let mut term: Option<Term> = None;
-        // Since when no quorum answers this leader. Then it refuses calls, and no session is to blame for its silence.
+        // When this leader lost its quorum. It rejects calls during that time, so the time does not count as session silence.
         let mut alone_since: Option<Instant> = None;
         let mut asked_at = Instant::now();
         for check in 0u64.. {
@@ -329,7 +328,7 @@ impl SessionTracker {
         let mut over = Vec::new();
         {
             let mut contacts = self.contacts.lock();
-            // An ended session is not kept; one that was just opened may be missing in this view.
+            // Prune by age rather than by the view, which may lack a session that was just opened.
             let limit = Duration::from_millis(SESSION_TIMEOUT_MS);
             contacts.retain(|_, contact| contact.at.elapsed() <= 2 * limit);
             for session in view.living_sessions() {
@@ -373,7 +372,7 @@ impl SessionTracker {
         Ok(())
     }
 
-    /// Asks for a keep-alive from sessions that have not answered about all unlinked inodes.
+    /// Requests a keep-alive from the sessions that have not yet reported on all unlinked inodes.
     fn request_keep_alives(&self, asked_at: &mut Instant) -> Result<(), Failure> {
         let view = self.metadata.view()?;
         let pause = Duration::from_millis(view.living_count() as u64 * 1_000 / ASKED_PER_S_MAX);
@@ -388,7 +387,7 @@ impl SessionTracker {
                 .get(&session)
                 .and_then(|contact| contact.nudges.upgrade())
             {
-                // If the channel is full, a request is already on its way.
+                // If the channel is full, a request is already pending.
                 let _ = nudges.try_send(());
             }
         }
@@ -409,14 +408,14 @@ impl SessionTracker {
             let decided = self.propose(LogBody::UnlinkedReplies { answers }).await;
             let decided = decided.map_err(Refusal::from);
             for sender in waiting {
-                // A client that has disconnected sends the answer again.
+                // A client that has disconnected sends the response again.
                 let _ = sender.send(decided.clone());
             }
             self.freeable.notify_one();
         }
     }
 
-    /// Frees unreachable data, and counts for new quotas: repeatedly while there is something to do, using half of the time.
+    /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of the time.
     async fn run_reclaiming(self: Arc<Self>) {
         loop {
             let began = Instant::now();
@@ -428,7 +427,7 @@ impl SessionTracker {
                 Ok(Freed::Some) => tokio::time::sleep(began.elapsed()).await,
                 Ok(Freed::Everything) => {
                     let interval = Duration::from_millis(CHECK_INTERVAL_MS);
-                    // Both outcomes are a reason to look again.
+                    // Check again after either a notification or the timeout.
                     let _ = tokio::time::timeout(interval, self.freeable.notified()).await;
                 }
                 Err(error) => {
@@ -497,11 +496,11 @@ impl SessionTracker {
 struct Term {
     number: u64,
     since: Instant,
-    /// The silences recorded at that time, in milliseconds.
+    /// The silences in the log at the start of the term, in milliseconds.
     silences: imbl::OrdMap<SessionId, u64>,
 }
 
-/// The log's knowledge of a session's silence.
+/// A session's silence as recorded in the log.
 #[derive(Clone, Copy)]
 struct RecordedSilence {
     now_ms: u64,

@@ -1,7 +1,8 @@
-//! What the leader does about snapshots by itself: it makes them by the schedule, deletes those that have expired or whose space is
-//! needed, and frees what deleted ones have kept. Each node counts how much they keep.
+//! Automatic snapshot management. The leader takes scheduled snapshots, deletes them when they expire or space runs low, and frees
+//! the data of deleted snapshots. Every node counts the space that snapshots use.
 //!
-//! Which go, and when, is in `retention`. All that a new leader needs is in the metadata, except which snapshots are being read.
+//! `retention` decides which snapshots to delete. A new leader finds everything it needs in the metadata, except which snapshots are
+//! being read.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,40 +25,41 @@ use super::write::WritePath;
 use crate::replication::space::SpaceMonitor;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A snapshot that was read so lately does not go by itself.
+/// A snapshot that was read within this time is not deleted automatically.
 const IN_USE_FOR: Duration = Duration::from_hours(1);
-/// Only so many, the last to be read: else a program that walks through all of them would keep all.
+/// Only this many recently read snapshots are protected. Otherwise a scan of all snapshots would protect them all.
 const IN_USE_MAX: usize = 64;
-/// Time for which a new leader lets none go, so that it learns which are being read, and how much room the others have.
+/// A new leader deletes no snapshots for this long, while it learns which are being read and how much space its peers have.
 const LEARNING_TIME: Duration = Duration::from_secs(30);
-/// Space is short below this part of the capacity: 5 %.
+/// Space is low when less than one twentieth (5 %) of the capacity is free.
 const FREE_PART_MIN: u64 = 20;
-/// Snapshots that keep less than this together are not what fills the disks. A row takes about so much.
+/// Snapshots are not deleted early if they use less than this in total. `ROW_BYTES` is the approximate size of a metadata row.
 const WORTH_FREEING_BYTES: u64 = 16 << 20;
 const ROW_BYTES: u64 = 128;
-/// Time after which the nodes have begun to give back the space of dead chunks, and have said so.
+/// Time that the nodes need to start freeing dead chunks and to report the new free space.
 const FREEING_TIME: Duration = Duration::from_secs(3);
-/// Rest after a look through the whole history, as a multiple of the time that it took.
+/// Pause after a scan of the whole history, as a multiple of the scan's duration.
 const REST_PER_LOOK: u32 = 30;
 
-/// How many snapshots there are, and what they cost.
+/// The number of snapshots and the space that they use.
 #[derive(Clone, Copy, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct SnapshotUse {
     /// Number of snapshots.
     pub count: usize,
-    /// Bytes of content that only snapshots have, each counted once. A large history is counted every few minutes.
+    /// Bytes of file data that only snapshots reference, not counting replicas. With a large history, this is updated every few
+    /// minutes.
     pub kept_bytes: u64,
-    /// Earlier versions of rows of the metadata that they need.
+    /// Number of old metadata row versions that snapshots need.
     pub kept_rows: u64,
 }
 
-/// See the module documentation.
+/// Runs the snapshot schedule and frees deleted snapshots.
 pub struct SnapshotKeeper {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     write_path: Arc<WritePath>,
     space: Arc<SpaceMonitor>,
-    /// Whether a cluster without a schedule gets the usual one.
+    /// Whether a cluster without a schedule gets the default one.
     begins_schedule: bool,
     read_at: Mutex<HashMap<SnapshotId, Instant>>,
     leads_since: Mutex<Instant>,
@@ -65,7 +67,7 @@ pub struct SnapshotKeeper {
 }
 
 impl SnapshotKeeper {
-    /// Starts the keeper of a node.
+    /// Creates the component and starts its background tasks.
     pub fn start(
         tasks: &Arc<Tasks>,
         (consensus, metadata): (Consensus, Arc<MetadataStore>),
@@ -88,7 +90,8 @@ impl SnapshotKeeper {
         keeper
     }
 
-    /// Notes that a query reads a snapshot, if it does. A look at the attributes does not count: `ls -l .snapshots` takes one of each.
+    /// Marks the snapshot that `query` reads, if any, as in use. Attribute queries do not count, because `ls -l .snapshots` sends one
+    /// for every snapshot.
     pub fn note_read(&self, query: &Query) {
         if let Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } = query
             && let Some(id) = inode.snapshot()
@@ -103,7 +106,7 @@ impl SnapshotKeeper {
         }
     }
 
-    /// Returns the number of snapshots, and what they kept at the last count.
+    /// Returns the number of snapshots, and their space use at the last count.
     pub fn in_use(&self) -> SnapshotUse {
         SnapshotUse {
             count: self.metadata.view().map_or(0, |view| view.snapshots().count()),
@@ -111,7 +114,7 @@ impl SnapshotKeeper {
         }
     }
 
-    /// Returns why no automatic snapshots are made although the schedule wants them, if that is so.
+    /// Returns the reason if scheduled snapshots are paused.
     pub fn why_paused(&self) -> Option<String> {
         let view = self.metadata.view().ok()?;
         view.schedule().ok()?.filter(|schedule| schedule.count() > 0)?;
@@ -125,13 +128,13 @@ impl SnapshotKeeper {
         ))
     }
 
-    /// One full node does not count: a log file there must not delete the history of all.
+    /// Considers only the majority with the most space, so that a runaway log file on one node cannot cause snapshots to be deleted.
     fn is_short_of_space(&self) -> bool {
         let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
         free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_space()
     }
 
-    /// Returns the time, in seconds since 1970, if this node leads a cluster that has snapshots.
+    /// Returns the time, in seconds since 1970, if this node leads a cluster that supports snapshots.
     fn time_as_leader(&self) -> Option<i64> {
         let is_due =
             self.consensus.is_leader() && self.metadata.view().ok()?.feature_level() >= level::SNAPSHOTS;
@@ -156,7 +159,7 @@ impl SnapshotKeeper {
         ))
     }
 
-    /// Returns the snapshots that may go now, the first to go first, as far as their reason is below `bound`.
+    /// Returns, in order of deletion, the snapshots that are not in use and whose retention reason is weaker than `bound`.
     fn dispensable(&self, now_s: i64, bound: Reason) -> anyhow::Result<Vec<Snapshot>> {
         if self.leads_since.lock().elapsed() < LEARNING_TIME {
             return Ok(Vec::new());
@@ -220,7 +223,7 @@ impl SnapshotKeeper {
     }
 
     async fn run_freeing(self: Arc<Self>) {
-        // So many snapshots were deleted when the last complete look began.
+        // `pruned_for` is the number of snapshots that had been deleted when the last complete scan began.
         let (mut pruned_for, mut rests_until) = (0, Instant::now());
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -230,7 +233,7 @@ impl SnapshotKeeper {
         }
     }
 
-    /// Frees what deleted snapshots have kept, and deletes one after the other while space is short.
+    /// Frees the data of deleted snapshots, and deletes more snapshots one by one while space is low.
     async fn free(&self, pruned_for: &mut usize, rests_until: &mut Instant) -> anyhow::Result<()> {
         while let Some(now_s) = self.time_as_leader() {
             let (deleted, is_short) = (
@@ -269,7 +272,7 @@ impl SnapshotKeeper {
         }
     }
 
-    /// Removes the garbage of the whole history, one command at a time. Returns how long it searched in vain.
+    /// Removes all garbage from the history, one command at a time. Returns the time spent scanning rows that are still needed.
     async fn prune(&self) -> anyhow::Result<Duration> {
         let (mut next, mut in_vain) = (Some(Bytes::new()), Duration::ZERO);
         while let Some(from) = next {
@@ -303,7 +306,7 @@ impl SnapshotKeeper {
                 continue;
             }
             let began = Instant::now();
-            // Damage is reported where it is met.
+            // Errors are ignored here, because corruption is reported where it is detected.
             if let Ok(Ok((kept_rows, kept_bytes))) = blocking(move || view.kept_by_snapshots()).await {
                 *self.counted.lock() = SnapshotUse {
                     count: 0,

@@ -1,17 +1,17 @@
-//! Whether all nodes understand a command, given the feature level of the cluster. Pure.
+//! Checks whether the cluster's feature level supports a command.
 
 use quorumfs_metadata::level;
 use quorumfs_proto::command::RenameMode;
 use quorumfs_proto::{AclKind, Command, Operation};
 
-/// See [`support_of`].
+/// Whether the cluster can execute a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
     /// All nodes understand the command.
     Full,
-    /// They will, and the client waits.
+    /// The command is not supported yet, and the client should retry.
     Later,
-    /// They will when the last member runs a new program. Until then programs do without.
+    /// The command fails as unsupported until the last member has been upgraded.
     None,
 }
 
@@ -22,14 +22,14 @@ pub fn support_of(command: &Command, level: u32) -> Support {
     if missing.peek().is_none() {
         return Support::Full;
     }
-    // A new cluster reaches its level within moments. For locks programs have no substitute.
+    // Retry in a new cluster, which reaches its level within moments, and for locks, for which applications have no fallback.
     match level == level::FIRST || missing.any(|needed| needed == level::LOCKS) {
         true => Support::Later,
         false => Support::None,
     }
 }
 
-/// Returns the feature level that brought `operation`, or its arguments.
+/// Returns the feature level that introduced `operation` with these arguments.
 fn level_of(operation: &Operation) -> u32 {
     match operation {
         Operation::Rename { mode, .. } if *mode == RenameMode::Whiteout => level::RANGES,

@@ -1,15 +1,14 @@
-//! The write path: content to f + 1 voters, then the command to the log.
+//! The write path: data goes to f + 1 voters first, and then the command goes to the log.
 //!
-//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns when a majority of every active configuration has the chunk on
-//!    disk, and remembers the holders. With more nodes than replicas, a client may instead send the chunk to one of its holders
-//!    ([`WritePath::stand_in`]) and report that to the leader, which asks the holders itself ([`WritePath::verify_put`]).
-//! 2. [`WritePath::mutate`] takes a command that names such chunks. It proposes the command only if this node, in its
-//!    present term, knows a quorum of holders for each chunk (P2). If it does not (it has just become leader), it asks
-//!    the peers, and the client puts again the chunks that they do not confirm. That the holders are a quorum of the
-//!    voters is checked again when the command is admitted.
+//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a majority of every active configuration has the chunk
+//!    on disk, and remembers the holders. With more nodes than replicas, a client may instead send the chunk to one of its holders
+//!    ([`WritePath::stand_in`]) and report that to the leader, which checks with the holders ([`WritePath::verify_put`]).
+//! 2. [`WritePath::mutate`] proposes a command only if a quorum has confirmed each of its chunks to this node in the current term
+//!    (P2). A new leader queries its peers, and the client resends any chunks that they do not confirm. The quorum is checked again
+//!    when the command is admitted to the log.
 //!
-//! Every verdict comes from the log, ENOSPC too: a command that cannot be taken for lack of space is proposed as its
-//! refusal, so that the retry of a command that was applied gets its result (P4).
+//! Every result comes from the log, including ENOSPC: when space is short, the leader proposes a rejection in place of the command.
+//! The retry of a command that was already applied thus gets its original result (P4).
 
 mod chain;
 mod holders;
@@ -46,12 +45,13 @@ use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, SessionKey, Token, TokenId, TooFragmented, level};
 
-/// Maximum time for the peers to say which chunks they hold, while those that have answered are no quorum.
+/// Maximum time to wait for peers to report their chunks, while fewer than a quorum have responded.
 const HELD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for a holder that a stand-in has named to confirm a chunk over a fast link. After that the client sends the chunk to the leader.
+/// Maximum time, on a fast link, for a holder to confirm a chunk that a stand-in replicated. After that, the client sends the chunk
+/// to the leader.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The write path of a node; see the module documentation.
+/// The write path of a node.
 pub struct WritePath {
     consensus: Consensus,
     content: Arc<ContentStore>,
@@ -74,13 +74,13 @@ pub enum PutError {
     /// Fewer than f + 1 voters have space.
     #[error("no space left on a quorum of nodes")]
     NoSpace,
-    /// Too few voters stored it.
+    /// Too few voters stored the chunk.
     #[error("{0}")]
     Unavailable(String),
 }
 
 impl WritePath {
-    /// Connects the parts.
+    /// Creates the write path.
     pub fn new(
         consensus: Consensus,
         (content, recovery): (Arc<ContentStore>, Arc<Recovery>),
@@ -110,17 +110,14 @@ impl WritePath {
         })
     }
 
-    /// Stores a chunk whose blocks match their checksums, for content at `place`, if that is known. It is durable on f + 1
-    /// voters when this returns; the remaining copies are completed in the background.
-    ///
-    /// # Errors
-    /// [`PutError`].
+    /// Stores a chunk whose checksums have been verified. `place` is its position in a file, if known. The chunk is durable on f + 1
+    /// voters when this returns, and the remaining replicas are completed in the background.
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
         let id = chunk.id();
         self.admit(id, chunk.length(), place).await?;
         let mut work = self.leases.begin_work(id.session);
         let term = self.consensus.term();
-        // A client that has lost the answer repeats the put.
+        // The chunk may already be stored, if the client is retrying after a lost response.
         if !self.not_on_quorum(&[id]).is_empty() {
             let holders = self.replicate(chunk, Head::Leader).await?;
             self.holders.lock().remember(id, term, holders);
@@ -129,8 +126,8 @@ impl WritePath {
         Ok(())
     }
 
-    /// Replicates a chunk in place of the leader, and returns the quorum that holds it. That counts for nothing until the leader has
-    /// verified it.
+    /// Replicates a chunk in place of the leader, and returns the quorum that holds it. No command can reference the chunk until the
+    /// leader has verified those holders.
     ///
     /// # Errors
     /// [`PutError`]; the client then sends the chunk to the leader.
@@ -141,11 +138,8 @@ impl WritePath {
         self.replicate(chunk, Head::StandIn).await
     }
 
-    /// Admits a chunk of `length` bytes that a client has sent to a stand-in, and asks the `claimed` holders whether they have it. Returns
-    /// whether those that do are a quorum. Without any, the client only reports that the chunk is still on its way.
-    ///
-    /// # Errors
-    /// [`PutError`].
+    /// Admits a chunk of `length` bytes that a client sent to a stand-in, and returns whether a quorum of the `claimed` holders
+    /// confirms it. An empty `claimed` list is only a progress report: the chunk is still in transit.
     pub async fn verify_put(
         &self,
         id: ChunkId,
@@ -184,12 +178,12 @@ impl WritePath {
         Ok(work.has_succeeded)
     }
 
-    /// Checks that this node leads and that the cluster has room for a new chunk.
+    /// Checks that this node leads and that the cluster has space for a new chunk.
     async fn admit(&self, id: ChunkId, length: u32, place: Option<FilePlace>) -> Result<(), PutError> {
         if !self.consensus.is_leader() {
             return Err(PutError::NotLeader(self.consensus.leader()));
         }
-        // The command that names the chunk is checked for its whole length.
+        // Checking the first byte is enough here. The command that references the chunk is checked for the full range.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
         if !self
             .has_room(id.session, || self.space.has_set_aside(written.as_slice()))
@@ -206,7 +200,7 @@ impl WritePath {
         replicated.map_err(|refusals| self.put_error(&refusals))
     }
 
-    /// Whether the disks take more data of `session`. The space that is reserved for the holders of write leases is theirs alone.
+    /// Whether there is space for more data from `session`. Only holders of write leases may use the space reserved for write-back.
     async fn has_room(&self, session: SessionId, has_set_aside: impl FnOnce() -> bool) -> bool {
         let writers = self.leases.writers();
         if writers.contains(&session) {
@@ -219,11 +213,10 @@ impl WritePath {
             || (keeps_reserve && self.space.quorum_gets_space().await)
     }
 
-    /// Applies a mutation once, however often it arrives.
+    /// Applies a mutation exactly once, however often it is retried.
     ///
     /// # Errors
-    /// [`TooFragmented`] if too many extents are in its way: nothing was done, and it may be repeated when they have been
-    /// combined.
+    /// [`TooFragmented`] if it would replace too many extents. Nothing was changed, and it can be retried after compaction.
     pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, TooFragmented> {
         let session = mutation.request.session;
         let within_bounds = mutation
@@ -264,7 +257,6 @@ impl WritePath {
                 Err(ProposeError::Overtaken) => ClientResponse::Refused(Refusal::PutAgain {
                     chunks: self.unconfirmed(&stored).await,
                 }),
-                // Leadership is being handed to a node with space.
                 Err(ProposeError::NoSpace) if self.space.quorum_has_space() => Refusal::unavailable(
                     "the disk of the leader is full and others have space: leadership is being transferred",
                 )
@@ -281,10 +273,7 @@ impl WritePath {
         Ok(result)
     }
 
-    /// Commits a command of the cluster that refers to `chunk`, which was put through this node.
-    ///
-    /// # Errors
-    /// A [`ProposeError`] if it was not decided.
+    /// Commits an internal command that references `chunk`, which was stored through this node.
     pub async fn name_chunk(&self, body: LogBody, chunk: ChunkId) -> Result<ApplyResult, ProposeError> {
         if !self.unconfirmed(&[chunk]).await.is_empty() {
             return Err(ProposeError::Overtaken);
@@ -294,16 +283,13 @@ impl WritePath {
         decided
     }
 
-    /// Commits a maintenance command of the cluster that refers to no content.
-    ///
-    /// # Errors
-    /// A [`ProposeError`] if it was not decided.
+    /// Commits a maintenance command that references no chunks.
     pub async fn housekeep(&self, body: LogBody) -> Result<ApplyResult, ProposeError> {
         self.decide(body, &[]).await
     }
 
-    /// Returns the time with which a change would be stamped now; no earlier change has a later one. `None` if it is
-    /// not certain.
+    /// Returns the timestamp that a change would get now, which is at least that of every earlier change. Returns `None` until the
+    /// clock has been compared with a majority.
     pub fn time(&self) -> Option<Timestamp> {
         self.stamps.told()
     }
@@ -315,7 +301,7 @@ impl WritePath {
         mut description: String,
         key: Option<SessionKey>,
     ) -> ClientResponse {
-        // The description is for people, and is stored on a full disk too.
+        // Limit the length: the description is only informational, and must be stored even on a full disk.
         description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
         let body = match key.filter(|_| self.placement.feature_level() >= level::BOUNDED_WORK) {
             Some(key) => LogBody::OpenSessionWithKey {
@@ -328,7 +314,7 @@ impl WritePath {
         self.propose(body).await
     }
 
-    /// Sets the number of nodes that hold each chunk, as far as there are as many nodes.
+    /// Sets the number of replicas of each chunk. The effective number is limited by the number of voters.
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
         // Below this level the command has no effect.
         if self.placement.feature_level() < level::AUDITS {
@@ -338,7 +324,7 @@ impl WritePath {
         self.propose(LogBody::SetReplicas { replicas }).await
     }
 
-    /// Makes, replaces or removes a token of the REST interface.
+    /// Creates, replaces or revokes an HTTP API token.
     pub async fn set_token(&self, id: TokenId, token: Option<Token>) -> ClientResponse {
         if self.placement.feature_level() < level::TOKENS {
             return Refusal::unavailable("not all members are known to support tokens yet").into();
@@ -355,7 +341,7 @@ impl WritePath {
         reply_to(self.decide(body, &[]).await)
     }
 
-    /// Decides a command. `stored`: the chunks that must be on a quorum when the command is proposed.
+    /// Timestamps and commits a command, provided that the `stored` chunks are still on a quorum when it is proposed.
     async fn decide(&self, body: LogBody, stored: &[ChunkId]) -> Result<ApplyResult, ProposeError> {
         let stamp = self.stamps.stamp().await;
         let inline_bytes = match &body {
@@ -377,7 +363,7 @@ impl WritePath {
         decided
     }
 
-    /// Returns the error for the client when too few copies were made.
+    /// Returns the error for the client when too few replicas were made.
     fn put_error(&self, refusals: &[(NodeId, CopyError)]) -> PutError {
         for (node, refusal) in refusals {
             if refusal.is_full() {
@@ -398,8 +384,7 @@ impl WritePath {
         PutError::Unavailable(reasons.join("; "))
     }
 
-    /// Returns the chunks that are not known to be on a quorum; asks the peers about chunks that this node does not
-    /// know.
+    /// Returns the chunks that are not known to be on a quorum, after querying the peers about them.
     async fn unconfirmed(&self, stored: &[ChunkId]) -> Vec<ChunkId> {
         if stored.is_empty() {
             return Vec::new();
@@ -434,7 +419,7 @@ impl WritePath {
         let (voter_sets, mut answered) = (self.consensus.voter_sets(), BTreeSet::from([own]));
         let is_quorum = |nodes: &BTreeSet<NodeId>| voter_sets.is_quorum(|voter| nodes.contains(voter));
         while !holders.values().all(is_quorum) {
-            // The last leader may be silent for good. To put the chunks again is faster than to find that out.
+            // The previous leader may never respond. Resending the chunks is faster than waiting for the full timeout.
             let patience = if is_quorum(&answered) {
                 self.peers.patience(STALL_TIME)
             } else {
@@ -467,7 +452,7 @@ impl WritePath {
     }
 }
 
-/// Converts a decision, or the reason why there is none, for the client.
+/// Converts the result of a proposal into a client response.
 fn reply_to(decided: Result<ApplyResult, ProposeError>) -> ClientResponse {
     match decided {
         Ok(ApplyResult::Outcome(outcome)) => ClientResponse::Outcome(outcome),

@@ -1,19 +1,18 @@
-//! The creation of a cluster, and how a node finds the cluster it belongs to.
+//! Cluster bootstrap and discovery.
 //!
-//! A node whose folder belongs to no cluster asks every configured member for its identity, repeatedly:
+//! A node whose data directory belongs to no cluster polls the configured members until one of these cases applies:
 //!
-//! - All answer and all are empty: they create the cluster. Its id is a digest of all their ids, so each computes it
-//!   alone and all agree; the first members are the ones seen.
-//! - One answers that it belongs to a cluster that has this very incarnation among its founders: this node was there
-//!   when it was created, and belongs to it.
-//! - One answers that it belongs to a cluster that does not have it: this folder is empty although its cluster is
-//!   alive. It may be a wiped disk that has lost its vote, so it never votes as its former incarnation. It asks the
-//!   leader to accept it as a new incarnation (`membership`), and reports why if it is refused.
-//! - A node that was told to join, or whose folder belonged to another incarnation, never creates a cluster.
-//! - A leader invites it.
+//! - All members respond and are empty. They become the initial members of a new cluster. The cluster ID is a digest of their IDs, so
+//!   each computes the same ID independently.
+//! - A member's cluster lists this exact incarnation as an initial member. The node adopts that cluster.
+//! - A member's cluster does not list this incarnation. The disk may have been wiped and its vote lost, so the node must not vote as
+//!   its former self. It asks the leader to add it as a new incarnation (`changes`), and reports the reason if it is refused.
+//! - A leader invites the node.
 //!
-//! Why two nodes that see different empty members cannot create two working clusters: a founder binds its folder to one
-//! cluster before it says so, and answers for no other from then on.
+//! A node never bootstraps a cluster if it was started with `--join`, or if its directory belonged to another incarnation.
+//!
+//! Nodes that see different sets of empty members cannot create two working clusters, because each node durably binds its directory
+//! to one cluster before announcing it, and never serves another.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -36,22 +35,22 @@ use quorumfs_transport::{Purpose, Transport};
 const ASK_INTERVAL_MS: u64 = 300;
 /// Interval at which the members are asked whether they still belong to the same cluster.
 const STRANGER_INTERVAL_MS: u64 = 5_000;
-/// Maximum number of these intervals between two rounds while all members have answered as expected and nothing changes.
+/// Maximum number of these intervals between two rounds while all members have responded as expected and nothing changes.
 const CALM_INTERVALS_MAX: u32 = 6;
-/// Most time for the leader to accept a node: an entry of the log.
+/// Timeout of a join request, for which the leader must commit a log entry.
 const JOIN_TIMEOUT_MS: u64 = 10_000;
-/// Most nodes asked for acceptance in one round: all members, and those that they name.
+/// Maximum number of nodes that get a join request in one round, including redirects to the leader.
 const JOIN_ASKED_MAX: usize = 16;
-/// Most time for a member to answer.
+/// Maximum time for a member to respond.
 const REPLY_TIMEOUT_MS: u64 = 1_000;
 
-/// What this node is waiting for, for `/status`.
+/// The reason why this node is waiting, shown in `/status`.
 pub type WaitReason = Arc<Mutex<Option<String>>>;
 
-/// The message of a leader that this node was accepted.
+/// A leader's notification that it has added this node.
 pub type Invitation = Arc<Mutex<Option<Membership>>>;
 
-/// Finds the cluster that this node belongs to; asks the members until it is known. Durable when it returns.
+/// Polls the members until this node's cluster is known, and stores the result durably.
 pub async fn find_membership(
     config: &Config,
     folder: &DataDirectory,
@@ -99,11 +98,9 @@ pub async fn find_membership(
     }
 }
 
-/// Logs if the configured members belong to another cluster than this node's folder, or if this node was removed. Such a node cannot talk
-/// to them (every request between nodes names its cluster), and its administrator should know why. It does not stop:
-/// from the view of the others this node may be the wrong one.
-///
-/// The answers also show which members have new addresses.
+/// Polls the members to detect address changes, and reports if this node was removed or the configured members belong to another
+/// cluster. In those cases the node cannot talk to its peers, and the administrator needs to know why. The node keeps running,
+/// because it cannot be sure which side is misconfigured.
 pub async fn watch_members(
     config: Config,
     cluster: ClusterId,
@@ -125,7 +122,7 @@ pub async fn watch_members(
         let found: Vec<Member> = same.map(|answer| answer.node.clone()).collect();
         let twin = relocations.settle(found).await;
         let is_unknown = is_unknown_to_most(&answers, own, &relocations.members());
-        // A node that has just joined is not known to each of the others yet.
+        // Require two consecutive rounds, because a node that has just joined is not yet known to all peers.
         let removed = (is_unknown && was_unknown).then(|| {
             format!("this node was removed from its cluster {cluster}: stop it; its data folder is not needed any more")
         });
@@ -154,13 +151,13 @@ pub async fn watch_members(
     }
 }
 
-/// Whether most of the other `members` that answer do not count this node as one. Not all: one that was removed with it does not know. And
-/// what a removed node says of one that came later has no weight, because that one does not know it.
+/// Whether most of the responding `members` do not consider this node a member. Unanimity is not required, because a node that was
+/// removed at the same time may not know. Non-members are ignored, because a removed node does not know the nodes that joined later.
 fn is_unknown_to_most(answers: &[Result<Reply, String>], own: &Member, members: &[Member]) -> bool {
     let others = answers.iter().flatten().filter(|answer| {
         answer.node.id != own.id && members.iter().any(|member| member.id == answer.node.id)
     });
-    // A node may answer at two addresses.
+    // A node may respond at two addresses.
     let answered: BTreeMap<NodeId, bool> = others
         .filter_map(|answer| Some((answer.node.id, answer.knows_us?)))
         .collect();
@@ -168,7 +165,7 @@ fn is_unknown_to_most(answers: &[Result<Reply, String>], own: &Member, members: 
     answered.len() > 2 * known
 }
 
-/// Returns the problem if, of the other members that answer, more belong to one other cluster than to this one.
+/// Returns a warning if more of the responding peers belong to other clusters than to this node's.
 fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId) -> Option<String> {
     let others = || answers.iter().flatten().filter(|answer| answer.node.id != own.id);
     let same = others().filter(|answer| answer.cluster == Some(cluster)).count();
@@ -185,14 +182,14 @@ fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId)
     ))
 }
 
-/// A member's answer about itself.
+/// A member's response to `Hello`.
 #[derive(Clone, Debug)]
 struct Reply {
     node: Member,
     cluster: Option<ClusterId>,
     empty: bool,
     founders: Vec<Member>,
-    /// Whether it counts this node as a member of its cluster, if it knows.
+    /// Whether the peer considers this node a member of its cluster; `None` if it cannot tell.
     knows_us: Option<bool>,
 }
 
@@ -241,7 +238,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
     futures::future::join_all(asked).await
 }
 
-/// Asks the leader of `cluster`, which one of the nodes `at` should know, to accept this node.
+/// Asks the leader of `cluster` to add this node. Tries the addresses in `at` and follows redirects.
 async fn join(
     config: &Config,
     own: &Member,
@@ -279,7 +276,7 @@ async fn join(
                 }
             }
             Ok(Ok(_)) => {
-                // No founders: no node may take this node for one of those that created the cluster.
+                // Leave the list empty, so that this node is never mistaken for an initial member.
                 return Ok(Membership {
                     cluster,
                     founders: Vec::new(),
@@ -297,7 +294,7 @@ async fn join(
 
 enum Decision {
     Bind(Membership),
-    /// `cluster` exists without this node; its nodes `at` know its leader.
+    /// `cluster` exists without this node, and has members at the addresses in `at`.
     Join {
         cluster: ClusterId,
         at: Vec<String>,

@@ -1,18 +1,16 @@
-//! The members of the cluster, and how they change during operation.
+//! Online membership changes.
 //!
-//! A node is accepted as a learner: it gets the log and new content, and fetches the rest. When it has both, one joint
-//! change makes it a voter, in the place of the earlier incarnation of its slot if there is one. Nodes in new slots
-//! wait until the number of voters stays odd (an even number tolerates no more failures than the odd one below it), and
-//! become voters together.
+//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. Once it has caught up, a
+//! joint-consensus change makes it a voter, replacing any earlier incarnation in its slot. Nodes in new slots are promoted together
+//! so that the number of voters stays odd, because an even number tolerates no additional failure.
 //!
-//! Invariants: a change of voters is proposed only if enough new voters hold everything that they will have to hold, of
-//! what was named a moment before, that f + 1 of them have each chunk, or if no chunk has fewer copies after the change
-//! than before. openraft allows one change at a time. Only the leader makes changes; the next leader finds in the
-//! membership what was begun and continues it, also a change of the voters that stopped half-way.
+//! Invariants:
+//! - A change of voters is proposed only if f + 1 of the new voters hold each chunk that was referenced a moment earlier, or if the
+//!   change reduces no chunk's replica count.
+//! - Only the leader makes changes, and openraft allows one at a time. A new leader finds unfinished changes in the membership,
+//!   including a joint configuration, and completes them.
 //!
-//! [`removal`] removes nodes, [`rejoin`] permits a node to give up its state so that it can be rebuilt.
-//!
-//! This module does not know how a node finds out what it holds.
+//! [`removal`] removes nodes. [`rejoin`] allows a node to discard its state and be rebuilt.
 
 mod rejoin;
 mod removal;
@@ -38,23 +36,23 @@ pub use self::removal::{Gone, Removal};
 
 /// Interval at which the leader checks whether learners can become voters.
 const POLL_INTERVAL_MS: u64 = 500;
-/// A learner that is further behind than this is not asked what it holds.
+/// A learner that lags by more log entries than this is not considered for promotion.
 const LAG_ENTRIES_MAX: u64 = 1_024;
-/// Most time for a node to answer who it is.
+/// Timeout of `Hello` and `Invite` requests.
 const HELLO_TIMEOUT_MS: u64 = 1_500;
-/// Most time for a node to answer what it holds: it examines all chunks that it should hold.
+/// Timeout of a completeness check, which may examine all of a node's chunks.
 const COMPLETE_TIMEOUT_MS: u64 = 60_000;
-/// Most members, learners included.
+/// Maximum number of members, learners included.
 const MEMBERS_MAX: usize = 9;
-/// For this time after its last answer a member keeps its slot: a machine starts again within it.
+/// An unreachable member keeps its slot for this long, which is enough for a reboot.
 const SLOT_KEPT: Duration = Duration::from_mins(15);
 
-/// What a new node wants if a silent member at another address has its slot.
+/// How to handle a join request for a slot that belongs to an unreachable member at another address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfSilent {
-    /// The slot may be mistyped, and the member about to come back.
+    /// Refuse, because the slot may be mistyped and the member may return.
     Wait,
-    /// The administrator says that the member is gone.
+    /// Replace the member, which the administrator has declared lost.
     Replace,
 }
 
@@ -70,7 +68,7 @@ pub enum ChangeError {
     /// The change is not possible now; it may be later.
     #[error("{0}")]
     Unavailable(String),
-    /// The node in question does not answer.
+    /// The target node is unreachable.
     #[error("{0}")]
     NobodyThere(String),
 }
@@ -84,23 +82,23 @@ impl From<MembershipError> for ChangeError {
     }
 }
 
-/// The membership changes of a node; see the module documentation.
+/// Adds, promotes and removes members while this node leads.
 pub struct MembershipChanges {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     placement: Arc<Placement>,
     transport: Arc<Transport>,
     health: Arc<HealthMonitor>,
-    /// Locked by one change by hand at a time, so that two changes do not rely on nodes that the other removes.
+    /// Serializes changes, so that one change cannot rely on nodes that another removes.
     changing: tokio::sync::Mutex<()>,
-    /// The last node that was permitted to give up its state, and the time. Locked during a permission.
+    /// The last node that was allowed to discard its state, and when. The lock is held while a request is checked.
     renouncing: tokio::sync::Mutex<Option<(NodeId, Instant)>>,
-    // Locked to read or change it, never across an await.
+    // The lock is never held across an await.
     removal: Mutex<Option<Aim>>,
 }
 
 impl MembershipChanges {
-    /// Makes the membership changes; nothing happens by itself before [`MembershipChanges::start`].
+    /// Creates the component. It does no background work until [`MembershipChanges::start`] is called.
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
@@ -120,11 +118,7 @@ impl MembershipChanges {
         })
     }
 
-    /// Accepts `member` as a learner; returns all members. Can be repeated. `knows` is the feature level of its
-    /// program.
-    ///
-    /// # Errors
-    /// [`ChangeError`].
+    /// Adds `member` as a learner and returns all members. Idempotent. `knows` is the highest feature level that the node supports.
     pub async fn take_in(
         &self,
         member: &Member,
@@ -188,7 +182,7 @@ impl MembershipChanges {
                 "slot {slot} is in use by the node at {address}, which answers; give the new node a slot of its own and an empty data folder"
             )));
         }
-        // Who answers at the member's address is its machine, with a new disk or a state that was set aside.
+        // A new node at the member's own address is the same machine, with a new disk or with its old state quarantined.
         if found == Ok(new.id)
             || if_silent == IfSilent::Replace
             || self.health.silence_of(known.id) >= SLOT_KEPT
@@ -201,10 +195,7 @@ impl MembershipChanges {
         )))
     }
 
-    /// Accepts the node that waits at `address`, and tells it.
-    ///
-    /// # Errors
-    /// [`ChangeError`].
+    /// Adds the node that is waiting at `address`, and notifies it.
     pub async fn invite(&self, address: &str) -> Result<Member, ChangeError> {
         self.must_lead()?;
         let (found, knows) = self.who_is_at(address).await.map_err(|reason| {
@@ -242,7 +233,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Starts the tasks that make voters of complete learners, and remove nodes on request, while this node leads.
+    /// Starts the tasks that promote learners and carry out removals while this node leads.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks.supervise("membership-removals", self.clone(), Self::run_removals);
         tasks.supervise("membership-promotions", self.clone(), Self::run_promotions);
@@ -274,7 +265,7 @@ impl MembershipChanges {
 
     async fn promote(&self) -> Result<(), ChangeError> {
         if self.consensus.voter_sets().are_changing() {
-            // Unless a change of this leader is under way.
+            // Finish an interrupted change. The lock waits for any change that this leader has in progress.
             let _turn = self.changing.lock().await;
             self.consensus.finish_change().await?;
         }
@@ -297,8 +288,8 @@ impl MembershipChanges {
                 near.push(learner);
             }
         }
-        // The learners fetch what this set of voters must hold: that all with the whole log join together, as far as
-        // the number stays odd.
+        // Plan to promote all learners that have caught up with the log, as long as the number of voters stays odd. The learners
+        // fetch the chunks that this voter set assigns to them.
         let near_ids: Vec<NodeId> = near.iter().map(|learner| learner.id).collect();
         let Some(aim) = next_voters(&voters, &near_ids) else {
             return Ok(());
@@ -315,15 +306,15 @@ impl MembershipChanges {
             return Ok(());
         };
         if next != aim {
-            // A node that is complete for another set of voters is asked again for this one.
+            // The learners were checked against a different voter set, so check them again.
             let holders = self.holders(&members, &next).await;
             whole.retain(|learner| holders.contains(learner) || !next.contains(learner));
             if next_voters(&voters, &whole).as_ref() != Some(&next) {
                 return Ok(());
             }
         }
-        // A complete node in the place of an earlier incarnation only adds copies, so the other voters do not matter.
-        // (Another slot may be empty for good, and this one must not have to wait for it.)
+        // Replacing an earlier incarnation with a complete node only adds replicas, so the other voters need no check. One of them
+        // may be permanently lost, which must not block the replacement.
         let only_replaces = slots_of(&voters) == slots_of(&next);
         let holders = match only_replaces {
             true => next.clone(),
@@ -348,21 +339,20 @@ impl MembershipChanges {
         }
     }
 
-    /// Returns how many of `voters` must hold everything they should among these, so that each chunk is on f + 1.
+    /// Returns how many of `voters` must be complete for every chunk to be on f + 1 of them.
     fn holders_needed(&self, voters: &BTreeSet<NodeId>) -> usize {
         let layout = Layout::new(voters.clone(), self.placement.replicas());
         voters.len() - layout.incomplete_max()
     }
 
-    /// Returns which of `voters` hold everything they should among these.
+    /// Returns the `voters` that hold every chunk that this voter set assigns to them.
     async fn holders(&self, members: &[Member], voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let lacking = self.lacking(members, voters).await;
         let whole = voters.iter().filter(|voter| !lacking.contains_key(voter));
         whole.copied().collect()
     }
 
-    /// Returns which of `voters` do not hold everything they should among these, and how much each lacks; or why that
-    /// is unknown.
+    /// Returns the incomplete `voters`, each with its number of missing chunks or the error of its check.
     async fn lacking(
         &self,
         members: &[Member],
@@ -382,13 +372,13 @@ impl MembershipChanges {
             .collect()
     }
 
-    /// Returns the number of chunks that `member` lacks and should hold among `voters`; this node asks itself like any
-    /// other. The member fetches them from now on.
+    /// Returns how many chunks `member` lacks under the placement for `voters`. The request also makes the member start fetching
+    /// them. `member` may be this node.
     async fn missing_on(&self, member: &Member, voters: &BTreeSet<NodeId>) -> Result<u64, String> {
         let voter = |id: &NodeId| wire::NodeRef::from(*id);
         let request = wire::ContentCompleteRequest {
             voters: voters.iter().map(voter).collect(),
-            // A node that has not applied the entries that name content does not know what it lacks.
+            // A node can tell which chunks it lacks only after it has applied the entries that reference them.
             through_index: self.consensus.status().committed.unwrap_or(0),
         };
         let ask = async {
@@ -404,7 +394,7 @@ impl MembershipChanges {
             .unwrap_or_else(|_| Err("no answer".to_string()))
     }
 
-    /// Asks the node at `address` for its identity and the feature level of its program.
+    /// Returns the identity and the supported feature level of the node at `address`.
     async fn who_is_at(&self, address: &str) -> Result<(Member, u32), String> {
         let ask = async {
             let mut peer = self
@@ -443,8 +433,8 @@ fn slots_of(ids: &BTreeSet<NodeId>) -> Vec<u16> {
     ids.iter().map(|id| id.slot).collect()
 }
 
-/// Returns the voters after the learners in `whole` have joined: each takes the place of its slot's earlier
-/// incarnation, and those in new slots join as far as the number of voters stays odd. `None` if nothing changes.
+/// Returns the voter set after promoting the learners in `whole`, or `None` if it is unchanged. A learner replaces the earlier
+/// incarnation in its slot. Learners in new slots are added as long as the number of voters stays odd.
 fn next_voters(voters: &BTreeSet<NodeId>, whole: &[NodeId]) -> Option<BTreeSet<NodeId>> {
     let mut next = voters.clone();
     let mut added = Vec::new();

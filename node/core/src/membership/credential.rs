@@ -1,5 +1,4 @@
-//! The means to end a node's session after its process has ended: a file in its data folder, which has one user at a
-//! time.
+//! Stores the credential of the node's own session in the data directory, so that the next process can end the session after a crash.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,13 +7,13 @@ use quorumfs_client::Client;
 use quorumfs_proto::codec;
 use tracing::warn;
 
-/// File with the session's id and secret.
+/// File with the session's ID and secret.
 const SESSION_FILE: &str = "session";
-/// Interval at which a change of the session is looked for.
+/// Interval between checks for a new session.
 const POLL_INTERVAL_MS: u64 = 5_000;
 
-/// Ends the session of this folder's last process, which has certainly ended because this one has locked the folder.
-/// Then stores what the next process needs to end this one's session, until the client is closed.
+/// Ends the session of the previous process, which must have exited because this process holds the directory lock. Then keeps the
+/// current session's credential on disk for the next process. Never returns.
 pub async fn keep(folder: &Path, client: Client) {
     let file = &folder.join(SESSION_FILE);
     match std::fs::read(file).ok().as_deref().map(codec::decode) {
@@ -41,11 +40,11 @@ pub async fn keep(folder: &Path, client: Client) {
 
 /// Removes the file, because the session was ended.
 pub fn forget(folder: &Path) {
-    // A file that stays does no harm: the next process tries in vain to end the session.
+    // A leftover file is harmless: the next process just tries to end the session again.
     let _ = std::fs::remove_file(folder.join(SESSION_FILE));
 }
 
-/// Writes a file that only its owner can read, in place of an existing one.
+/// Atomically replaces `file` with one that only its owner can read.
 fn write_private(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     use std::io::Write as _;
     use std::os::unix::fs::OpenOptionsExt as _;

@@ -1,8 +1,7 @@
-//! The feature level: the leader raises it in the log when every member reports that its program knows the next level;
-//! a node whose program knows less than the level is not accepted.
+//! Raises the cluster's feature level. The leader logs a higher level once every member reports that it supports it. The level is
+//! never lowered, and a node that does not support it cannot join.
 //!
-//! So programs can be replaced node by node: until the last one is new, nothing is applied that an old one would not
-//! understand. The level cannot be lowered.
+//! This enables rolling upgrades: until the last node is upgraded, the log contains nothing that an older version cannot apply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +16,11 @@ use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, level};
 use quorumfs_transport::{Purpose, Transport};
 
-/// Interval at which the leader checks, while its program knows more than the level.
+/// Polling interval while the leader supports a higher level than the cluster's.
 const POLL_INTERVAL_MS: u64 = 1_000;
-/// The interval in a new cluster, whose first users wait for its level.
+/// Polling interval in a new cluster, whose first clients are waiting for the level to be raised.
 const FIRST_POLL_INTERVAL_MS: u64 = 50;
-/// Most time for a member's answer.
+/// Maximum time for a member's response.
 const REPLY_TIMEOUT_MS: u64 = 1_000;
 
 /// Raises the level when possible; never returns.
@@ -74,7 +73,7 @@ pub async fn run(
     }
 }
 
-/// Returns the level that `member`'s program knows; `None` if it does not answer.
+/// Returns the highest level that `member` supports, or `None` if it is unreachable.
 async fn level_of(transport: &Transport, member: &Member) -> Option<u32> {
     let mut peer = transport.peer(member, Purpose::Control).ok()?;
     let asked = peer.node_status(wire::NodeStatusRequest { brief: true });

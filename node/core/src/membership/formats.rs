@@ -1,9 +1,7 @@
-//! Whether this program can use a data folder at all.
+//! Checks that this version supports the formats in a data directory.
 //!
-//! Each store changes its files when it is opened: it cuts torn writes, converts, begins a new file. So all of them are asked
-//! before the first is opened, and a folder of a later program stays as it is, to the byte.
-//!
-//! This module does not know the formats: each store knows its own.
+//! Opening a store modifies it: the store truncates torn writes, converts old formats and starts new files. Every store therefore
+//! checks its format before any is opened, so that a directory written by a newer version is left untouched.
 
 use std::path::Path;
 
@@ -15,21 +13,21 @@ use quorumfs_consensus::require_known_log;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::MetadataStore;
 
-/// The log. It belongs together with [`METADATA_FILE`]: each has promises that the other completes.
+/// The Raft log. It must be kept or discarded together with [`METADATA_FILE`], because each holds part of the Raft state.
 pub const LOG_DIRECTORY: &str = "wal";
 /// The database of the metadata.
 pub const METADATA_FILE: &str = "metadata.redb";
-/// The content store.
+/// The chunk store.
 pub const CONTENT_DIRECTORY: &str = "content";
-/// The version of the program that used the folder last. It is for messages only: the formats decide.
+/// Records the version that last used the directory. It is used only in error messages, not to decide compatibility.
 const PROGRAM_FILE: &str = "last-program";
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Refuses the folder `data` if a later program wrote any part of it. Reads the whole log, and blocks.
+/// Checks that no part of the directory `data` has a newer format. Reads the whole log. Blocking.
 ///
 /// # Errors
-/// The format that is not known, and the program that knows it.
+/// The error names the unsupported format and the version that is required.
 pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
     let check = || -> anyhow::Result<()> {
         DataDirectory::require_known_version(data).map_err(anyhow::Error::msg)?;
@@ -49,7 +47,7 @@ pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Notes that this program uses `folder`, so that an earlier one can name it.
+/// Records this version in the data directory, so that an older version can name it in its error message.
 pub fn note_program(folder: &DataDirectory) {
     if last_program(folder.path()).is_none_or(|last| last != VERSION)
         && let Err(error) = std::fs::write(folder.path().join(PROGRAM_FILE), format!("{VERSION}\n"))

@@ -1,10 +1,8 @@
-//! The identity of this node, stored in its data folder.
+//! The node's identity, stored in its data directory.
 //!
-//! A data folder has the slot, the incarnation and, once the cluster was created, the cluster's id and first members.
-//! The incarnation is drawn when the folder is first used, so a wiped folder is a new voter, never an old one that has
-//! lost its vote. The folder is locked while a process uses it.
-//!
-//! This module does not know the consensus; it only decides whether there may be one.
+//! The identity consists of the slot (node ID), the incarnation and, once known, the cluster's ID and initial members. The
+//! incarnation is chosen at random when the directory is first used. A wiped directory thus becomes a new member, never an old voter
+//! that has forgotten its vote. A process locks the directory while using it, and reads the identity before it starts Raft.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -18,15 +16,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::private_files::{DIRECTORY_MODE, FILE_MODE, make_private};
 
-/// The version of the folder's layout.
+/// The version of the directory's layout.
 const DIRECTORY_VERSION: u32 = 2;
-/// The oldest version that is converted: its metadata are in a plain redb file (version 2 has them in blocks with
-/// checksums, which a program of version 1 would take for damage).
+/// The oldest version that can be upgraded. Version 1 stores the metadata in a plain redb file. Version 2 uses checksummed blocks,
+/// which a binary that only supports version 1 would mistake for corruption.
 const DIRECTORY_VERSION_MIN: u32 = 1;
 const IDENTITY_FILE: &str = "identity.toml";
 const LOCK_FILE: &str = "lock";
 
-/// Why a data folder cannot be used. Each message includes its cause.
+/// Why a data directory cannot be used. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A system call failed.
@@ -34,25 +32,25 @@ pub enum IdentityError {
     Io {
         /// The action that failed.
         what: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
         /// The error of the system.
         error: std::io::Error,
     },
-    /// Another process uses the folder.
+    /// Another process uses the directory.
     #[error("data folder {} is in use by another process", .0.display())]
     InUse(PathBuf),
-    /// The folder belongs to another slot.
+    /// The directory belongs to another slot.
     #[error("data folder {} belongs to slot {found}, but this node was started with --slot {wanted}; give it its own folder", path.display())]
     OtherSlot {
-        /// Path of the folder.
+        /// Path of the directory.
         path: PathBuf,
-        /// The slot it belongs to.
+        /// The slot the directory belongs to.
         found: u16,
         /// The slot configured.
         wanted: u16,
     },
-    /// The folder has content but no identity.
+    /// The directory is not empty but has no identity file.
     #[error("data folder {} is not empty but holds no {IDENTITY_FILE}; it is not a QuorumFS data folder, or it is damaged", .0.display())]
     NoIdentity(PathBuf),
     /// The identity cannot be read.
@@ -60,7 +58,7 @@ pub enum IdentityError {
     Malformed {
         /// Path of the identity file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         reason: String,
     },
 }
@@ -71,34 +69,35 @@ struct IdentityFile {
     version: u32,
     slot: u16,
     incarnation: String,
-    /// Whether the folder belonged to another incarnation before; such a node joins, it never creates a cluster.
+    /// Whether the directory belonged to another incarnation before; such a node joins, it never creates a cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     reborn: bool,
-    /// Whether this incarnation has had a log: if the log is empty later, it has lost its promises.
+    /// Whether this incarnation has ever had a log. If so, an empty log means that its Raft state was lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     took_part: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster: Option<String>,
-    /// The entry at which a majority had other metadata than this incarnation: its metadata must not be used any more.
+    /// The log index at which an audit found that this node's metadata differs from the majority's. If set, the metadata must not be
+    /// used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     contradicted_at: Option<u64>,
-    /// What the previous incarnation left and has not been set aside yet.
+    /// Files of the previous incarnation that have not been quarantined yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     leaves_behind: Option<Remains>,
-    /// Clusters that lost their majority and from which this one was created by hand.
+    /// The clusters that this one replaced through manual recovery, after they lost their majority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     replaces: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     members: Vec<MemberEntry>,
 }
 
-/// Files of an incarnation that gave itself up.
+/// Files of a discarded incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Remains {
-    /// Names in the folder.
+    /// Names in the directory.
     names: Vec<String>,
-    /// The sub-folder to which they are moved.
+    /// The subdirectory to move the files to.
     to: String,
 }
 
@@ -125,17 +124,17 @@ struct MemberEntry {
     http: String,
 }
 
-/// The cluster a data folder belongs to.
+/// The cluster a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The members with which it was created, including this node; none if the node was accepted later. Later changes
-    /// are in the consensus, not here.
+    /// The initial members, including this node; empty if this node joined later. Membership changes are stored in the Raft log, not
+    /// here.
     pub founders: Vec<Member>,
 }
 
-/// A locked data folder and its identity.
+/// A locked data directory and its identity.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
@@ -146,14 +145,11 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Opens the folder; creates it and its identity if it does not exist or is empty.
-    ///
-    /// # Errors
-    /// [`IdentityError`].
+    /// Opens the directory; creates it and its identity if it does not exist or is empty.
     pub fn open(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
         make_directory(path).map_err(io("create data folder", path))?;
         let file_path = path.join(IDENTITY_FILE);
-        // Before anything is written or changed there: it may be a folder of something else.
+        // Check before writing anything, because the directory may belong to another application.
         if !file_path.exists() && has_other_files(path).map_err(io("list", path))? {
             return Err(IdentityError::NoIdentity(path.to_path_buf()));
         }
@@ -176,7 +172,7 @@ impl DataDirectory {
         if let Some(remains) = &remains {
             set_aside(path, remains)?;
         }
-        // First of all changes: from then on no older program misreads the folder.
+        // Write the new version before any store is converted, so that an older binary cannot misread the directory.
         if remains.is_some() || identity.version != DIRECTORY_VERSION {
             identity.version = DIRECTORY_VERSION;
             write(path, &identity).map_err(io("write identity in", path))?;
@@ -189,12 +185,9 @@ impl DataDirectory {
         })
     }
 
-    /// Locks and reads a folder that exists; unlike [`DataDirectory::open`] it creates, converts and tidies nothing.
-    ///
-    /// # Errors
-    /// [`IdentityError`].
+    /// Locks and reads an existing directory. Unlike [`DataDirectory::open`], this modifies nothing.
     pub fn look_at(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
-        // A folder without that file, such as a copy, is used by no node.
+        // A directory without a lock file, such as a restored backup, is not in use by any node.
         let lock = File::open(path.join(LOCK_FILE)).or_else(|_| File::open(path));
         let lock = take_lock(lock.map_err(io("open data folder", path))?, path)?;
         let identity = read(path, slot)?;
@@ -206,7 +199,7 @@ impl DataDirectory {
         })
     }
 
-    /// Refuses the folder of another slot, and a path that is not a directory, without locking it.
+    /// Refuses the directory of another slot, and a path that is not a directory, without locking it.
     ///
     /// # Errors
     /// [`IdentityError::OtherSlot`], [`IdentityError::Io`].
@@ -220,22 +213,22 @@ impl DataDirectory {
         }
     }
 
-    /// Refuses a folder whose layout this program does not know. Whatever else is wrong is found when it is opened.
+    /// Rejects a directory with an unsupported layout version. Other problems are detected when it is opened.
     pub(super) fn require_known_version(path: &Path) -> Result<(), String> {
         check_version(&std::fs::read_to_string(path.join(IDENTITY_FILE)).unwrap_or_default())
     }
 
-    /// Returns the id of this node.
+    /// Returns the ID of this node.
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// Returns the path of the folder.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether the folder has no content of an earlier incarnation and no cluster.
+    /// Whether the directory has never belonged to a cluster or to an earlier incarnation.
     pub fn is_fresh(&self) -> bool {
         let identity = self.identity.lock();
         !identity.reborn && identity.membership.is_none()
@@ -251,26 +244,24 @@ impl DataDirectory {
         self.change(|identity| identity.took_part = true)
     }
 
-    /// Returns the entry at which a majority had other metadata ([`DataDirectory::note_contradicted`]).
+    /// Returns the log index recorded by [`DataDirectory::note_contradicted`].
     pub fn contradicted_at(&self) -> Option<u64> {
         self.identity.lock().contradicted_at
     }
 
-    /// Records that a majority has other metadata at entry `index`: this incarnation's metadata must not be used again
-    /// until they are rebuilt. Durable when it returns.
+    /// Durably records that the metadata differs from the majority's at entry `index`, so that it is not used again before a rebuild.
     pub fn note_contradicted(&self, index: u64) -> Result<(), IdentityError> {
         self.change(|identity| identity.contradicted_at = Some(index))
     }
 
-    /// Gives up the incarnation, because its promises are lost: writes a new identity without a cluster, and sets
-    /// `lost` (names in the folder) aside. Content stays. Nothing else may use the folder; it must be opened again
-    /// afterwards.
+    /// Discards this incarnation by writing a new identity without a cluster. The directory must then be reopened before any further
+    /// use, which quarantines the files named in `lost`. Chunks are kept.
     ///
-    /// The identity is written first: a crash in between never leaves the old identity without its log, so that it
-    /// could vote. Files that are not set aside then are set aside when the folder is opened next.
+    /// The identity is written before the files are moved, so that a crash cannot leave the old identity able to vote without its
+    /// log.
     ///
     /// # Errors
-    /// [`IdentityError::Io`]; the node may try again.
+    /// [`IdentityError::Io`]; the call can be retried.
     pub fn renounce(&self, lost: &[&str]) -> Result<(), IdentityError> {
         let remains = Remains {
             names: lost.iter().map(|name| name.to_string()).collect(),
@@ -284,31 +275,31 @@ impl DataDirectory {
         self.change(|identity| *identity = next)
     }
 
-    /// Returns the cluster of the folder; `None` if it has never had a vote or a log entry.
+    /// Returns the cluster of the directory; `None` if it has never had a vote or a log entry.
     pub fn membership(&self) -> Option<Membership> {
         self.identity.lock().membership.clone()
     }
 
-    /// Whether its cluster was created by hand from `cluster`, which had lost its majority.
+    /// Whether this node's cluster replaced `cluster` through a manual recovery.
     pub fn replaces(&self, cluster: ClusterId) -> bool {
         self.identity.lock().replaces.contains(&cluster)
     }
 
-    /// Moves the folder to `cluster`, from the cluster it belonged to, which has lost its majority. Durable.
+    /// Durably moves the directory to `cluster`, which replaces a cluster that has lost its majority.
     pub fn replace(&self, cluster: ClusterId) -> Result<(), IdentityError> {
         self.change(|identity| {
             let next = Membership {
                 cluster,
                 founders: Vec::new(),
             };
-            // The majority that decided so was that of the old cluster, which is lost.
+            // The audit result came from the old cluster's majority, which no longer exists.
             identity.contradicted_at = None;
             let before = identity.membership.replace(next);
             identity.replaces.extend(before.map(|before| before.cluster));
         })
     }
 
-    /// Binds the folder to a cluster for ever, durably.
+    /// Durably and permanently binds the directory to a cluster.
     pub fn bind(&self, membership: Membership) -> Result<(), IdentityError> {
         self.change(|identity| identity.membership = Some(membership))
     }
@@ -353,7 +344,7 @@ fn take_lock(file: File, folder: &Path) -> Result<Flock<File>, IdentityError> {
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| IdentityError::InUse(folder.to_path_buf()))
 }
 
-/// Reads the identity in `folder`, which must be one of `slot`.
+/// Reads the identity in `folder`, and checks that it belongs to `slot`.
 fn read(folder: &Path, slot: u16) -> Result<Identity, IdentityError> {
     let path = folder.join(IDENTITY_FILE);
     let text = std::fs::read_to_string(&path).map_err(io("read", &path))?;
@@ -368,7 +359,7 @@ fn read(folder: &Path, slot: u16) -> Result<Identity, IdentityError> {
     Ok(identity)
 }
 
-/// Moves the files of an earlier incarnation away; missing ones were moved before. Durable when it returns.
+/// Durably quarantines the files of an earlier incarnation. Missing files are assumed to have been moved already.
 fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
     let to = folder.join(&remains.to);
     make_directory(&to).map_err(io("create", &to))?;
@@ -389,7 +380,7 @@ fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
     Ok(())
 }
 
-/// Creates a folder for this user alone; its parents have the usual permissions.
+/// Creates a directory, and any missing parents, that only this user can access.
 fn make_directory(path: &Path) -> std::io::Result<()> {
     std::fs::DirBuilder::new()
         .recursive(true)
@@ -440,7 +431,7 @@ fn entry_of(member: &Member) -> MemberEntry {
     }
 }
 
-/// Looks at the version alone: a later one may have any other fields.
+/// Parses only the version, because a newer format may have different fields.
 fn check_version(text: &str) -> Result<(), String> {
     #[derive(Deserialize)]
     struct Versioned {
@@ -498,7 +489,7 @@ fn parse(text: &str) -> Result<Identity, String> {
     Ok(identity)
 }
 
-/// Whether a folder has files that a new data folder cannot have.
+/// Whether a directory has files that a new data directory cannot have.
 fn has_other_files(path: &Path) -> std::io::Result<bool> {
     for entry in std::fs::read_dir(path)? {
         let name = entry?.file_name();

@@ -1,5 +1,4 @@
-//! The members of the cluster: a node's identity, how the cluster is created, changed and recovered, and the features
-//! that all members know.
+//! Cluster membership: node identity, bootstrap, membership changes, disaster recovery and the feature level.
 
 pub mod bootstrap;
 pub mod changes;

@@ -1,10 +1,10 @@
-//! The last resort: a cluster that has lost its majority for good is continued from one node, by hand.
+//! Manual disaster recovery: restarts a cluster from one node after a majority has been permanently lost.
 //!
-//! The state of that node becomes the agreed state. It is a new cluster: nodes of the old one that come back do not mix
-//! with it (each request names its cluster), and those that wait to be rebuilt may give up their state for it.
+//! That node's state becomes authoritative, under a new cluster ID. Every request carries its cluster ID, so returning nodes of the
+//! old cluster cannot interfere. Nodes that were waiting to be rebuilt may discard their state and join.
 //!
-//! The other survivors join it on request ([`rejoin`]). They keep their content, because with more nodes than replicas each may have
-//! the only copy of some chunks. They do not join by themselves, because one of them may turn out to have the newer log.
+//! Other survivors join only on request ([`rejoin`]), because one of them may turn out to have a newer log. They keep their chunks,
+//! because with more nodes than replicas each may have the only replica of some data.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use quorumfs_metadata::{MetadataStore, Position};
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_transport::{Purpose, Transport};
 
-/// Most time for a member to answer about its state.
+/// Timeout for a member's response.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Bytes of metadata checked per step.
 const CHECK_BYTES: u64 = 16 << 20;
@@ -37,11 +37,11 @@ pub enum Consent {
     AcceptLoss,
 }
 
-/// Examines the node of `config`, which must be down, and, with consent, creates a cluster of it alone. Returns a
-/// report for people. Without consent nothing is written. Blocks while it reads.
+/// Examines the stopped node that `config` describes, and returns a human-readable report. With consent, also turns the node into a
+/// single-node cluster; otherwise nothing is written. Blocks while it reads.
 ///
 /// # Errors
-/// Refused if a majority is alive, or if the node's log or metadata are not intact.
+/// Fails if a majority is alive, or if the node's log or metadata is corrupt.
 pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String> {
     require_known_formats(&config.data)?;
     let folder = DataDirectory::look_at(&config.data, config.slot)?;
@@ -120,7 +120,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     Remains::read(options, state)
         .context("the log has another owner than the metadata: mend that with chown; nothing was changed")?;
     let cluster = ClusterId(rand::random());
-    // First: if it were last, a crash in between would leave a node that alone decides for the old cluster.
+    // Change the cluster ID first. Otherwise a crash could leave this node as the only voter of the old cluster.
     folder.replace(cluster)?;
     remains.make_only_voter(&own).await?;
     writeln!(
@@ -132,11 +132,11 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     Ok(report)
 }
 
-/// Prepares the node of `config`, which must be down, to join the cluster that another node has continued. Its log and its metadata are
-/// set aside; its content stays. Returns a report for people.
+/// Prepares the stopped node that `config` describes to join a recovered cluster. Its log and metadata are quarantined, and its
+/// chunks are kept. Returns a human-readable report.
 ///
 /// # Errors
-/// Refused, with nothing changed, unless a running node confirms that the state of this one is not needed.
+/// Fails without changing anything unless a running node confirms that this node's state is not needed.
 pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch from it what they lack. \
                          If it is not to stay, use `quorumfs members remove`, which waits until they have it.\n";
@@ -195,9 +195,6 @@ fn position_if_whole(path: &std::path::Path) -> anyhow::Result<Position> {
 }
 
 /// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with its state.
-///
-/// # Errors
-/// The reason if not.
 async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Result<(), String> {
     let ask = async {
         let mut peer = transport

@@ -1,9 +1,8 @@
-//! Giving up an incarnation: the reasons, and when a node may.
+//! Obtains permission for this node to discard its state and rejoin as a new incarnation.
 //!
-//! A node whose log or metadata is damaged is rebuilt from the others. It discards nothing before a leader has
-//! confirmed that a majority is intact without it (`membership::rejoin`). Until then it keeps its files in place and
-//! reports what it waits for. If its log is intact, it continues to keep the log and to vote, without leading or
-//! answering calls; so does a node that finds the damage when it starts.
+//! A node with a corrupt log or metadata is rebuilt from its peers. It discards nothing until a leader confirms that a majority is
+//! intact without it (`changes::rejoin`), and reports what it is waiting for. If its log is intact, the node keeps appending and
+//! voting in the meantime, but does not lead or serve calls. This also applies to corruption found at startup.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -18,47 +17,47 @@ use quorumfs_transport::{Purpose, Transport};
 
 /// Interval at which the leader is asked.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// Most time for an answer: the leader waits for its followers meanwhile.
+/// Request timeout. It includes the time that the leader waits for its followers.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time for which the last question is repeated: an election may be in progress.
+/// Time for which the final request is retried, in case an election is in progress.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(6);
-/// Most time for the consensus to stop.
+/// Maximum time for the consensus to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Least time between two log messages when the reason to wait changes.
+/// Minimum time between two log messages when the reason to wait changes.
 const SAY_INTERVAL: Duration = Duration::from_secs(60);
-/// Most nodes asked in one round.
+/// Maximum number of nodes asked in one round.
 const ASKED_MAX: usize = 16;
 
-/// Why the node gives up its incarnation.
+/// Why the node discards its state.
 #[derive(Debug, thiserror::Error)]
 pub enum StateDiscarded {
-    /// The cluster has lost its majority, and another node continues it.
+    /// The cluster lost its majority and was recovered from another node.
     #[error("another node continues the cluster; the log and the metadata were set aside")]
     Superseded,
-    /// The log is damaged or gone.
+    /// The log is corrupt or gone.
     #[error("{0}; what is left was set aside, and the node takes part as a new one")]
     Log(ConsensusError),
-    /// The metadata is damaged.
+    /// The metadata is corrupt.
     #[error("{reason}; the metadata was set aside, and the node takes part as a new one")]
     Metadata {
-        /// What is damaged.
+        /// A description of the corruption.
         reason: String,
         /// The entry that cannot be applied to the metadata, if other nodes could apply it.
         entry: Option<u64>,
     },
-    /// A majority has other metadata.
+    /// The metadata differs from the majority's.
     #[error(
         "the metadata at entry {index} differs from that of a majority; it was set aside, and the node takes part as a \
          new one"
     )]
     State {
-        /// The entry at which they were compared.
+        /// The log index of the audit.
         index: u64,
     },
 }
 
 impl StateDiscarded {
-    /// Describes the damage before the node has acted on it.
+    /// Describes the corruption before the node has acted on it.
     pub fn trouble(&self) -> String {
         match self {
             StateDiscarded::Superseded => "another node continues the cluster".to_string(),
@@ -71,16 +70,16 @@ impl StateDiscarded {
     }
 }
 
-/// The result of the question.
+/// The result of a request to discard the node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leave {
-    /// A majority is intact without this node, which has stopped taking part.
+    /// A majority is intact without this node, which has stopped participating.
     Granted,
-    /// After this node had stopped, the others could not do without it any more: it starts again unchanged.
+    /// The majority was lost after this node had stopped, so the node must restart unchanged.
     Withdrawn(String),
 }
 
-/// A node that asks to give up its state.
+/// A node's request to discard its state and rejoin.
 pub struct Renouncing<'a> {
     /// The node's settings.
     pub config: &'a Config,
@@ -92,12 +91,12 @@ pub struct Renouncing<'a> {
     pub transport: &'a Transport,
     /// The node's consensus, unless the log is lost or was not opened.
     pub consensus: Option<Consensus>,
-    /// Why it gives up its state.
+    /// The reason for the request.
     pub why: &'a StateDiscarded,
 }
 
 impl Renouncing<'_> {
-    /// Waits until the node may give up its state. `tell` is called with the reason for waiting.
+    /// Waits until the node may discard its state. `tell` is called with the reason for waiting.
     pub async fn wait(&self, tell: impl Fn(String)) -> Leave {
         let trouble = self.why.trouble();
         error!("{trouble}; this node asks the others for permission to rebuild it");
@@ -107,8 +106,8 @@ impl Renouncing<'_> {
         let mut part = self.consensus.as_ref();
         let mut told: Option<(String, tokio::time::Instant)> = None;
         loop {
-            // However it became the leader: a leader that answers nothing blocks all others. If the node that should
-            // take over does not, the others elect one without this node.
+            // Step down whenever this node is the leader, because a leader that serves no calls blocks the cluster. If the transfer
+            // fails, stop Raft so that the peers elect a leader without this node.
             if let Some(consensus) = part
                 && consensus.step_down(|_| true).await == SteppedDown::InVain
             {
@@ -149,7 +148,7 @@ impl Renouncing<'_> {
         }
     }
 
-    /// Asks the leader, which one of the others should know.
+    /// Sends the request to the leader, trying each known member and following redirects.
     pub(super) async fn ask(&self) -> Result<(), String> {
         let mut to_ask: VecDeque<String> = self.config.members.iter().cloned().collect();
         if let Some(consensus) = &self.consensus {
@@ -209,8 +208,8 @@ impl Renouncing<'_> {
     }
 }
 
-/// Stops taking part.
+/// Stops participating in Raft.
 async fn stop(consensus: &Consensus) {
-    // If applying blocks for ever, this does too; messages are no longer answered in any case.
+    // The shutdown hangs if `apply` is stuck, but the node stops handling messages either way.
     let _ = tokio::time::timeout(STOP_TIMEOUT, consensus.shutdown()).await;
 }

@@ -1,12 +1,11 @@
-//! Members that are reached at other addresses than their cluster has recorded, after a change of their settings.
+//! Tracks members whose addresses differ from the ones recorded in the cluster.
 //!
-//! Each node regularly asks the addresses in its settings, those that are recorded, and those at which others say they are
-//! now, who is there (`bootstrap`). A member that answers somewhere else than recorded is reached there from then on, so that a cluster whose
-//! nodes have all got new addresses can elect a leader. The leader has the new addresses recorded, for those that have not
-//! heard and for mounts.
+//! Each node periodically sends `Hello` (see `bootstrap`) to the configured addresses, the recorded addresses, and any new addresses
+//! that peers have claimed. A member found at a new address is contacted there from then on, so a cluster can elect a leader even if
+//! every address has changed. The leader then records the new addresses, for mounts and the remaining nodes.
 //!
-//! An address is never taken from a claim: only the member itself, asked there, counts. Who answers at the recorded address has not
-//! moved, whoever else shows its identity: somebody has started a copy of its data folder.
+//! A claimed address is used only after the member has responded there. A member that still responds at its recorded address has not
+//! moved: a second node with its identity must have been started from a duplicate of its data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,27 +18,26 @@ use tracing::{info, warn};
 use quorumfs_consensus::Consensus;
 use quorumfs_transport::{MemberAddress, Transport};
 
-/// Most addresses from claims that wait to be asked: one for each member, and some that are wrong.
+/// Maximum number of unverified addresses: one per member, with a margin for wrong ones.
 const CLAIMS_MAX: usize = 32;
 
-/// Where the members are now.
+/// The current addresses of the members.
 pub struct Relocations {
     own: Member,
-    /// The members according to the settings of this node, if they name all.
+    /// The addresses from `--members`; `None` with `--join`.
     configured: Option<Vec<String>>,
     consensus: Consensus,
     transport: Arc<Transport>,
-    /// Addresses at which members say they are, to be asked.
+    /// New addresses that members have claimed and that are not verified yet.
     claims: Mutex<BTreeSet<String>>,
-    /// Members that were found elsewhere than recorded.
+    /// Members that were found at an address other than the recorded one.
     moved: Mutex<BTreeMap<NodeId, Addresses>>,
-    /// Whether the members that answer do not count this node as one.
+    /// Whether the peers no longer consider this node a member.
     is_removed: AtomicBool,
 }
 
 impl Relocations {
-    /// Begins with what is recorded. `own` is this node as its settings have it; `configured` are the addresses of all members, if its
-    /// settings name them.
+    /// Creates the tracker. `own` has this node's configured addresses, and `configured` is the `--members` list, if there is one.
     pub fn new(
         own: &Member,
         configured: Option<Vec<String>>,
@@ -57,7 +55,7 @@ impl Relocations {
         })
     }
 
-    /// Returns this node as its settings have it.
+    /// Returns this node with its configured addresses.
     pub fn own(&self) -> &Member {
         &self.own
     }
@@ -76,7 +74,7 @@ impl Relocations {
         &self.transport
     }
 
-    /// Notes where a node says that it is reached, if that is new for a member.
+    /// Queues a member's claimed address for verification, if it differs from the recorded one.
     pub fn claim(&self, claimed: &Member) {
         let members = self.consensus.members();
         let is_new = members
@@ -88,12 +86,12 @@ impl Relocations {
         }
     }
 
-    /// Returns how the settings of this node differ from the cluster, and what to do. Nothing fails because of it, as long as one of the
-    /// addresses is right.
+    /// Describes how this node's settings differ from the cluster's membership, and how to fix them. The difference is harmless as
+    /// long as one configured address is correct.
     pub fn outdated_settings(&self) -> Option<String> {
         let voters = self.consensus.voters();
         let mut recorded = self.consensus.members();
-        // A learner may become a voter, or not.
+        // Ignore learners, which might never become voters.
         recorded.retain(|member| voters.contains(&member.id));
         if !voters.contains(&self.own.id) {
             return None;
@@ -119,8 +117,8 @@ impl Relocations {
         addresses
     }
 
-    /// Takes note of the members of this cluster that answered, and has new addresses recorded if this node leads. Returns what an
-    /// administrator must mend.
+    /// Updates the addresses from the members that were `found`, and commits any changes if this node leads. Returns a warning if two
+    /// nodes have the same identity.
     pub async fn settle(&self, mut found: Vec<Member>) -> Option<String> {
         found.push(self.own.clone());
         let recorded = self.consensus.members();
@@ -167,7 +165,7 @@ impl Relocations {
 /// Brings `moved` up to date with what is `recorded` and which members were `found`.
 fn note(moved: &mut BTreeMap<NodeId, Addresses>, recorded: &[Member], found: &[Member]) {
     moved.extend(found.iter().map(|member| (member.id, member.addresses.clone())));
-    // What is not found now stays where it was found last.
+    // A member that did not respond keeps its last known address.
     moved.retain(|id, now| {
         recorded
             .iter()
@@ -175,7 +173,7 @@ fn note(moved: &mut BTreeMap<NodeId, Addresses>, recorded: &[Member], found: &[M
     });
 }
 
-/// Returns the problem if a member answers at its recorded address and elsewhere.
+/// Returns the problem if a member responds at its recorded address and elsewhere.
 fn twin(recorded: &[Member], found: &[Member]) -> Option<String> {
     let (here, there) = recorded
         .iter()
@@ -213,7 +211,7 @@ fn outdated(configured: &[String], recorded: &[Member]) -> Option<String> {
             "--members names {}, but the cluster has {list}: set it so",
             configured.join(",")
         ),
-        // Slots are counted in the list.
+        // The slots have gaps, which `--members` cannot express because it numbers nodes by position.
         false => format!(
             "--members names {}, but the cluster has {list}: replace it by --join with some of these, and --grpc with this node's own",
             configured.join(",")

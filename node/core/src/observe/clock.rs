@@ -1,8 +1,8 @@
-//! This node's clock: its offset according to NTP servers, and the clock with which commands are stamped.
+//! Monitors this node's clock against NTP servers, and provides the clock for command timestamps.
 //!
-//! Clocks are used for timestamps and the length of leases; no ordering depends on them. So a clock that is off, or
-//! that no server confirms, is reported ([`ClockMonitor::report`], and once in the log on change) and stops nothing.
-//! The node never sets the system's clock: that is the task of chrony or the host.
+//! Clocks determine timestamps and lease durations, but never the order of operations. A skewed or unsynchronized clock is therefore
+//! only reported, in [`ClockMonitor::report`] and in the log. The node never sets the system clock; that is left to the host, for
+//! example to chrony.
 
 mod command_clock;
 mod filter;
@@ -46,12 +46,12 @@ pub struct ClockBelief {
 /// The state of this node's clock; for `/status` and `/health/status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct ClockReport {
-    /// `off`: no server is configured. `unsynchronized`: no server has answered, ever or recently. `synchronized`.
-    /// `skewed`: more than a second off.
+    /// `off`: no server is configured. `unsynchronized`: no server has responded, ever or recently. `synchronized`. `skewed`: more
+    /// than a second off.
     pub state: ClockState,
     /// The value to add to this node's clock to get the server's time, in microseconds.
     pub offset_us: Option<i64>,
-    /// Round trip to the server without the server's own time, in microseconds.
+    /// Round-trip time to the server, excluding its processing time, in microseconds.
     pub delay_us: Option<u64>,
     /// Possible error of `offset_us`, in microseconds: half the delay, the server's own uncertainty, and drift since.
     pub uncertainty_us: Option<u64>,
@@ -59,23 +59,22 @@ pub struct ClockReport {
     pub server: Option<String>,
     /// The server's distance from a reference clock.
     pub stratum: Option<u8>,
-    /// Time since its answer, in milliseconds.
+    /// Time since the server's response, in milliseconds.
     pub last_success_ms_ago: Option<u64>,
-    /// Time of its answer by this node's clock, in milliseconds since 1970.
+    /// Time of the server's response by this node's clock, in milliseconds since 1970.
     pub last_success_unix_ms: Option<u64>,
-    /// Rounds of questions since the node started.
+    /// Number of query rounds since the node started.
     pub rounds: u64,
     /// Rounds without a result.
     pub failed_rounds: u64,
     /// The configured servers.
     pub servers: Vec<String>,
-    /// Why the last round had no result, if it had none.
+    /// The error of the last round, if it failed.
     pub reason: Option<String>,
 }
 
 impl ClockMonitor {
-    /// Makes a monitor that asks `servers` (`HOST:PORT`; none: never) every `interval`, once it
-    /// [runs](ClockMonitor::run).
+    /// Creates a monitor that queries `servers` (each `HOST:PORT`) every `interval` once it [runs](ClockMonitor::run).
     pub fn new(servers: Vec<String>, interval: Duration) -> Arc<ClockMonitor> {
         let filter = Mutex::new(ClockFilter::new(servers.is_empty()));
         Arc::new(ClockMonitor {
@@ -85,7 +84,7 @@ impl ClockMonitor {
         })
     }
 
-    /// Asks repeatedly; never returns.
+    /// Queries the servers periodically. Returns only if there are none.
     pub async fn run(self: Arc<Self>) {
         if self.servers.is_empty() {
             return;

@@ -1,9 +1,9 @@
-//! How the cluster is: a state, one sentence, and the reasons.
+//! Assesses cluster health: a state, a one-sentence summary, and the reasons.
 //!
-//! [`judge`] is the only place that decides it. `/status`, `/health/status`, `/readyz`, the metrics, the history, the dashboard
-//! and `quorumfs status` print its result.
+//! [`judge`] is the only function that determines the state. `/status`, `/health/status`, `/readyz`, the metrics, the history, the
+//! dashboard and `quorumfs status` all show its result, so they cannot disagree.
 //!
-//! Pure: does not know how the [`Facts`] are found.
+//! This module does no I/O: the caller collects the [`Facts`].
 
 use bytesize::ByteSize;
 use quorumfs_proto::NodeId;
@@ -14,69 +14,69 @@ use utoipa::ToSchema;
 use super::survey::{NodeSummary, NodeView};
 use quorumfs_consensus::VoterSets;
 
-/// How the cluster is, as one node sees it.
+/// The state of the cluster, as seen by one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ClusterState {
-    /// Nothing needs to be done.
+    /// No action is needed.
     Well,
-    /// Programs work, and something is less safe than it should be.
+    /// Reads and writes work, but a problem needs attention, such as reduced redundancy.
     Attention,
     /// Nothing can be written through this node.
     Stopped,
 }
 
-/// How the cluster is, for people and for programs.
+/// Cluster health, as seen by one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[schema(as = Judgement)]
 pub struct ClusterHealth {
-    /// The state.
+    /// The overall state.
     pub state: ClusterState,
-    /// The whole in plain words.
+    /// A summary that begins with "Healthy", "Degraded" or "Unavailable".
     pub sentence: String,
-    /// Why the state is not `well`, the gravest first.
+    /// Why the cluster is not healthy, most serious reason first.
     pub reasons: Vec<String>,
-    /// What is good to know; nothing fails because of it.
+    /// Informational messages that do not affect the state.
     pub notices: Vec<String>,
-    /// Number of further nodes that may fail now, whichever they are.
+    /// Number of additional nodes that the cluster can lose, regardless of which ones fail.
     pub may_fail: usize,
-    /// Whether this node was removed: what it knows of the cluster is out of date.
+    /// Whether this node was removed, in which case its view of the cluster is out of date.
     pub removed: bool,
 }
 
 /// Why nothing can be written through a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It has not found its cluster, or is opening its state.
+    /// The node has not found its cluster, or is opening its state.
     Starting(String),
-    /// It is no member any more.
+    /// The node is no longer a member.
     Removed,
-    /// Its own state is unreliable.
+    /// The node's own state is unreliable.
     Damaged(String),
-    /// It knows no leader whom a majority follows.
+    /// The node knows of no leader that has a majority.
     Undecided(String),
-    /// The leader, or too many nodes, have no space.
+    /// The leader's disk is full, or the disks of too many nodes are.
     Full(String),
 }
 
-/// What a node knows.
+/// The inputs of the health assessment.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// What keeps it from writing.
+    /// The condition that prevents writes through this node, if any.
     pub obstacle: Option<Obstacle>,
-    /// The members, with their last answers.
+    /// The members, with their latest status reports.
     pub members: Vec<NodeView>,
     /// The voters.
     pub voters: VoterSets,
-    /// Chunks of which no node has an intact copy.
+    /// Chunks of which no node has an intact replica.
     pub lost_chunks: u64,
     /// Entries of the recovery directory: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
-    /// What else somebody must mend, such as a partition.
+    /// Other problems that an administrator must fix, such as a partition.
     pub warnings: Vec<String>,
-    /// Problems of clocks, for each node.
+    /// The clock problems of all nodes.
     pub clock_problems: Vec<String>,
-    /// What else is good to know.
+    /// Other informational messages.
     pub notices: Vec<String>,
 }
 
@@ -86,13 +86,13 @@ impl ClusterHealth {
         self.state != ClusterState::Stopped
     }
 
-    /// Returns why nothing can be written, in one line; `None` if something can.
+    /// Returns the reasons on one line if the cluster is unavailable.
     pub fn why_stopped(&self) -> Option<String> {
         (!self.is_writable()).then(|| self.reasons.join("; "))
     }
 }
 
-/// Judges the cluster.
+/// Derives cluster health from `facts`.
 pub fn judge(mut facts: Facts) -> ClusterHealth {
     let removed = facts.obstacle == Some(Obstacle::Removed);
     if removed {
@@ -175,7 +175,7 @@ impl Facts {
         if self.voters.iter().count() == 1 && self.members.len() > 1 {
             reasons.push("only one node votes: it takes three for one of them to fail".to_string());
         }
-        // Without a leader each node stands aside, which is said already.
+        // Without a leader no node participates, and the first reason already says so.
         let has_leader = !matches!(self.obstacle, Some(Obstacle::Undecided(_)));
         for NodeView {
             slot,
@@ -211,7 +211,7 @@ impl Facts {
     }
 
     fn into_notices(self) -> Vec<String> {
-        // Recovered files are not a reason: the cluster is healthy, and a rolling upgrade waits for the state `well`.
+        // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it is healthy.
         let mut notices = Vec::from_iter(recovered_files(self.recovered_incidents));
         notices.extend(self.notices);
         for NodeView { slot, says, .. } in &self.members {
@@ -228,7 +228,7 @@ impl Facts {
                     .map(|outdated| format!("node {slot}: {outdated}")),
             );
         }
-        // Only the times of files depend on clocks, and all nodes tend to have the same problem.
+        // One notice is enough: only file timestamps depend on clocks, and all nodes tend to have the same problem.
         match &self.clock_problems[..] {
             [] => {}
             [only] => notices.push(only.clone()),
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
     use crate::numbered::node;
 
-    /// A voter for each letter: it takes `p`art, stands `a`side, or is `s`ilent.
+    /// Creates one voter per letter: `p` participates, `a` responds but does not participate, and `s` is silent.
     fn facts(letters: &str) -> Facts {
         let member = |(slot, letter)| NodeView {
             id: node(slot),

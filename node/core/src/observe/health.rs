@@ -1,12 +1,15 @@
-//! Health: each node probes every other, and all exchange their results.
+//! The health monitor: one loop that polls the members, and one table of the results.
 //!
-//! A probe is one small call over the connection that carries the consensus, because its health is decisive: a node
-//! that answers on another connection while this one is stuck cannot follow. The probe waits in that connection's queue
-//! like a heartbeat, so its duration is that of a heartbeat. A probe that is refused because the node has not started
-//! yet, or that another incarnation answers, has failed.
+//! The loop sends two kinds of request:
 //!
-//! Views travel with probes in both directions ([`merged`]), clocks with the answers ([`CommandClock`]). [`peer_health`]
-//! judges the peers. Nothing here decides anything for the cluster: the consensus decides who leads.
+//! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the log, even if it responds
+//!   elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency. It also fails if the peer is still starting or a
+//!   different incarnation responds. [`peer_health`] turns the results into a state. Probes carry each node's view of its peers in
+//!   both directions ([`merged`]), and the responses carry the peer's time for [`CommandClock`].
+//! - A *status request* fetches a member's report on its space, load and recovery ([`NodeSummary`]). It uses the control connection,
+//!   so it does not delay heartbeats or wait behind log entries.
+//!
+//! Readers get the latest results and never wait for the network. Elections do not depend on this module.
 
 mod encoding;
 pub mod merged;
@@ -36,16 +39,16 @@ use quorumfs_transport::{Purpose, Transport};
 
 pub use self::report::HealthReport;
 
-/// Most time for an answer: between the time-out of elections (1 s) and that of calls (5 s).
+/// Timeout of probes and status requests. It lies between the election timeout (1 s) and the call timeout (5 s).
 const PROBE_TIMEOUT_MS: u64 = 2_000;
-/// Most time for the leader to confirm that it leads: shorter, so that its own reason arrives.
+/// Timeout of a leadership confirmation. It is shorter than the request timeout, so the leader's error reaches the caller.
 const CONFIRM_TIMEOUT_MS: u64 = 1_500;
 /// Interval at which a node whose clock has not been compared checks whether it leads.
 const FIRST_COMPARISON_INTERVAL_MS: u64 = 50;
-/// Number of rounds of probes for which a received view is fresh.
+/// Number of probe rounds for which a received view stays fresh.
 const FRESH_ROUNDS: u32 = 3;
 
-/// The health monitor of a node; see the module documentation.
+/// Polls the members of the cluster and keeps the results.
 pub struct HealthMonitor {
     own: NodeId,
     interval: Duration,
@@ -53,7 +56,7 @@ pub struct HealthMonitor {
     transport: Arc<Transport>,
     clock: Arc<ClockMonitor>,
     stamps: Arc<CommandClock>,
-    // Locked for look-ups and small copies, never across an await.
+    // One entry per member, including this node. The lock is never held across an await.
     known: Mutex<Known>,
 }
 
@@ -70,12 +73,12 @@ struct Peer {
     health: PeerHealth,
     /// The peer's clock, and the time at which it was read.
     wall: Option<(SystemTime, Instant)>,
-    /// Time of its last probe of this node.
+    /// When the peer last probed this node.
     probed_us: Option<Instant>,
 }
 
 impl HealthMonitor {
-    /// Makes a monitor that probes every `interval`, once it [starts](HealthMonitor::start).
+    /// Creates a monitor that probes every `interval`, once it [starts](HealthMonitor::start).
     pub fn new(
         interval: Duration,
         consensus: Consensus,
@@ -94,7 +97,7 @@ impl HealthMonitor {
         })
     }
 
-    /// Starts the task that probes repeatedly.
+    /// Starts polling. The monitor also polls its own node, which must be ready to respond.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks.supervise_until_done(
             "health-clocks",
@@ -134,8 +137,8 @@ impl HealthMonitor {
         known.heard.retain(|id, _| is_member(id));
     }
 
-    /// A node that leads before its probes have reached a majority asks for clocks at once, because commands wait for
-    /// that. This does not affect the health of peers.
+    /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
+    /// wait for the first clock comparison. These extra probes do not affect the peers' health states.
     async fn compare_clocks_before_stamping(self: Arc<Self>) {
         while !self.stamps.is_compared() {
             if self.consensus.is_leader() {
@@ -161,13 +164,13 @@ impl HealthMonitor {
         }
     }
 
-    /// Sends one probe; returns its duration, the peer's clock, and the time at which that was read.
+    /// Sends one probe. Returns the round-trip time, the peer's clock, and the instant at which the peer read its clock.
     async fn ask_for_clock(&self, member: &Member) -> Result<(Duration, (SystemTime, Instant)), String> {
         let begun = Instant::now();
         let answer = self.ask(member, Leadership::DoNotConfirm).await?;
         let now = Instant::now();
         self.learn(&answer.views);
-        // The clock was read about halfway.
+        // Assume that the peer read its clock halfway through the round trip.
         let halfway = begun + (now - begun) / 2;
         let wall = u64::try_from(answer.wall_clock_ns).unwrap_or_default();
         Ok((now - begun, (UNIX_EPOCH + Duration::from_nanos(wall), halfway)))
@@ -224,7 +227,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Answers the probe of another node.
+    /// Handles a probe from another node.
     pub async fn answer(&self, request: wire::ProbeRequest) -> wire::ProbeResponse {
         let from = node_from_wire(request.from.as_ref());
         if let Some(from) = from
@@ -246,11 +249,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Checks whether calls sent to this node can be decided now: this node leads and a quorum confirms it, or it
-    /// reaches a leader for which that is true. Answers within 2 s.
-    ///
-    /// # Errors
-    /// The reason why not.
+    /// Checks within 2 s that the leader (this node or another) is reachable and that a quorum confirms its leadership.
     pub async fn confirm_leader(&self) -> Result<(), String> {
         if self.consensus.is_leader() {
             return self.confirm_leadership().await;
@@ -275,7 +274,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns for how long a member has answered no probe of this node, at least.
+    /// Returns a lower bound on the time since `member` last responded to a probe.
     pub fn silence_of(&self, member: NodeId) -> Duration {
         let known = self.known.lock();
         let health = known.peers.get(&member).map(|peer| &peer.health);
@@ -307,7 +306,7 @@ impl HealthMonitor {
         unhealthy.map(|belief| belief.subject).collect()
     }
 
-    /// Stores received views that are newer than the known ones, of members only.
+    /// Stores the received views that come from members and are newer than the stored ones.
     fn learn(&self, views: &[wire::HealthView]) {
         let now = Instant::now();
         let members = self.others();
@@ -358,8 +357,8 @@ impl HealthMonitor {
         heard.chain([(self.own, own)]).collect()
     }
 
-    /// Returns the views to send to `receiver`: those that it is not known to get by probing their observers. The answer to its
-    /// probe always has the view of this node.
+    /// Returns the views to send to `receiver`, omitting those that it is known to get from its own probes. A response to a probe
+    /// always includes this node's view.
     fn views_for(&self, receiver: Option<NodeId>, message: Message) -> Vec<wire::HealthView> {
         let mut views = self.views(Instant::now());
         views.retain(|_, aged| aged.age <= self.fresh());
@@ -372,7 +371,7 @@ impl HealthMonitor {
             }
         }
         let mut views = Vec::from_iter(views);
-        // The own view is the youngest.
+        // This node's view has age zero, so it is always within the limit.
         views.sort_by_key(|(_, aged)| aged.age);
         views
             .iter()
@@ -393,7 +392,7 @@ impl HealthMonitor {
         Merged::new(members, self.views(now), self.fresh(), round)
     }
 
-    /// Returns the others' clocks, advanced to `now`.
+    /// Returns the peers' clocks, extrapolated to `now`.
     fn clocks_of_others(&self, now: Instant) -> BTreeMap<NodeId, SystemTime> {
         let known = self.known.lock();
         let fresh = self.fresh();
@@ -405,11 +404,11 @@ impl HealthMonitor {
         clocks.collect()
     }
 
-    /// Compares the clocks; returns whether there was ever a comparison with a majority.
+    /// Compares this node's clock with its peers'. Returns whether any comparison so far has covered a majority.
     fn compare_clocks(&self) -> bool {
         let (wall, now) = (SystemTime::now(), Instant::now());
         let others: Vec<SystemTime> = self.clocks_of_others(now).into_values().collect();
-        // Half of the others and this node are a majority.
+        // This node and half of its peers form a majority.
         let members = self.consensus.members().len();
         let is_majority = members > 0 && others.len() * 2 + 1 >= members;
         if self.stamps.compare(wall, now, others) {

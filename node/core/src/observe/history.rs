@@ -1,8 +1,8 @@
-//! The last hour of the cluster as this node saw it: rates for the plots of the dashboard, and what happened.
+//! This node's history of the cluster: the last hour of rates for the dashboard's plots, and recent events.
 //!
-//! Events are the differences between two [`Situation`]s, so that no other module must report them; what begins and ends between
-//! two is not noticed. Both are bounded, and kept in a file of the data folder, so that the way to a crash can be seen afterwards.
-//! Nothing depends on that file: it is not flushed, and begun anew if it cannot be read. Does not know how a situation is found.
+//! Events are derived by comparing consecutive [`Situation`]s from the caller, so other modules need not report them. A condition
+//! that begins and ends between two situations goes unnoticed. Samples and events are bounded, and are saved in the data directory so
+//! that the lead-up to a crash can be examined. Nothing depends on that file: it is not flushed, and it is replaced if unreadable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use crate::wall_clock::unix_ms;
 
-/// The name of the history in the data folder.
+/// File name of the history in the data directory.
 const FILE: &str = "history.json";
 /// Interval of the samples, in seconds.
 pub const SAMPLE_INTERVAL_S: u64 = 10;
@@ -23,7 +23,7 @@ const SAMPLES_MAX: usize = 360;
 /// Number of events that are kept.
 const EVENTS_MAX: usize = 200;
 
-/// The rates of all nodes together, averaged over the ten seconds before.
+/// The combined rates of all nodes, averaged over the preceding ten seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Sample {
     /// Time of the sample, in milliseconds since 1970.
@@ -36,34 +36,34 @@ pub struct Sample {
     pub written_bytes_per_s: f64,
     /// Median commit latency of the slowest node, in microseconds; 0 if there was no command.
     pub commit_p50_us: u64,
-    /// 99th percentile of its commit latency, in microseconds.
+    /// 99th percentile of the commit latency of the slowest node, in microseconds.
     pub commit_p99_us: u64,
 }
 
-/// How much an event matters.
+/// The severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// A change that needs nobody.
+    /// No action is needed.
     Info,
-    /// Something is less safe than it should be.
+    /// A problem that puts the cluster at risk.
     Warning,
-    /// Something does not work.
+    /// A failure that affects applications.
     Error,
 }
 
-/// Something that happened.
+/// An event in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// When this node noticed it, in milliseconds since 1970.
+    /// When this node noticed the event, in milliseconds since 1970.
     pub unix_ms: u64,
-    /// How much it matters.
+    /// The severity of the event.
     pub severity: Severity,
-    /// What happened, as a sentence.
+    /// A one-sentence description.
     pub text: String,
 }
 
-/// The last hour.
+/// The samples of the last hour, and recent events.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct HistoryReport {
     /// Interval of the samples, in seconds.
@@ -74,7 +74,7 @@ pub struct HistoryReport {
     pub events: Vec<Event>,
 }
 
-/// What events are differences of.
+/// The cluster's state at one moment. Events are the differences between two of these.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Situation {
     /// Slot of the leader, if one is known.
@@ -83,15 +83,15 @@ pub struct Situation {
     pub term: u64,
     /// The members by slot, and whether they vote.
     pub voters: BTreeMap<u16, bool>,
-    /// Slots of the members that do not answer.
+    /// Slots of the members that do not respond.
     pub away: BTreeSet<u16>,
     /// Number of chunks that a member lacks, for those that lack some.
     pub missing_chunks: BTreeMap<u16, u64>,
     /// Number of chunks that no node has.
     pub lost_chunks: u64,
-    /// Number of bad copies found on this node.
+    /// Number of corrupt replicas found on this node.
     pub corrupt_copies: u64,
-    /// Number of bad copies that were replaced.
+    /// Number of corrupt replicas that were replaced.
     pub repaired_copies: u64,
     /// Whether writes can be acknowledged.
     pub writable: bool,
@@ -113,7 +113,7 @@ struct Recorded {
 }
 
 impl History {
-    /// Continues the history in the data folder `data`.
+    /// Loads the history from the data directory `data`, or starts an empty one.
     pub fn open(data: &Path) -> History {
         let file = data.join(FILE);
         let saved = std::fs::read(&file).unwrap_or_default();
@@ -126,7 +126,7 @@ impl History {
         }
     }
 
-    /// Writes the history to its file, if the disk takes it. Blocking.
+    /// Saves the history on a best-effort basis. Blocking.
     pub fn save(&self) {
         let text = serde_json::to_vec(&*self.recorded.lock()).expect("numbers and strings are JSON");
         let beside = self.file.with_extension("new");
@@ -165,7 +165,7 @@ impl History {
         has_news
     }
 
-    /// Returns a copy of all.
+    /// Returns all samples and events.
     pub fn report(&self) -> HistoryReport {
         let recorded = self.recorded.lock();
         HistoryReport {
@@ -219,7 +219,7 @@ fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
             );
         }
     }
-    // Of a node that does not answer, nothing is known.
+    // An unreachable node reports no missing chunks, but may still lack some.
     let is_whole = |slot: &&u16| !now.missing_chunks.contains_key(slot) && !now.away.contains(slot);
     for slot in before.missing_chunks.keys().filter(is_member).filter(is_whole) {
         add(Info, format!("Node {slot} has all its content"));

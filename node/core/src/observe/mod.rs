@@ -1,4 +1,4 @@
-//! Observation: metrics, health, clocks, and their history.
+//! Observability: metrics, health, clocks and history.
 
 pub mod clock;
 pub mod cluster_health;

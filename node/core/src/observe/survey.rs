@@ -1,10 +1,10 @@
-//! What the members say of themselves, and whether their leader has a majority.
+//! The members' status reports, and the check that the leader still has a majority.
 //!
-//! The members are asked every two seconds, more often while something is wrong, and whenever somebody wants it fresh. Readers
-//! get the last answers and never wait. A follower cannot see that its leader has lost the others, because the heartbeats go on:
-//! where the answers give reason to doubt, the leader must confirm with a quorum.
+//! Reports are requested every two seconds, more often while there is a problem, and on demand. A follower cannot tell that its
+//! leader has lost the other nodes, because heartbeats keep arriving. So whenever the reports do not show a leader with a majority,
+//! the leader must confirm its leadership with a quorum.
 //!
-//! This module does not know what follows from the answers: that is the [`cluster_health`](super::cluster_health).
+//! [`cluster_health`](crate::observe::cluster_health) interprets the results.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,38 +20,38 @@ use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_transport::{Purpose, Transport};
 
-/// Time limit for the answer of a node.
+/// Timeout for the response of a node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between two rounds while all members take part, and while some do not.
+/// Pause between rounds of status requests: the first while all members participate, the second otherwise.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
-/// Time within which a node that follows applies what is committed.
+/// Time within which a working follower applies a committed entry.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
-/// Chunks that are on their way to a node are missing there for a moment. After this time the node is healing.
+/// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
 const HEALING_AFTER: Duration = Duration::from_secs(5);
-/// A node that has just replayed the log takes all chunks for new ones. After this time it has found out which are not on their way.
+/// After replaying the log, a node assumes that all missing chunks are in transit. It needs this long to find those that are not.
 const REPLAY_DOUBT: Duration = Duration::from_secs(3);
 
-/// The problem of a member that has joined since the last round.
+/// The `problem` of a member that joined after the last round.
 const NOT_ASKED: &str = "it was not asked yet";
 
 /// A member and its report.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub struct NodeView {
-    /// Its slot and incarnation.
+    /// The node's slot and incarnation.
     #[serde(skip)]
     pub id: NodeId,
-    /// Its number in the cluster.
+    /// The node ID.
     pub slot: u16,
-    /// The `host:port` of its HTTP service.
+    /// The `host:port` of the node's HTTP service.
     pub http_address: String,
-    /// Whether it is a voter.
+    /// Whether the node is a voter.
     pub voter: bool,
-    /// Whether the asked node considers it the leader.
+    /// Whether the responding node considers this member the leader.
     pub leader: bool,
-    /// Whether a new incarnation answers in its slot, and is about to take its place.
+    /// Whether a new incarnation is responding in this slot and is about to replace this member.
     pub replaced: bool,
-    /// Its own report; null if it did not answer.
+    /// The node's status report; null if it is unreachable.
     pub says: Option<NodeSummary>,
     /// Why there is no report.
     pub problem: Option<String>,
@@ -60,75 +60,75 @@ pub struct NodeView {
 /// The report of a node about itself.
 #[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct NodeSummary {
-    /// Capacity of its disk, in bytes.
+    /// Capacity of the node's disk, in bytes.
     pub capacity_bytes: u64,
-    /// Bytes available for content.
+    /// Bytes available for data.
     pub available_bytes: u64,
-    /// Whether it accepts content and log entries.
+    /// Whether the node accepts data and log entries.
     pub has_room: bool,
-    /// Chunks of content on its disk.
+    /// Chunks of data on the node's disk.
     pub chunks_held: u64,
     /// Sum of their lengths, in bytes.
     pub chunk_bytes_held: u64,
-    /// Chunks that it should hold and does not.
+    /// Chunks that the node should hold and does not.
     pub chunks_missing: u64,
-    /// Index of its last applied log entry.
+    /// Index of the node's last applied log entry.
     pub applied_index: u64,
-    /// File operations per second through it, averaged over the last ten seconds.
+    /// File operations per second through the node, averaged over the last ten seconds.
     pub operations_per_s: f64,
-    /// Bytes read from it per second.
+    /// Bytes read from the node per second.
     pub read_bytes_per_s: f64,
-    /// Bytes written to files through it per second.
+    /// Bytes written to files through the node per second.
     pub written_bytes_per_s: f64,
-    /// Median commit latency of commands through it in that time, in microseconds; 0 if there were none.
+    /// Median commit latency over the last ten seconds, in microseconds; 0 if there were no commands.
     pub commit_p50_us: u64,
     /// 99th percentile of the commit latency, in microseconds.
     pub commit_p99_us: u64,
-    /// Host, directory and process of each mount that it heard from recently; the leader hears from all.
+    /// Host, directory and process of each mount that contacted the node recently. All mounts contact the leader.
     pub mounts: Vec<String>,
     /// Sum of the lengths of the missing chunks, in bytes.
     pub bytes_missing: u64,
-    /// Seconds until it has them, at the present rate; null if nothing is being fetched.
+    /// Estimated seconds until the missing chunks are fetched; null if nothing is being fetched.
     pub recovery_seconds_to_go: Option<u64>,
-    /// The version of its program.
+    /// The node's software version.
     pub version: String,
-    /// How its settings differ from the cluster, and what to do; null if they do not. Nothing fails because of it.
+    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match. Informational only.
     pub outdated_settings: Option<String>,
-    /// Why it takes no part in decisions although it answers; null if it does.
+    /// Why the node is not participating in consensus although it is reachable; null if it is participating.
     pub aside: Option<String>,
-    /// A sentence for each certificate that is to be renewed: its own, and those of its mounts.
+    /// One warning for each certificate of the node or its mounts that needs renewal.
     pub ending_certificates: Vec<String>,
-    /// Its leader priority; null if it runs an older release, which counts as the default.
+    /// The node's leader priority; null if it runs an older release, which counts as the default.
     pub leader_priority: Option<u32>,
-    /// Its round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0 on loopback.
+    /// The node's round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0 on loopback.
     pub majority_round_trip_us: Option<u64>,
-    /// Whether a flush of its log was slow in the last five minutes; if so, it is not made leader automatically.
+    /// Whether a flush of the node's log was slow in the last five minutes; if so, it is not made leader automatically.
     pub slow_disk: bool,
-    /// A sentence for each slow link: its own, and those of its mounts.
+    /// One notice for each slow link of the node or its mounts.
     pub slow_links: Vec<String>,
-    /// Since when it has lacked chunks in each report.
+    /// Start of the current run of reports with missing chunks.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
-    /// When it came back after an absence or a restart, until it has what it missed.
+    /// When the node returned from an outage or restart. Cleared once it has caught up.
     #[serde(skip)]
     pub catches_up_since: Option<Instant>,
-    /// Time since it started, in milliseconds.
+    /// Time since the node started, in milliseconds.
     #[serde(skip)]
     pub uptime_ms: u64,
 }
 
 impl NodeView {
-    /// Whether nobody answers in its slot.
+    /// Whether the member is unreachable and no new incarnation responds in its slot.
     pub fn is_away(&self) -> bool {
         !self.replaced && self.problem.as_ref().is_some_and(|problem| problem != NOT_ASKED)
     }
 
-    /// Whether it answers, and leads or follows.
+    /// Whether the member is reachable, and is the leader or follows it.
     pub fn takes_part(&self) -> bool {
         self.says.as_ref().is_some_and(|says| says.aside.is_none())
     }
 
-    /// Whether it takes part, and has not just come back with chunks to fetch.
+    /// Whether the member participates and has not just returned with chunks to fetch.
     fn is_settled(&self) -> bool {
         let since = self.says.as_ref().and_then(|says| says.catches_up_since);
         self.takes_part() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
@@ -136,7 +136,7 @@ impl NodeView {
 }
 
 impl NodeSummary {
-    /// Whether it lacks more than what is on its way, or has been away and may do so.
+    /// Whether the node lacks chunks that are not in transit, or has just returned and might lack some.
     pub fn is_healing(&self) -> bool {
         self.catches_up_since.is_some()
             || self
@@ -153,13 +153,13 @@ fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusRes
         }
         _ => Instant::now(),
     };
-    // While programs write, some chunk is always on its way.
+    // While applications write, some chunk is always in transit.
     let lacks_nothing_old =
         status.chunks_missing == 0 || (status.misses_only_new && since.elapsed() >= REPLAY_DOUBT);
     (status.is_counting_missing || !lacks_nothing_old).then_some(since)
 }
 
-/// The last answers of the members; see the module documentation.
+/// The last responds of the members.
 pub struct Survey {
     consensus: Consensus,
     transport: Arc<Transport>,
@@ -176,15 +176,15 @@ struct Round {
     answers: BTreeMap<NodeId, Result<NodeSummary, String>>,
 }
 
-/// What was committed a while ago. A node whose program does not tell whether it follows has applied that if it does.
+/// Recent commit indexes. Older versions do not report whether they participate, so that is inferred from whether they have applied
+/// the `due` index.
 #[derive(Default)]
 struct Committed {
     due: Option<u64>,
     next: Option<(Instant, Option<u64>)>,
 }
 
-/// The last time that the leader was to confirm. After a failure, another term or a further commit shows that there is a
-/// majority again.
+/// The latest leadership confirmation. A failure holds only until a new term or commit shows that there is a majority again.
 struct Confirmation {
     began: Instant,
     failure: Option<String>,
@@ -193,7 +193,7 @@ struct Confirmation {
 }
 
 impl Survey {
-    /// Makes a survey in which nobody has answered yet.
+    /// Creates a survey in which nobody has responded yet.
     pub fn new(
         consensus: Consensus,
         transport: Arc<Transport>,
@@ -220,7 +220,7 @@ impl Survey {
         }
     }
 
-    /// Asks all members now, and has the leader confirmed if there is doubt. Takes at most 4 s.
+    /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
     pub async fn ask_all(&self) {
         let began = Some(Instant::now());
         let due = self.index_due();
@@ -246,7 +246,7 @@ impl Survey {
         }
     }
 
-    /// Returns an index that each node that follows has applied by now, once this node has followed for long enough to know one.
+    /// Returns an index that every working follower has applied by now; `None` until this node has followed long enough to know one.
     fn index_due(&self) -> Option<u64> {
         let now = self
             .consensus
@@ -266,7 +266,7 @@ impl Survey {
         committed.due
     }
 
-    /// Has the leader confirm with a quorum that it leads, within 2 s; [`Survey::why_undecided`] tells the result.
+    /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_undecided`] returns the result.
     pub async fn confirm_leader(&self) {
         let (began, term) = (Instant::now(), self.consensus.term());
         let failure = match self.consensus.why_aside() {
@@ -275,7 +275,7 @@ impl Survey {
         };
         let committed = self.consensus.status().committed;
         let mut last = self.confirmation.lock();
-        // One that timed out may end after a later one.
+        // An attempt that timed out may finish after a newer one.
         if last.as_ref().is_none_or(|last| last.began < began) {
             *last = Some(Confirmation {
                 began,
@@ -286,7 +286,7 @@ impl Survey {
         }
     }
 
-    /// Returns why no command can be decided through this node now, if none can.
+    /// Returns why commands cannot be committed through this node, or `None` if they can.
     pub fn why_undecided(&self) -> Option<String> {
         self.consensus.why_aside().or_else(|| {
             let now = self.consensus.status();
@@ -296,7 +296,7 @@ impl Survey {
         })
     }
 
-    /// Returns the present members, by slot, with their last answers.
+    /// Returns the current members in slot order, with their latest reports.
     pub fn members(&self) -> Vec<NodeView> {
         let leader = self.consensus.leader().map(|leader| leader.id);
         let voters = self.consensus.voters();

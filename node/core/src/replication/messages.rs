@@ -11,7 +11,7 @@ use quorumfs_content::{ChunkPlace, ContentError};
 /// Returns the chunk, offset and length that `request` asks for, in bytes.
 ///
 /// # Errors
-/// [`MalformedChunk::Invalid`] if the chunk id is missing or the range is empty or beyond the largest chunk.
+/// [`MalformedChunk::Invalid`] if the chunk ID is missing or the range is empty or beyond the largest chunk.
 pub fn requested_range(request: &GetChunkRequest) -> Result<(ChunkId, u32, u32), MalformedChunk> {
     let id = request
         .chunk
@@ -24,7 +24,7 @@ pub fn requested_range(request: &GetChunkRequest) -> Result<(ChunkId, u32, u32),
     Ok((id, request.offset, request.length))
 }
 
-/// Returns the status with which to answer a request that failed with `error`.
+/// Returns the response status for `error`.
 pub fn status_of(error: &ContentError) -> ChunkStatus {
     match error {
         ContentError::NotFound { .. } => ChunkStatus::NotFound,
@@ -39,7 +39,7 @@ pub fn status_of(error: &ContentError) -> ChunkStatus {
     }
 }
 
-/// Returns the answer to a put. The call id is 0.
+/// Returns the response to a put. The call ID is 0.
 pub fn put_response(result: &Result<(), ContentError>) -> PutChunkResponse {
     match result {
         Ok(()) => put_status(ChunkStatus::Ok, String::new()),
@@ -47,7 +47,7 @@ pub fn put_response(result: &Result<(), ContentError>) -> PutChunkResponse {
     }
 }
 
-/// Returns the answer to a put with this status and, if it is not OK, the reason in `detail`. The call id is 0.
+/// Returns the response to a put with this status and, if it is not OK, the reason in `detail`. The call ID is 0.
 pub fn put_status(status: ChunkStatus, detail: String) -> PutChunkResponse {
     PutChunkResponse {
         status: status.into(),
@@ -56,7 +56,7 @@ pub fn put_status(status: ChunkStatus, detail: String) -> PutChunkResponse {
     }
 }
 
-/// Returns the answer to a read. The call id is 0.
+/// Returns the response to a read. The call ID is 0.
 pub fn get_response(result: Result<ChunkRange, ContentError>) -> GetChunkResponse {
     match result {
         Ok(range) => {
@@ -73,7 +73,7 @@ pub fn get_response(result: Result<ChunkRange, ContentError>) -> GetChunkRespons
     }
 }
 
-/// Returns the answer to a read with the place of the chunk instead of its payload. The call id is 0.
+/// Returns the response to a read with the chunk's location on disk instead of its payload. The call ID is 0.
 pub fn place_response(found: ChunkPlace) -> GetChunkResponse {
     let place = quorumfs_wire::ChunkPlace {
         path: found.path.into_os_string().into_vec().into(),
@@ -88,7 +88,7 @@ pub fn place_response(found: ChunkPlace) -> GetChunkResponse {
     }
 }
 
-/// Returns the answer to a failed read, with the reason in `detail`. The call id is 0.
+/// Returns the response to a failed read, with the reason in `detail`. The call ID is 0.
 pub fn get_error(status: ChunkStatus, detail: String) -> GetChunkResponse {
     GetChunkResponse {
         status: status.into(),

@@ -1,9 +1,8 @@
-//! Replication of content: which nodes hold which chunks, and how copies get there. Chunks are pushed when they are
-//! written and fetched when they are missing.
+//! Replication of data: which nodes hold which chunks, and how replicas get there. Chunks are pushed when they are written and
+//! fetched when they are missing.
 //!
-//! [`placement`] assigns chunks to nodes. [`space`] tracks free disk space. [`peers`] accesses the content stores of
-//! other nodes. [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node
-//! lacks.
+//! [`placement`] assigns chunks to nodes. [`space`] tracks free disk space. [`peers`] accesses the chunk stores of other nodes.
+//! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks.
 
 pub mod messages;
 pub mod names;

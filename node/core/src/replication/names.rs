@@ -1,5 +1,5 @@
-//! The names of the files that refer to given chunks, for status requests. They are found by a bounded walk of the
-//! metadata, one at a time, and at most every few seconds for the same chunks.
+//! Finds the paths of the files that reference given chunks, for status reports. The search is a bounded metadata scan. Only one scan
+//! runs at a time, and its result is cached for a few seconds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use tracing::warn;
 
 use quorumfs_metadata::MetadataStore;
 
-/// Most rows of extents and directories that one walk reads: one to two seconds of work.
+/// Maximum number of rows of extents and directories that one walk reads: one to two seconds of work.
 const ROWS_MAX: u64 = 1_000_000;
-/// Most chunks whose files are looked up.
+/// Maximum number of chunks whose files are looked up.
 pub const CHUNKS_MAX: usize = 4096;
-/// Most files found by one walk.
+/// Maximum number of files found by one walk.
 pub const FILES_MAX: usize = 1000;
 /// Time for which a result is reused.
 const CACHE_MS: u64 = 5_000;
@@ -25,7 +25,7 @@ const CACHE_MS: u64 = 5_000;
 pub struct FileNames {
     /// Paths from the root without a leading slash; bytes that are not UTF-8 are replaced.
     pub paths: Vec<String>,
-    /// Whether these are all files; `false` if a bound was reached.
+    /// Whether the list is complete; `false` if a limit was reached.
     pub complete: bool,
 }
 
@@ -54,7 +54,7 @@ impl FileNameCache {
         }
     }
 
-    /// Returns the files that refer to the chunks that `chunks` returns, at most a few seconds old. Blocking.
+    /// Returns the files that reference the given chunks. The result may be a few seconds old. Blocking.
     pub fn files_of(&self, chunks: impl FnOnce() -> BTreeSet<ChunkId>) -> FileNames {
         let chunks = chunks();
         if chunks.is_empty() {
@@ -64,7 +64,7 @@ impl FileNameCache {
                 complete: true,
             };
         }
-        // Fewer chunks than a moment ago are no reason for a walk, others are.
+        // Reuse the result if the set of chunks has only shrunk.
         if let Some(last) = &*self.cached.lock()
             && last.at.elapsed() < Duration::from_millis(CACHE_MS)
             && chunks.is_subset(&last.chunks)

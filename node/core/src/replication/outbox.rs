@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Enough chunks to keep the uplink busy while the next ones arrive.
 const PLACES: usize = 4;
-/// The time after which a chunk goes on without a place, so that the leader sees that its client is at work however slow the uplink is.
+/// After this time a chunk proceeds without a place, so that the leader sees the client making progress even on a very slow uplink.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The chunks that wait for their first push. Clones share them.

@@ -1,11 +1,9 @@
-//! Access to the content of other nodes: pushing, fetching, and queries of what they hold.
+//! The client for peers' chunk stores: pushes, fetches, and queries for which chunks a peer holds.
 //!
-//! Many concurrent calls share one long stream for each peer and direction. A call fails when its peer is silent, never because it is
-//! slow. The pushes are in `pushes`. A fetch waits until its bytes fit the bound for its peer.
+//! Concurrent calls share one long-lived stream per peer and direction. A transfer fails if the peer is silent, never because it is
+//! slow. Fetches wait for a per-peer byte budget. Pushes are implemented in `pushes`. The caller chooses the peer.
 //!
-//! Invariant: the result of a fetch was verified against its CRCs, and a whole chunk against its SHA-256.
-//!
-//! Does not know the placement.
+//! Invariant: fetched data has been verified against its CRCs, and a whole chunk also against its SHA-256.
 
 mod pushes;
 
@@ -28,39 +26,39 @@ use self::pushes::Pushes;
 pub use self::pushes::{PushError, Receipt, STALL_TIME};
 use super::outbox::Outbox;
 
-/// Most bytes of fetches in flight from one peer: fills the flow-control window of the connection.
+/// Maximum bytes of fetches in flight from one peer: enough to fill the connection's flow-control window.
 const FETCH_BYTES_MAX: usize = 32 << 20;
-/// Bytes of one permit; a number of permits has 32 bits.
+/// Bytes per semaphore permit. Permit counts are limited to 32 bits.
 const PERMIT_BYTES: usize = 1 << 10;
 /// Time without progress, while calls are outstanding, after which a peer is considered unreachable; far above the
 /// flush time of a slow disk.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between the end of a stream and the next attempt, so that a peer that is down is not called in a tight loop.
 const RECONNECT_PAUSE_MS: u64 = 100;
-/// Most streams over which a call is sent: one retry, because the peer may just have restarted.
+/// Maximum number of streams over which a call is sent: one retry, because the peer may just have restarted.
 const STREAMS_MAX: u32 = 2;
 /// Time for which background work yields after a bulk transfer of a client; longer than a chunk takes at 2 Mbit/s.
 const FOREGROUND_TIME: Duration = Duration::from_secs(5);
-/// Maximum number of chunk ids in one query of held chunks: they take half a second at 2 Mbit/s.
+/// Maximum number of chunk IDs in one query of held chunks: they take half a second at 2 Mbit/s.
 pub const HELD_IDS_MAX: usize = 1 << 13;
-/// Time limit of a query of held chunks, which the peer answers from memory.
+/// Timeout of a query of held chunks, which the peer serves from memory.
 const HELD_TIMEOUT_MS: u64 = 5_000;
 
-/// Most chunks in one verification: 64 MiB, which even a busy old disk reads and hashes within the time limit.
+/// Maximum number of chunks in one verification: 64 MiB, which even a busy old disk reads and hashes within the time limit.
 pub const VERIFY_IDS_MAX: usize = 64;
-/// Time limit of a verification.
+/// Timeout of a verification.
 const VERIFY_TIMEOUT_MS: u64 = 60_000;
 
-/// The result of verifying a copy on disk.
+/// The result of verifying a replica on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaCheck {
-    /// The copy has the SHA-256 of the metadata.
+    /// The replica has the SHA-256 of the metadata.
     Healthy,
-    /// There is no copy.
+    /// There is no replica.
     Missing,
-    /// The copy is damaged; says what differs.
+    /// The replica is corrupt. The value describes the mismatch.
     Corrupt(String),
-    /// The copy could not be verified; says why.
+    /// The replica could not be verified. The value is the reason.
     Unknown(String),
 }
 
@@ -73,12 +71,12 @@ pub enum FetchError {
         /// The peer that was called.
         peer: NodeId,
     },
-    /// The copy is damaged, was damaged in transit, or differs from the metadata.
+    /// The replica is corrupt, was corrupted in transit, or differs from the metadata.
     #[error("the copy of node {peer} is damaged: {what}")]
     Corrupt {
         /// The peer that was called.
         peer: NodeId,
-        /// What does not match.
+        /// A description of the mismatch.
         what: String,
     },
     /// The peer refused the request.
@@ -86,12 +84,12 @@ pub enum FetchError {
     Refused {
         /// The peer that was called.
         peer: NodeId,
-        /// The status of the answer.
+        /// The status of the response.
         status: ChunkStatus,
         /// The reason that the peer gave.
         detail: String,
     },
-    /// The peer did not answer.
+    /// The peer did not respond.
     #[error("cannot reach node {peer}: {reason}")]
     Unreachable {
         /// The peer that was called.
@@ -119,15 +117,15 @@ struct PeerStreams {
     fetch_admission: Arc<Semaphore>,
 }
 
-/// The content stores of the other nodes.
+/// The chunk stores of the other nodes.
 pub struct PeerChunks {
     transport: Arc<Transport>,
     progress_timeout: Duration,
     push_progress: Activity,
     /// The chunks of clients that wait for their first push.
     pub outbox: Outbox,
-    /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes it look slow too, so it
-    /// is only a reason to be patient.
+    /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes it look slow too, so it is
+    /// used only to extend timeouts.
     pub inbound: LinkMeter,
     /// Bulk transfers for clients on this node, and on the peers that it fetches from.
     foreground: Activity,
@@ -142,7 +140,7 @@ impl PeerChunks {
         PeerChunks::with_progress_timeout(transport, PROGRESS_TIMEOUT)
     }
 
-    /// Like [`PeerChunks::new`], with a different time without an answer after which a peer is considered unreachable.
+    /// Like [`PeerChunks::new`], with a custom progress timeout.
     pub fn with_progress_timeout(transport: Arc<Transport>, progress_timeout: Duration) -> PeerChunks {
         PeerChunks {
             transport,
@@ -156,7 +154,7 @@ impl PeerChunks {
         }
     }
 
-    /// Notes that this node transfers `bytes` of a chunk for a client.
+    /// Records that this node transfers `bytes` of a chunk for a client.
     pub fn note_foreground_work(&self, bytes: usize) {
         if bytes >= BULK_BYTES_MIN {
             self.foreground.advance();
@@ -168,7 +166,7 @@ impl PeerChunks {
         self.foreground.is_recent(FOREGROUND_TIME)
     }
 
-    /// Whether a peer from which this node has fetched recently is busy in that sense.
+    /// Whether a peer that this node recently fetched from is transferring bulk data for clients.
     pub fn is_source_busy(&self) -> bool {
         self.peer_foreground.is_recent(FOREGROUND_TIME)
     }
@@ -191,11 +189,7 @@ impl PeerChunks {
             .map_or(Duration::MAX, |streams| streams.fetch.silence())
     }
 
-    /// Fetches the blocks of `id` that contain the bytes `offset..offset + length` from `from`, and verifies their
-    /// CRCs.
-    ///
-    /// # Errors
-    /// A [`FetchError`].
+    /// Fetches the blocks of `id` that contain the bytes `offset..offset + length` from `from`, and verifies their CRCs.
     pub async fn fetch(
         &self,
         from: &Member,
@@ -253,9 +247,6 @@ impl PeerChunks {
     }
 
     /// Fetches all of `id` from `from`: `length` bytes with this SHA-256, which the metadata records.
-    ///
-    /// # Errors
-    /// A [`FetchError`].
     pub async fn fetch_whole(
         &self,
         from: &Member,
@@ -284,9 +275,6 @@ impl PeerChunks {
     }
 
     /// Returns for each of `ids` whether `at` has it on disk.
-    ///
-    /// # Errors
-    /// A [`HeldError`].
     pub async fn held(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<bool>, HeldError> {
         let mut held = Vec::with_capacity(ids.len());
         for page in ids.chunks(HELD_IDS_MAX) {
@@ -295,11 +283,8 @@ impl PeerChunks {
         Ok(held)
     }
 
-    /// Returns for each of at most [`HELD_IDS_MAX`] chunks whether `at` has it on disk, and the epoch of the placement
-    /// under which the answer is valid.
-    ///
-    /// # Errors
-    /// A [`HeldError`].
+    /// Returns for each of at most [`HELD_IDS_MAX`] chunks whether `at` has it on disk, and the epoch of the placement under which
+    /// the response is valid.
     pub async fn held_under_epoch(
         &self,
         at: &Member,
@@ -325,10 +310,7 @@ impl PeerChunks {
         Ok((answer.placement_epoch, answer.held))
     }
 
-    /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. It repairs bad copies by itself.
-    ///
-    /// # Errors
-    /// A [`HeldError`].
+    /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. It repairs corrupt replicas by itself.
     pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, HeldError> {
         let failed = |reason: String| HeldError { peer: at.id, reason };
         let mut peer = self

@@ -1,14 +1,13 @@
-//! The assignment of chunks to nodes. Each chunk has `replicas` copies: at least as many as a majority of the
+//! The assignment of chunks to nodes. Each chunk has the configured number of replicas, but at least as many as a majority of the
 //! voters, and at most one on each voter.
 //!
-//! A [`Layout`] computes the holders of a chunk among a set of voters.
-//! [`Placement`] knows the layouts of the voters that this node has applied, and of planned voters
-//! ([`Placement::prepare_for`]). The node fetches and keeps what it should hold under any of them.
+//! A [`Layout`] computes the holders of a chunk among a set of voters. [`Placement`] knows the layouts of the voters that this node
+//! has applied, and of planned voters ([`Placement::prepare_for`]). The node fetches and keeps what it should hold under any of them.
 //!
-//! A copy that no layout assigns to this node is deleted ([`Placement::drop_replicas_at`]) when all holders have the
-//! chunk. Invariant: at any moment there is a layout all of whose holders have the chunk on disk. It is kept because
-//! an answer about held chunks carries an epoch, the index of the log entry of the layout; because a node deletes
-//! nothing for a reason that is older than its answer; and because epochs only increase.
+//! A replica that no layout assigns to this node is deleted ([`Placement::drop_replicas_at`]) when all holders have the chunk.
+//! Invariant: at any moment there is a layout all of whose holders have the chunk on disk. Three rules maintain it. A node's report
+//! of held chunks carries an epoch, which is the log index of its layout. After reporting, the node deletes nothing on the basis of
+//! an older epoch. Epochs only increase.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,10 +22,10 @@ use tracing::error;
 use quorumfs_consensus::{Consensus, voters_at};
 use quorumfs_metadata::{MetadataStore, Position, Replicas};
 
-/// Time for which planned voters are prepared for after the last request. The leader repeats the request every few
-/// seconds until the change is applied or it loses leadership.
+/// Lifetime of a planned voter set after the last request. The leader repeats the request every few seconds until the change is
+/// applied or it loses leadership.
 const PREPARATION_MS: u64 = 600_000;
-/// Most planned sets of voters: those of a leader (two for its learners, one for a removal) and of the one before it.
+/// Maximum number of planned voter sets: three each (two for learners, one for a removal) for the current and previous leader.
 const PLANS_MAX: usize = 6;
 /// Interval at which the placement is checked for changes.
 const CHECK_INTERVAL_MS: u64 = 250;
@@ -133,7 +132,7 @@ pub struct Placement {
     // Locked only for comparisons and to decode a change.
     state: Mutex<State>,
     changes: watch::Sender<Arc<PlacementSnapshot>>,
-    /// Held while held chunks are reported and while copies are deleted.
+    /// Keeps replicas from being deleted while this node reports which chunks it holds.
     held_lock: Mutex<()>,
 }
 
@@ -177,7 +176,7 @@ impl Placement {
         Arc::clone(&state.snapshot)
     }
 
-    /// Returns the configured number of copies of each chunk.
+    /// Returns the configured number of replicas of each chunk.
     pub fn replicas(&self) -> u8 {
         self.metadata.position_and_replicas().1.count
     }
@@ -187,7 +186,7 @@ impl Placement {
         self.metadata.view().map_or(0, |view| view.feature_level())
     }
 
-    /// Returns the number of copies of each chunk with the current voters.
+    /// Returns the number of replicas of each chunk with the current voters.
     pub fn copies(&self) -> usize {
         self.snapshot().newest().map_or(1, Layout::copies)
     }
@@ -222,15 +221,14 @@ impl Placement {
         others
     }
 
-    /// Calls `read_held`, which reads what this node holds, and returns its result with the epoch under which it is
-    /// valid. No copy is deleted in between.
+    /// Calls `read_held`, which reads what this node holds, and returns its result with the epoch under which it is valid. No replica
+    /// is deleted in between.
     pub fn with_epoch<T>(&self, read_held: impl FnOnce() -> T) -> (u64, T) {
         let _guard = self.held_lock.lock();
         (self.snapshot().epoch, read_held())
     }
 
-    /// Calls `drop_replicas`, which was decided under `epoch`, if the placement has not changed since; returns `None`
-    /// otherwise.
+    /// Calls `drop_replicas` if the placement is stable and still at `epoch`. Returns `None` otherwise.
     pub fn drop_replicas_at<T>(&self, epoch: u64, drop_replicas: impl FnOnce() -> T) -> Option<T> {
         let _guard = self.held_lock.lock();
         let snapshot = self.snapshot();

@@ -1,14 +1,14 @@
-//! Free disk space of the nodes. The leader answers ENOSPC before it proposes if fewer than f + 1 voters have space.
+//! Tracks the nodes' free disk space. The leader rejects writes with ENOSPC if fewer than f + 1 voters have space.
 //!
-//! Each node checks its own disk, for content and for the log. The leader also asks the other nodes; if its own disk
-//! is full while a quorum has space, it transfers leadership, because it could not log what the others can store. A
-//! follower relies on its leader's report for the cluster.
+//! Each node checks its own disk, for both chunks and the log. The leader also polls its peers. If its own disk is full while a
+//! quorum has space, it transfers leadership, because it could not log writes that the others can store. A follower takes the
+//! cluster's free space from the leader's report.
 //!
-//! Space that fallocate(2) has set aside is not free: only what is written there may use it.
+//! Space reserved by fallocate(2) is not free: only writes to the reserved ranges may use it.
 //!
-//! Reports expire. A voter without a recent report counts as full: with one node down and another full there is no
-//! quorum of copies, which is ENOSPC. This applies only while a quorum answers; too few live voters is not a lack of
-//! space, and calls wait (P6). In the first seconds of a leader, voters without a report count as having space.
+//! A voter without a recent report counts as full, so with one of three nodes down and another full, writes fail with ENOSPC. This
+//! applies only while a quorum is reachable; without one, calls wait instead (P6). During a leader's first seconds, voters that have
+//! not reported yet count as having space.
 
 mod quorum;
 
@@ -34,45 +34,45 @@ use quorumfs_transport::{Peer, Purpose, Transport};
 
 /// Interval at which the disk is checked and nodes are asked.
 const CHECK_INTERVAL_MS: u64 = 500;
-/// While nothing is written and every node has this much free space, a node is asked only if its report has this age. The survey of the
-/// members usually brings a new one before that.
+/// While the cluster is idle and every node has this much free space, a node is polled only when its report reaches this age. The
+/// health monitor usually fetches a new report before then.
 const IDLE_AVAILABLE_BYTES_MIN: u64 = 1 << 30;
 const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MS_MAX: u64 = 5_000;
-/// Longest time for which a change waits for space that removed files give back. A mount that is cut off delays that.
+/// Maximum time that a write waits for deleted files to release their space. A partitioned mount can delay the release.
 const FREEING_TIME_MAX: Duration = Duration::from_secs(5);
-/// The same for removed files that are open. The kernel tells a mount of the last close when that has returned.
+/// The same limit for deleted files that are still open. The kernel notifies a mount only after the last `close` has returned.
 const CLOSING_TIME_MAX: Duration = Duration::from_secs(2);
 const FREEING_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Free space for content, above the reserve for deletes, below which a node is full.
+/// Free space for data, above the reserve for deletes, below which a node is full.
 const SPACE_BYTES_MIN: u64 = 4 << 20;
-/// Free space that is kept beside what is set aside: the log and the metadata may grow by so much meanwhile.
+/// Headroom beyond the reserved space, for growth of the log and the metadata.
 const OTHER_GROWTH_BYTES: u64 = 80 << 20;
 /// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
 const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
-/// Free space above which a full node accepts content again; larger, so that the state does not flap.
+/// Free space above which a full node accepts data again; larger, so that the state does not flap.
 const RESUME_BYTES: u64 = 16 << 20;
 
 /// Disk space of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeSpace {
-    /// Bytes of content that this node had accepted as leader when it asked.
+    /// The value of this leader's `accepted_bytes` counter when it requested the report.
     accepted_before: u64,
-    /// Size of the filesystem with the data folder.
+    /// Size of the filesystem with the data directory.
     pub capacity_bytes: u64,
-    /// Bytes available for content.
+    /// Bytes available for data.
     pub available_bytes: u64,
-    /// Whether the node accepts content and log entries.
+    /// Whether the node accepts data and log entries.
     pub has_room: bool,
 }
 
 impl NodeSpace {
-    /// Whether the node accepts content that leaves `kept_free_bytes` free, when this leader has accepted `accepted_bytes` so
-    /// far.
+    /// Whether the node can accept data and still keep `kept_free_bytes` free. `accepted_bytes` accounts for data written since the
+    /// report.
     fn has_more_than(&self, kept_free_bytes: u64, accepted_bytes: u64) -> bool {
         let since = accepted_bytes.saturating_sub(self.accepted_before);
-        // Chunks take some more than their bytes.
+        // Allow one sixteenth for the storage overhead of chunks.
         let needed = kept_free_bytes + kept_free_bytes / 16 + since + OTHER_GROWTH_BYTES;
         self.has_room && (kept_free_bytes == 0 || self.available_bytes >= needed)
     }
@@ -84,7 +84,7 @@ struct LeaderReport {
     leader: NodeId,
     at: Instant,
     is_full: bool,
-    /// Empty if the leader runs an earlier program.
+    /// Empty if the leader runs an older version.
     available_bytes_of_all: Vec<u64>,
 }
 
@@ -97,7 +97,7 @@ pub struct SpaceMonitor {
     transport: Arc<Transport>,
     recovery: Arc<Recovery>,
     own: Mutex<NodeSpace>,
-    /// Bytes of content that this node has accepted as leader since its start.
+    /// Bytes of data that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
     peers: Mutex<HashMap<NodeId, (Instant, NodeSpace)>>,
     /// When this node began to ask the others as leader.
@@ -173,7 +173,8 @@ impl SpaceMonitor {
         }
     }
 
-    /// Notes that a node has asked for the free space. A follower does so when its own has changed, so an idle leader asks back.
+    /// Records a peer's request for the free space. A follower sends one when its own space has changed, so an idle leader polls in
+    /// turn.
     pub fn note_asked(&self) {
         if self.consensus.is_leader() {
             self.asked.notify_one();
@@ -185,7 +186,7 @@ impl SpaceMonitor {
         *self.own.lock()
     }
 
-    /// Notes that the disk of `node` refused a write: it counts as full until the next report.
+    /// Records that the disk of `node` refused a write: it counts as full until the next report.
     pub fn note_disk_full(&self, node: NodeId) {
         if node == self.consensus.id() {
             self.own.lock().has_room = false;
@@ -194,19 +195,19 @@ impl SpaceMonitor {
         }
     }
 
-    /// Notes that `bytes` of content are being written to the disks.
+    /// Records that `bytes` of data are being written to the disks.
     pub fn accept(&self, bytes: u64) {
         self.accepted_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Returns `false` if a quorum answers and too few of its nodes have space, apart from what is set aside.
+    /// Returns `false` if a quorum is reachable but too few nodes have unreserved space.
     pub fn quorum_has_space(&self) -> bool {
         self.quorum_space_now(self.set_aside_bytes()) != QuorumSpace::Full
     }
 
-    /// Whether there is room for the write-back queues of all sessions, after `reserved_bytes` more of the cluster are set aside.
+    /// Whether the write-back queues of all sessions would still fit after reserving another `reserved_bytes`.
     ///
-    /// Every voter that reports must have that room, not only a quorum: the death of a node must not take it away.
+    /// Every reporting voter must have the space, not just a quorum, so that the queues still fit if a node fails.
     pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
         let sessions = self.metadata.view().map_or(0, |view| view.living_count());
         let kept_free_bytes = self.set_aside_bytes() + sessions as u64 * QUEUE_BYTES_MAX;
@@ -219,13 +220,13 @@ impl SpaceMonitor {
         })
     }
 
-    /// Whether every voter has so much room that chunks may be stored before the leader has admitted them.
+    /// Whether every voter has enough space for chunks to be stored before the leader has admitted them.
     pub fn is_plentiful(&self) -> bool {
         let sessions = self.metadata.view().map_or(0, |view| view.living_count());
         self.has_space_for_write_back(sessions as u64 * UNADMITTED_BYTES_MAX)
     }
 
-    /// Returns `false` if a quorum answers and too few of its nodes have `bytes` free, set aside or not.
+    /// Returns `false` if a quorum is reachable but too few nodes have `bytes` free, counting reserved space as free.
     pub fn quorum_keeps_free(&self, bytes: u64) -> bool {
         let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
         let has_room = |room: &NodeSpace| {
@@ -235,8 +236,8 @@ impl SpaceMonitor {
         self.quorum_space_by(has_room) != QuorumSpace::Full
     }
 
-    /// Like [`SpaceMonitor::quorum_has_space`], after the files are freed that have been removed before, if their space would be
-    /// enough: whoever has removed a file may use its space at once, but the sessions are asked first whether they have it open.
+    /// Like [`SpaceMonitor::quorum_has_space`], but waits for deleted files to release their reservations. Applications expect to
+    /// reuse the space immediately, but the leader must first ask the sessions whether the files are open.
     pub async fn quorum_gets_space(&self) -> bool {
         let start = Instant::now();
         let (mut removed_through, mut closing_since) = (None, None);
@@ -244,7 +245,7 @@ impl SpaceMonitor {
             if self.quorum_has_space() {
                 return true;
             }
-            // Space on the disks comes back later.
+            // The disks are physically full. That space is freed later, so do not wait for it.
             if self.quorum_space_now(0) == QuorumSpace::Full {
                 return false;
             }
@@ -257,7 +258,7 @@ impl SpaceMonitor {
                 Ok(Freeing::WhenClosed) => {
                     closing_since.get_or_insert_with(Instant::now).elapsed() > CLOSING_TIME_MAX
                 }
-                // What was freed last counts.
+                // Check once more, to include the space that was freed last.
                 Ok(Freeing::Complete) | Err(_) => return self.quorum_has_space(),
             };
             if is_late {
@@ -271,7 +272,7 @@ impl SpaceMonitor {
         }
     }
 
-    /// Whether the space for all of `written`, ranges of files, was set aside, and is there.
+    /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
     pub fn has_set_aside(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
         let Ok(view) = self.metadata.view() else {
             return false;
@@ -285,9 +286,9 @@ impl SpaceMonitor {
             && self.quorum_space_now(0) != QuorumSpace::Full
     }
 
-    /// Returns how many bytes of each node are set aside.
+    /// Returns the number of bytes that `fallocate` has reserved on each node.
     fn set_aside_bytes(&self) -> u64 {
-        // After damage to the metadata the node stops.
+        // The error can be ignored, because corrupt metadata stops the node.
         let bytes = self.metadata.view().map_or(0, |view| view.set_aside_bytes());
         if bytes == 0 {
             return 0;
@@ -343,19 +344,20 @@ impl SpaceMonitor {
         fresh.into_iter()
     }
 
-    /// Returns the capacity and the free space of the cluster for content, in bytes, each counted once. The free space is
-    /// that of the smallest node, times the number of nodes, divided by the number of copies. The capacity is that and
-    /// what the cluster uses; what others have on the same disks belongs to neither.
+    /// Returns the cluster's usable capacity and free space, in bytes. Free space is that of the fullest node, times the number of
+    /// nodes, divided by the number of replicas. Capacity is the free space plus the space that the cluster uses, and excludes
+    /// unrelated files on the same disks.
     pub fn cluster_bytes(&self) -> (u64, u64) {
         self.bytes_of_roomiest(usize::MAX)
     }
 
-    /// Like [`SpaceMonitor::cluster_bytes`], as far as writes go: they need a majority only.
+    /// Like [`SpaceMonitor::cluster_bytes`], but for the majority with the most free space, which is all that writes need.
     pub fn quorum_bytes(&self) -> (u64, u64) {
         self.bytes_of_roomiest(self.nodes_and_replicas().0 as usize / 2 + 1)
     }
 
-    /// Returns the bytes available on each node that the leader hears, the least first; without a leader, on this one at least.
+    /// Returns the available bytes of each node that reports to the leader, in ascending order. Without a leader, the list has at
+    /// least this node.
     pub fn available_bytes_of_all(&self) -> Vec<u64> {
         if !self.consensus.is_leader()
             && let Some(report) = &*self.leader_report.lock()
@@ -375,7 +377,7 @@ impl SpaceMonitor {
         let of_cluster = |bytes: u64| (u128::from(bytes) * u128::from(nodes) / u128::from(copies)) as u64;
         let all = self.available_bytes_of_all();
         let available = all[all.len().saturating_sub(count)];
-        // What this node still has to fetch uses space on the others.
+        // Chunks that this node has yet to fetch already use space on its peers.
         let used = self.content.counts().1 + self.recovery.missing_bytes();
         let free = available.saturating_sub(self.set_aside_bytes());
         (of_cluster(used) + of_cluster(available), of_cluster(free))
@@ -442,7 +444,7 @@ impl SpaceMonitor {
         }
     }
 
-    /// Asks the other members whose reports are at least `age_max` old, or say that they are full.
+    /// Polls the peers that are full or whose reports are at least `age_max` old.
     async fn ask_peers(&self, age_max: Duration) {
         let has_report = |id| {
             self.peers
@@ -476,9 +478,6 @@ impl SpaceMonitor {
     }
 
     /// Requests the status of `node` through `peer`, and records what it says about free space.
-    ///
-    /// # Errors
-    /// If the request fails.
     pub async fn poll(
         &self,
         node: NodeId,
@@ -486,7 +485,7 @@ impl SpaceMonitor {
         request: wire::NodeStatusRequest,
     ) -> Result<wire::NodeStatusResponse, tonic::Status> {
         let accepted_before = self.accepted_bytes.load(Ordering::Relaxed);
-        // Two polls may overlap, and the answer to the earlier one must not replace the other.
+        // Polls may overlap, and an older report must not replace a newer one.
         let at = Instant::now();
         let status = peer.node_status(request).await?.into_inner();
         if node == self.consensus.id() {

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorumfs_proto::NodeId;
 
-/// Time for which a node is avoided after its latest fault.
+/// Time for which a node is avoided after its latest failure.
 const SUSPECT_TIME: Duration = Duration::from_secs(5);
 
-/// Nodes that are avoided, each with the time of its latest fault.
+/// Nodes that are avoided, each with the time of its latest failure.
 #[derive(Default)]
 pub(crate) struct Suspects(Mutex<HashMap<NodeId, Instant>>);
 
 impl Suspects {
-    /// Notes a fault of `node`.
+    /// Records a failure of `node`.
     pub(crate) fn add(&self, node: NodeId) {
         self.0.lock().insert(node, Instant::now());
     }

@@ -1,6 +1,6 @@
-//! The calls of mounts: who may make them, and what they do.
+//! Decodes, authenticates and dispatches the calls of mounts, and records their metrics.
 //!
-//! Does not know streams and their bounds, nor which leases a call recalls and grants.
+//! Stream limits are enforced in `filesystem`. `LeaderCalls` decides which leases a call recalls and grants.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +17,10 @@ use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::metrics::CountedCommand;
 use quorumfs_node_core::observe::metrics::kinds::{OperationKind, Origin};
 
-/// Most unlinked inodes in one question to a session.
+/// Maximum number of unlinked inodes that a session is asked about in one response.
 const UNLINKED_ASKED_MAX: usize = 2048;
 
-/// Executes the call of a request that came on `stream`.
+/// Executes a call that arrived on `stream`, and records its metrics.
 pub(super) async fn answer(
     node: &Node,
     stream: &CallStream,
@@ -45,9 +45,9 @@ pub(super) async fn answer(
 /// The result of a call.
 struct CallResult {
     reply: ClientResponse,
-    /// What the answer grants.
+    /// The leases that the response grants.
     lease: Option<wire::LeaseGrant>,
-    /// A question to the session.
+    /// Asks the session which of these unlinked inodes it still has open.
     question: Option<wire::UnlinkedQuestion>,
 }
 
@@ -67,7 +67,7 @@ impl From<ClientResponse> for CallResult {
     }
 }
 
-/// Returns the leader's clock for an answer with `reply`; 0 if this node may not be the leader.
+/// Returns the leader's time to send with `reply`, or 0 if this node might not be the leader.
 fn clock_ns(node: &Node, reply: &ClientResponse) -> i64 {
     let time = match reply {
         ClientResponse::Refused(_) => None,
@@ -146,14 +146,14 @@ async fn execute_measured(
     answered
 }
 
-/// What the status says of a mount that may defer nothing, because it is older than the recorded write leases.
+/// Appended to the description of a mount that is not allowed to defer changes because it predates recorded write leases.
 const OUTDATED_MOUNT: &str =
     ": slow, because its program is older than the nodes; install the new one, unmount, and mount again";
 
 /// Returns whether a session belongs to a mount or a node; reads the metadata once for each session.
 pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
     let describe = || match session.0 {
-        // Peers, and programs without this field, do not send the session.
+        // Peers and older clients do not send a session ID.
         0 => None,
         _ => description_of(node, session),
     };
@@ -162,7 +162,7 @@ pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
 
 fn description_of(node: &Node, session: SessionId) -> Option<String> {
     let view = node.parts()?.metadata.view().ok()?;
-    // A failure to read is reported by whoever needs the data.
+    // Read errors are ignored here. The code that needs the data reports them.
     Some(view.session(session).ok()??.description)
 }
 
@@ -247,7 +247,7 @@ async fn execute(
         }
         ClientRequest::KeepAlive { session } => {
             check_session(parts, stream, session).await?;
-            // An idle mount is the first to tell a new leader that nobody has to wait for its leases.
+            // An idle mount sends only keep-alives, so this is how a new leader learns that it need not wait for the mount's leases.
             begin_lease_call(node, parts, stream, session, request).await?;
             keep_alive(parts, stream, session, request, 1).await
         }
@@ -269,13 +269,13 @@ async fn execute(
                 held,
             };
             parts.sessions.answer_unlinked(answer).await?;
-            // A smaller question waits for the next keep-alive, so that not every unlink causes a command.
+            // A partial page of inodes waits for the next keep-alive, so that not every unlink causes a log entry.
             keep_alive(parts, stream, session, request, UNLINKED_ASKED_MAX).await
         }
     }
 }
 
-/// Refuses a call that may not act for `session`.
+/// Rejects the call unless `stream` is authorized to act for `session`.
 async fn check_session(parts: &Components, stream: &CallStream, session: SessionId) -> Result<(), Refusal> {
     match standing(parts, stream, session).await {
         SessionAuth::Proven => Ok(()),
@@ -303,8 +303,8 @@ fn unreadable(fault: &Failure) -> Refusal {
     Refusal::unavailable(fault)
 }
 
-/// Tells the leases in which term this node leads. Sessions of nodes never take leases, so nobody waits for those of a
-/// leader that has failed.
+/// Initializes the lease table for the current term. The nodes' own sessions never take leases and are left out, so that calls do not
+/// wait for the session of a failed leader.
 ///
 /// # Errors
 /// [`Refusal`] if this node cannot be confirmed as leader.
@@ -313,7 +313,7 @@ async fn enter_term(node: &Node, parts: &Components) -> Result<(), Refusal> {
     if parts.leases.has_entered(term) {
         return Ok(());
     }
-    // No session may be missed that was opened just before the last leader failed.
+    // The barrier ensures that the view includes sessions opened just before the previous leader failed.
     parts.read_path.barrier().await?;
     let view = parts.metadata.view().map_err(Refusal::unavailable)?;
     let mounts = view
@@ -324,7 +324,7 @@ async fn enter_term(node: &Node, parts: &Components) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Notes a call for the leases; `None` if the client does not take any.
+/// Registers a call with the lease table. Returns `None` if the client does not take leases.
 ///
 /// # Errors
 /// [`Refusal`] if this node cannot be confirmed as leader.
@@ -356,7 +356,7 @@ async fn open_session(
     key: Option<SessionKey>,
 ) -> Result<CallResult, Refusal> {
     parts.sessions.admit_new(session)?;
-    // Before the session exists, which no earlier leader has given leases: nobody waits for those.
+    // Enter the term before the session exists. It has no leases from an earlier leader, so calls should not wait for it.
     enter_term(node, parts).await?;
     let was_known = parts
         .metadata
@@ -376,7 +376,7 @@ async fn open_session(
     Ok(reply.into())
 }
 
-/// Records a keep-alive. Returns the state of the session, and a question if it has at least `asked_min` inodes.
+/// Records a keep-alive. Returns the session's state, and the unlinked inodes to ask it about if there are at least `asked_min`.
 async fn keep_alive(
     parts: &Components,
     stream: &CallStream,
@@ -396,7 +396,7 @@ async fn keep_alive(
     })
 }
 
-/// Returns the state of a live session and a question to it; `None` if it has ended.
+/// Returns the state of a session and the unlinked inodes to ask it about, or `None` if the session has ended.
 fn session_state(
     parts: &Components,
     session: SessionId,

@@ -7,10 +7,10 @@ use quorumfs_node_core::node::{Components, NodeHandle};
 use quorumfs_wire::ClusterView;
 use tokio::sync::mpsc::WeakSender;
 
-/// Interval at which changes are looked for. A new member needs longer than this to become a voter.
+/// Polling interval for changes. A new member takes longer than this to become a voter.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Sends the view at once and after each change, while this node leads; returns when the stream of `notices` has ended.
+/// While this node leads, sends the view immediately and after each change. Returns when the `notices` stream ends.
 pub(super) async fn publish(node: NodeHandle, allows_stand_ins: bool, notices: WeakSender<Notice>) {
     let mut sent = None;
     loop {
@@ -33,7 +33,7 @@ pub(super) async fn publish(node: NodeHandle, allows_stand_ins: bool, notices: W
 fn view_of(parts: &Components, allows_stand_ins: bool) -> ClusterView {
     let placement = parts.placement.snapshot();
     let voters = placement.newest().into_iter().flat_map(|layout| layout.voters());
-    // Where every node holds everything, each link carries each byte once whoever is the head.
+    // Stand-ins do not help if every node holds every chunk: each link carries each byte once, whichever node heads the chain.
     let is_spread = placement.stable().is_some_and(|layout| !layout.is_everywhere());
     ClusterView {
         members: parts.consensus.members().into_iter().map(Into::into).collect(),

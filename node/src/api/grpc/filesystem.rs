@@ -1,8 +1,7 @@
-//! The service for mounts: streams of calls and of chunks, answered in any order.
+//! The gRPC service for mounts: streams of calls and chunks, whose responses may be sent in any order.
 //!
-//! It decodes a message, calls the write or the read path, and encodes the answer. The number of concurrent requests
-//! of a stream is bounded; further ones wait in the flow-control window of the connection, so a client cannot fill
-//! memory.
+//! The service decodes a request, calls the write or read path, and encodes the response. Each stream has a limit on concurrent
+//! requests. Further requests wait in the connection's flow-control window, so a client cannot exhaust the node's memory.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -33,10 +32,10 @@ use quorumfs_node_core::replication::messages::{
     get_error, get_response, place_response, put_status, requested_range,
 };
 
-/// Most concurrent calls of one stream: more than a client has in progress, because a call may wait until another client
-/// returns a lease, and that return must not wait behind calls of the other client.
+/// Maximum number of concurrent calls per stream. It exceeds the number that a client keeps in flight, so that the return of a lease,
+/// which other clients may be waiting for, never queues behind blocked calls.
 const CALLS_PER_STREAM_MAX: usize = 512;
-/// Most concurrent chunks of one stream, within the budget of all streams ([`TransferBudget`]).
+/// Maximum number of concurrent chunks of one stream, within the budget of all streams ([`TransferBudget`]).
 const CHUNKS_PER_STREAM_MAX: usize = 48;
 
 /// The service for mounts.
@@ -75,7 +74,7 @@ impl FileSystemService {
         let stream = Arc::new(stream);
         let answer = move |mut request: wire::CallRequest| {
             let (node, stream) = (node.clone(), stream.clone());
-            // Processed at once, not in the task of the request, because the following requests rely on it.
+            // Handle the hello before spawning the request's task, because the following requests depend on it.
             if let Some(hello) = request.hello.take() {
                 stream.hello(&hello);
                 stream.comes_from(&request.local_addresses);
@@ -103,7 +102,7 @@ impl FileSystemService {
             },
         });
         let notices = stream::select(others, nudges).map(Ok);
-        // A recall goes before answers that were made after it: they may show the change.
+        // A recall must be sent before later responses, which may already show the change.
         let prefer_notices = |_: &mut ()| PollNext::Left;
         let responses = stream::select_with_strategy(notices, answers, prefer_notices);
         Box::pin(responses)
@@ -179,7 +178,7 @@ fn put_bytes(request: &wire::PutChunkRequest) -> u32 {
         .min(CHUNK_BYTES_MAX)
 }
 
-/// Returns the bytes that the answer to a get holds in memory, without the widening to blocks.
+/// Returns the size of the response to a read, ignoring the rounding to whole blocks.
 fn get_bytes(request: &wire::GetChunkRequest) -> u32 {
     request.length.min(CHUNK_BYTES_MAX)
 }
@@ -262,7 +261,7 @@ async fn get_chunk(node: &Node, request: &wire::GetChunkRequest) -> wire::GetChu
     };
     if request.accepts_place {
         let content = parts.read_path.content.clone();
-        // If this node cannot tell the place, the read path finds out why, and another copy.
+        // If the chunk cannot be located, fall through: the read path diagnoses the error and finds another replica.
         if let Ok(Ok(place)) = parts.read_path.disk_reads.run(move || content.place(id)).await {
             return place_response(place);
         }

@@ -25,8 +25,7 @@ use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::links::slow_links;
 use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
 
-/// The message to other nodes while this one is starting. It does not include the reason, which may be a refusal of
-/// the same nodes.
+/// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
 const NOT_READY: &str = "the node is still starting; its /status shows the reason";
 
 /// The service for other nodes.
@@ -40,15 +39,14 @@ impl PeerService {
         PeerService { node: Arc::new(node) }
     }
 
-    /// Returns the parts of the node for a request to this cluster and node.
+    /// Checks that the request is addressed to this cluster and node, and returns the node's components.
     fn admit<T>(&self, request: &Request<T>) -> Result<&Components, Status> {
         let parts = self.node.parts().ok_or_else(|| Status::unavailable(NOT_READY))?;
         self.check_recipient(request, parts.cluster)?;
         Ok(parts)
     }
 
-    /// Like [`PeerService::admit`], for messages of the consensus: a node that lost its state still votes with its
-    /// log.
+    /// Like [`PeerService::admit`], for Raft messages: a node that lost its state still votes with its log.
     fn admit_to_consensus<T>(&self, request: &Request<T>) -> Result<Consensus, Status> {
         let consensus = self.node.consensus();
         let (cluster, consensus) = consensus.ok_or_else(|| Status::unavailable(NOT_READY))?;
@@ -67,7 +65,7 @@ impl PeerService {
                 "this node belongs to cluster {cluster}, not {named}"
             )));
         }
-        // An answer counts for the incarnation that was asked, so no other may give it.
+        // The caller attributes the response to the incarnation that it addressed, so no other incarnation may respond.
         let own = self.node.own().id.to_string();
         match request.metadata().get(NODE_KEY) {
             Some(meant) if meant.as_bytes() != own.as_bytes() => Err(Status::failed_precondition(format!(
@@ -95,7 +93,7 @@ fn member_of(member: Option<wire::Member>) -> Result<Member, Status> {
     Member::try_from(member).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// Returns the leader, as far as it is known, if this node is not the leader; `None` if the command was applied.
+/// Returns `None` if the command was applied. If this node is not the leader, returns the leader's address (empty if unknown).
 fn other_leader(response: ClientResponse) -> Result<Option<String>, Status> {
     match response {
         ClientResponse::Refused(Refusal::NotLeader { leader }) => Ok(Some(leader.unwrap_or_default())),
@@ -199,14 +197,15 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::MayRenounceRequest>,
     ) -> Result<Response<wire::MayRenounceResponse>, Status> {
-        // Without the reason, because nodes that wait for each other would quote each other.
+        // Omit the reason, because nodes that wait for each other would keep nesting each other's messages.
         let parts = self
             .node
             .parts()
             .ok_or_else(|| Status::unavailable("the node does not take part in the consensus"))?;
         let request = request.into_inner();
         let of = ClusterId::from_bytes(&request.cluster_id);
-        // The state of the lost cluster is not needed any more. Only this node knows that, and it need not be the leader by now.
+        // The caller belongs to the cluster that this node replaced in a manual recovery, so its state is no longer needed. Only this
+        // node knows that, and it might not be the leader any more.
         if of.is_some_and(|of| self.node.folder().replaces(of)) {
             return Ok(Response::new(wire::MayRenounceResponse::default()));
         }
@@ -519,7 +518,7 @@ impl Peer for PeerService {
             parts.space.note_asked();
             return Ok(Response::new(brief));
         }
-        // Before the numbers, so that they are at least as new.
+        // Read these flags first, so that the counts below are at least as recent.
         let aside = self.node.trouble().or_else(|| parts.consensus.why_aside());
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
         let reading = self.node.reading_of(parts);

@@ -1,10 +1,9 @@
-//! The budget for the bytes of chunks that the streams of all clients transfer.
+//! Limits the memory used by clients' chunk transfers.
 //!
-//! The chunks in memory are bounded by [`TRANSFER_BYTES_MAX`] plus one chunk for each stream, for any number of
-//! clients, and even if they do not read their answers. No stream is blocked by others: it may always transfer one
-//! chunk, and waiting streams get the shared budget in order.
+//! Chunks in memory never exceed [`TRANSFER_BYTES_MAX`] plus one chunk per stream, even if clients do not read their responses.
+//! Streams cannot starve each other: each may always transfer one chunk, and the shared budget is granted in FIFO order.
 //!
-//! Requests that are not admitted yet stay in the flow-control window of their connection.
+//! Requests that have not been admitted stay in their connection's flow-control window.
 
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use quorumfs_wire::PutChunkRequest;
 use quorumfs_wire::calls::Admission;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Shared bytes of all streams, besides one chunk of each: more than a fast disk writes in 0.1 s.
+/// The budget that all streams share. It is more than a fast disk writes in 0.1 s.
 pub const TRANSFER_BYTES_MAX: usize = 256 << 20;
 
 /// The budget of a process. Clones share it.
@@ -31,14 +30,14 @@ impl Default for TransferBudget {
 }
 
 impl TransferBudget {
-    /// Creates a budget of `bytes_max`, besides one chunk of each stream.
+    /// Creates a shared budget of `bytes_max`.
     pub fn bounded(bytes_max: usize) -> TransferBudget {
         TransferBudget {
             shared: Arc::new(Semaphore::new(bytes_max)),
         }
     }
 
-    /// Returns the budget of one stream; `bytes` returns the size of a request or of its answer.
+    /// Returns the budget of one stream; `bytes` returns the size of a request or of its response.
     pub fn stream<Q>(&self, bytes: fn(&Q) -> u32) -> StreamBudget<Q> {
         StreamBudget {
             shared: Arc::clone(&self.shared),
@@ -57,7 +56,7 @@ pub struct StreamBudget<Q> {
     bytes: fn(&Q) -> u32,
 }
 
-/// Admits a request when its bytes fit; they count until the answer has been sent.
+/// Admits a request when its bytes fit; they count until the response has been sent.
 impl<Q: Sync + 'static> Admission<Q> for StreamBudget<Q> {
     type Permit = Option<OwnedSemaphorePermit>;
 
@@ -82,7 +81,7 @@ pub struct PutBudget {
 impl PutBudget {
     async fn enter_outbox(&self, request: &PutChunkRequest) -> Option<OutboxPlace> {
         let parts = self.node.parts()?;
-        // A stand-in shares the load with the other nodes, and a node without peers sends nothing on.
+        // A stand-in shares the load with the other nodes, and a single node forwards nothing.
         if request.as_stand_in
             || request.payload.len() < BULK_BYTES_MIN
             || parts.consensus.members().len() == 1

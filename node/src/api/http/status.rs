@@ -1,4 +1,4 @@
-//! The report of `GET /status`.
+//! Builds the response to `GET /status` from local state only, so that it works without a quorum.
 
 use quorumfs_proto::Member;
 use serde::Serialize;
@@ -17,13 +17,13 @@ use quorumfs_runtime::TaskReport;
 /// The identity and the addresses of a node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct StatusNode {
-    /// Its number in the cluster.
+    /// The node ID.
     slot: u16,
-    /// The random id of its data folder, in hexadecimal.
+    /// The random ID of the node's data directory, in hexadecimal.
     incarnation: String,
-    /// The `host:port` of its gRPC service, for nodes and mounts.
+    /// The `host:port` of the node's gRPC service, for nodes and mounts.
     grpc_address: String,
-    /// The `host:port` of its HTTP service.
+    /// The `host:port` of the node's HTTP service.
     http_address: String,
 }
 
@@ -33,24 +33,24 @@ pub struct StatusNode {
 pub enum StatusRole {
     /// The node has not found its cluster yet, or is opening its state.
     Starting,
-    /// It receives the log and does not vote.
+    /// The node receives the log and does not vote.
     Learner,
-    /// It votes and follows a leader.
+    /// The node votes and follows a leader.
     Follower,
-    /// It is a candidate in an election.
+    /// The node is a candidate in an election.
     Candidate,
-    /// It is the leader.
+    /// The node is the leader.
     Leader,
-    /// Its consensus has stopped.
+    /// The node's consensus has stopped.
     Stopped,
 }
 
-/// The content of a node.
+/// Chunk counts of a node.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct StatusChunks {
     /// Chunks on this node's disk.
     held: u64,
-    /// Their bytes.
+    /// Total size of these chunks, in bytes.
     bytes: u64,
     /// Chunks that this node should hold and does not.
     missing: u64,
@@ -61,7 +61,7 @@ pub struct StatusChunks {
 /// The log on disk.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct StatusLog {
-    /// Its size, in bytes.
+    /// The log's size, in bytes.
     bytes: u64,
     /// Number of flushes since the node started.
     flushes: u64,
@@ -69,7 +69,7 @@ pub struct StatusLog {
     entries_flushed: u64,
 }
 
-/// The content store since the node started.
+/// Chunk store activity since the node started.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct StatusContent {
     /// Number of flushes.
@@ -78,72 +78,72 @@ pub struct StatusContent {
     puts: u64,
 }
 
-/// The disk of the data folder.
+/// The disk of the data directory.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct StatusSpace {
-    /// Its capacity, in bytes.
+    /// The disk's capacity, in bytes.
     capacity_bytes: u64,
-    /// Bytes available for content.
+    /// Bytes available for data.
     available_bytes: u64,
-    /// Whether the node accepts content and log entries.
+    /// Whether the node accepts data and log entries.
     has_room: bool,
 }
 
 /// The space of the whole cluster.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct StatusClusterSpace {
-    /// What it uses, and what is free, in bytes.
+    /// Used plus free space, in bytes.
     capacity_bytes: u64,
-    /// Bytes that files may still take.
+    /// Bytes available for new file data.
     available_bytes: u64,
 }
 
 /// The status of a node. A node that is still starting reports null for what it does not know.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct StatusReport {
-    /// The id of the cluster, in hexadecimal.
+    /// The ID of the cluster, in hexadecimal.
     cluster_id: Option<String>,
-    /// The version of the program.
+    /// The software version.
     version: &'static str,
     /// This node.
     node: StatusNode,
-    /// Its role.
+    /// The node's role.
     role: StatusRole,
-    /// Whether it is the leader.
+    /// Whether the node is the leader.
     is_leader: bool,
     /// The leader as known to this node.
     leader: Option<StatusNode>,
     /// All members, voters and learners.
     members: Vec<StatusNode>,
-    /// How the cluster is.
+    /// Cluster health, as seen by this node.
     judgement: ClusterHealth,
     /// Whether writes can be acknowledged now, as far as this node knows.
     writable: bool,
-    /// Why not, or a warning for the administrator.
+    /// Why the cluster is not writable, or else a warning for the administrator.
     reason: Option<String>,
-    /// How its settings differ from the cluster, and what to do; null if they do not. Nothing fails because of it.
+    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match. Informational only.
     outdated_settings: Option<String>,
-    /// Its Raft term; each term has at most one leader.
+    /// The node's Raft term; each term has at most one leader.
     term: Option<u64>,
     /// Index of the last log entry applied on this node.
     applied_index: Option<u64>,
     /// Index of the last log entry known to be committed.
     committed_index: Option<u64>,
-    /// Index of the last log entry in the last snapshot.
+    /// Index of the last log entry in the latest Raft snapshot.
     snapshot_index: Option<u64>,
     /// Index of the last purged log entry.
     purged_index: Option<u64>,
-    /// The content of this node.
+    /// The chunk counts of this node.
     chunks: Option<StatusChunks>,
     /// The log on disk.
     wal: Option<StatusLog>,
-    /// The content store of this node.
+    /// The chunk store of this node.
     content: Option<StatusContent>,
-    /// The disk of the data folder.
+    /// The disk of the data directory.
     space: Option<StatusSpace>,
-    /// The space of the whole cluster for files, with each byte counted once.
+    /// The usable space of the cluster, after accounting for replication.
     cluster_space: Option<StatusClusterSpace>,
-    /// The snapshots, and the part of the used space that they keep.
+    /// The number of snapshots, and the space that only they use.
     snapshots: Option<SnapshotUse>,
     /// Number of live sessions: mounts, and nodes that serve HTTP.
     sessions: Option<usize>,
@@ -152,11 +152,11 @@ pub struct StatusReport {
     /// The session that serves requests about files.
     #[schema(required)]
     client: Option<StatusClient>,
-    /// Why HTTP requests need no token, if they should; null otherwise.
+    /// A warning if HTTP requests need no token because the cluster predates tokens; null otherwise.
     open: Option<&'static str>,
-    /// Copies that WebDAV clients have asked this node for, and that are not complete.
+    /// WebDAV COPY requests in progress on this node.
     copies: Vec<StatusCopy>,
-    /// Whether the space of directories that were deleted as a whole is still being freed; null if this node cannot tell.
+    /// Whether the space of recursively deleted directories is still being freed; null if unknown.
     frees_directories: Option<bool>,
     /// The background tasks. A task that fails is restarted.
     tasks: Vec<TaskReport>,
@@ -164,7 +164,7 @@ pub struct StatusReport {
 
 /// Returns the status of this node.
 ///
-/// Its identity, the leader, and whether it can write or why not; with or without a quorum.
+/// The status includes the node's identity, the leader, and cluster health. It is available even without a quorum.
 #[utoipa::path(
     get,
     path = "/status",

@@ -1,5 +1,5 @@
-//! Reads all metadata repeatedly, at the scrub's rate: when the node starts, and then at an interval. Damage is found
-//! before a query meets it, and the node is rebuilt while the others are intact.
+//! Scrubs the metadata at startup and then hourly, at the scrub's rate limit. The aim is to find corruption before a query does, so
+//! that the node can be rebuilt while its peers are still intact.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,16 +1,12 @@
-//! Repair: bad copies are found, set aside, and replaced from good ones.
+//! Finds corrupt replicas, quarantines them, and replaces them with intact ones.
 //!
-//! Bad copies are found by the scrub, which repeatedly reads everything held at a bounded rate and compares it with its
-//! CRCs and its SHA-256 ([`Repair::start`]); by reads, which check blocks ([`Repair::found_bad`]); by other nodes that
-//! fetched a bad copy; and by requests to verify a file ([`verify`]).
+//! The scrub ([`Repair::start`]) continually reads all local chunks at a limited rate, and checks their CRCs and SHA-256. Corruption
+//! is also detected by reads from clients and peers ([`Repair::found_bad`]), and by requests to verify a file ([`verify`]).
 //!
-//! A copy that is reported as bad is checked once more. If it is bad, it is no longer held from that moment, recovery
-//! fetches another, and only when that is on disk is the bad one removed. So every bad copy is counted once, whoever
-//! finds it, and ends in exactly one of three states: repaired, obsolete (no file refers to the chunk any more, or
-//! other nodes should hold it), or under repair; the last are unrepairable while every node has answered and none has a
-//! good copy.
-//!
-//! This module does not know HTTP or the readers.
+//! A reported replica is checked again. If it is corrupt, it immediately stops counting as held, and recovery fetches a replacement.
+//! The corrupt replica is deleted once the replacement is on disk. Each corrupt replica is thus counted once, however it was found,
+//! and is in exactly one state: repaired, obsolete (unreferenced or assigned to other nodes), or under repair. A chunk under repair
+//! is reported as unrepairable if every node has responded and none has an intact replica.
 
 mod metadata;
 pub mod scrub_pass;
@@ -45,28 +41,28 @@ use quorumfs_transport::Transport;
 pub use self::metadata::MetadataCheck;
 pub use self::status::{LastError, RepairStatus};
 
-/// Bad copies that are tracked until they are replaced; more are repaired too, but only found by recovery.
+/// Maximum number of corrupt replicas tracked until their replacement. Any others are still repaired, by a full recovery pass.
 const UNDER_REPAIR_MAX: usize = 64 << 10;
-/// Passes that end at a copy that cannot be read, before it is skipped until the next coverage.
+/// Number of attempts to read a replica before the scrub skips it for the rest of the pass.
 const READ_ATTEMPTS_MAX: u32 = 3;
 /// Chunks listed at a time.
 const PAGE_CHUNKS: usize = 1024;
-/// What the rate counts for a chunk besides its bytes: each is a read from the disk and a look into the metadata. Without it, a million
-/// small files would keep a processor and the disk busy all the time.
+/// Fixed cost per chunk for rate limiting, which covers a disk read and a metadata lookup. Without it, a million small files would
+/// keep a CPU and the disk permanently busy.
 const CHUNK_COST_BYTES: u64 = 16 << 10;
 /// Bytes verified between two checks of the rate.
 const SLICE_BYTES: u64 = 4 << 20;
-/// Interval at which the cursor is written during a scrub: after a crash at most the work of this time is repeated.
+/// Interval between saves of the scrub cursor, and so the maximum amount of work repeated after a crash.
 const SAVE_INTERVAL_MS: u64 = 5_000;
 /// The factor by which the scrub slows down while this node transfers bulk data for clients.
 const BUSY_SLOWDOWN: u64 = 4;
-/// Interval at which new copies are looked for.
+/// Interval between checks for replacement replicas.
 const SETTLE_TICK_MS: u64 = 100;
 
 /// The rate and the interval of the scrub.
 #[derive(Clone, Debug)]
 pub struct RepairOptions {
-    /// Most bytes verified per second.
+    /// Maximum number of bytes verified per second.
     pub bytes_per_s: u64,
     /// Time from the start of one pass to the start of the next, if the first has ended by then.
     pub interval: Duration,
@@ -74,9 +70,9 @@ pub struct RepairOptions {
     pub cursor_file: PathBuf,
 }
 
-/// The parts of the node that repair uses.
+/// The components of the node that repair uses.
 pub struct RepairComponents {
-    /// Knows the members.
+    /// Tracks the members.
     pub consensus: Consensus,
     /// The chunks that should be held.
     pub metadata: Arc<MetadataStore>,
@@ -86,13 +82,13 @@ pub struct RepairComponents {
     pub peers: Arc<PeerChunks>,
     /// The nodes that should hold each chunk.
     pub placement: Arc<Placement>,
-    /// Fetches copies that were set aside.
+    /// Fetches replicas that were quarantined.
     pub recovery: Arc<Recovery>,
     /// The connection to the leader, to learn the commit index.
     pub transport: Arc<Transport>,
 }
 
-/// Repair on a node; see the module documentation.
+/// Scrubs and repairs this node's replicas.
 pub struct Repair {
     parts: RepairComponents,
     options: RepairOptions,
@@ -103,7 +99,7 @@ pub struct Repair {
     names: FileNameCache,
     /// The last check of the metadata that found it intact.
     metadata_check: Mutex<Option<MetadataCheck>>,
-    /// Chunks whose copy here had the right SHA-256, in all checks.
+    /// Number of successful SHA-256 checks of local replicas.
     verified_chunks: AtomicU64,
     verified_bytes: AtomicU64,
 }
@@ -111,31 +107,31 @@ pub struct Repair {
 #[derive(Debug, Default)]
 struct RepairState {
     coverage: ScrubPass,
-    /// Bad copies without a replacement, and why they are bad.
+    /// Corrupt replicas without a replacement, and why they are corrupt.
     under_repair: BTreeMap<ChunkId, String>,
     found_corrupt: u64,
     repaired: u64,
     obsolete: u64,
     last_error: Option<LastError>,
-    /// The copy that could not be read, and the number of passes that ended at it.
+    /// The replica that could not be read, and the number of attempts so far.
     unreadable: Option<(ChunkId, u32)>,
 }
 
-/// The result of examining the copy of a chunk on this node's disk.
+/// The result of examining the replica of a chunk on this node's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum CopyCheck {
-    /// The copy is good and has this length.
+    /// The replica is intact and has this length.
     Healthy(u32),
-    /// There is no copy.
+    /// There is no replica.
     Missing,
-    /// The copy is bad, for this reason.
+    /// The replica is corrupt, for this reason.
     Bad(String),
-    /// The copy could not be read, which says nothing about it: too many files are open, or the store has stopped.
+    /// The replica could not be read for an unrelated reason, such as too many open files or a stopped store.
     Unknown(String),
 }
 
 impl Repair {
-    /// Makes the repair; it reads nothing before [`Repair::start`].
+    /// Creates the component. It does not scrub until [`Repair::start`] is called.
     pub fn new(parts: RepairComponents, options: RepairOptions) -> Arc<Repair> {
         let state = RepairState {
             coverage: ScrubPass::load(&options.cursor_file),
@@ -154,8 +150,8 @@ impl Repair {
         })
     }
 
-    /// Called when this node's copy of `id` was found to be bad. When it returns, the copy is no longer served, and
-    /// another is being fetched.
+    /// Called when this node's replica of `id` was found to be corrupt. When it returns, the replica is no longer served, and another
+    /// is being fetched.
     pub async fn found_bad(self: &Arc<Self>, id: ChunkId, reason: String) {
         let repair = Arc::clone(self);
         let handled = quorumfs_runtime::blocking(move || repair.found_bad_blocking(id, &reason)).await;
@@ -174,7 +170,7 @@ impl Repair {
         }
     }
 
-    /// Counts copies that were found to be bad during a move and dropped. Blocking.
+    /// Records replicas that segment compaction found to be corrupt and dropped. Blocking.
     pub fn dropped(&self, ids: &[ChunkId]) {
         for id in ids {
             self.count_bad(*id, "found while its segment was rewritten");
@@ -203,7 +199,7 @@ impl Repair {
         self.settle_soon.notify_one();
     }
 
-    /// Starts the tasks that scrub and that count replaced copies.
+    /// Starts the tasks that scrub and that count replaced replicas.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks.supervise("repair-settling", self.clone(), Self::run_settling);
         tasks.supervise("scrub", self.clone(), Self::run_scrub);
@@ -223,7 +219,7 @@ impl Repair {
         }
     }
 
-    /// Verifies held chunks from the cursor to the end of the coverage.
+    /// Verifies held chunks from the cursor to the end of the scrub pass.
     async fn scrub(self: &Arc<Self>) -> Result<(), String> {
         let mut pacer = Pacer::new(self.options.bytes_per_s);
         let mut saved = Instant::now();
@@ -248,7 +244,7 @@ impl Repair {
                 });
                 let (rest, bytes) = slice.await.map_err(|panic| panic.to_string())??;
                 page = rest;
-                // The bytes have been read already; the time that they may take is waited afterwards.
+                // The bytes have already been read, so apply the rate limit afterwards.
                 let slowdown = if self.parts.peers.is_busy() {
                     BUSY_SLOWDOWN
                 } else {
@@ -264,8 +260,8 @@ impl Repair {
         }
     }
 
-    /// Verifies the first ids of `page` and removes them: about [`SLICE_BYTES`] of them, or as many as a tenth of a
-    /// second allows. Returns their [`cost_bytes`]. Blocking.
+    /// Verifies chunks from the front of `page` and removes them from the list, up to about [`SLICE_BYTES`] or 0.1 s at the rate
+    /// limit. Returns their [`cost_bytes`]. Blocking.
     fn scrub_slice(&self, page: &mut Vec<ChunkId>) -> Result<u64, String> {
         let most = SLICE_BYTES.min(self.options.bytes_per_s / 10);
         let mut bytes = 0;
@@ -275,7 +271,7 @@ impl Repair {
                 break;
             }
             done += 1;
-            // Bad copies count too: a disk with many of them must not be loaded more than a good one.
+            // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a healthy one.
             bytes += cost_bytes(1, self.parts.content.length(*id).map_or(0, u64::from));
             let length = match self.check_copy(*id) {
                 CopyCheck::Healthy(length) => length,
@@ -295,7 +291,7 @@ impl Repair {
         Ok(bytes)
     }
 
-    /// Whether to skip a copy that cannot be read. The pass ends and the next begins with it again, but not for ever.
+    /// Records a failed read, and returns whether to skip the replica. If not, the scrub pauses and retries it in the next interval.
     fn is_to_be_passed_over(&self, id: ChunkId, reason: &str) -> bool {
         let mut state = self.state.lock();
         let attempts = match state.unreadable {
@@ -310,13 +306,14 @@ impl Repair {
         attempts >= READ_ATTEMPTS_MAX
     }
 
-    /// Reads the copy of `id` from disk and checks it. Blocking.
+    /// Reads the replica of `id` from disk and checks it. Blocking.
     fn check_copy(&self, id: ChunkId) -> CopyCheck {
         let named = self.named(id);
         match self.parts.content.verify(id) {
             Ok((sha256, length)) => {
                 if named.is_some_and(|named| named.sha256 != sha256 || named.length != length) {
-                    // Not a failing disk, but another chunk under this id: nothing here shows which is right.
+                    // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is
+                    // right.
                     return CopyCheck::Bad(
                         "it is whole, but its SHA-256 differs from that in the metadata".to_string(),
                     );
@@ -375,7 +372,7 @@ impl Repair {
         }
     }
 
-    /// Counts the copies that were replaced, and removes the bad ones. Blocking.
+    /// Counts the replicas that were replaced, and removes the corrupt ones. Blocking.
     fn settle(&self) {
         let waiting: Vec<ChunkId> = self.state.lock().under_repair.keys().copied().collect();
         let mut repaired = Vec::new();
@@ -410,7 +407,7 @@ impl Repair {
     }
 }
 
-/// Returns what the rate of the scrub counts for so many chunks, which have `bytes` together.
+/// Returns the rate-limit cost of scrubbing this many `chunks` with a total size of `bytes`.
 fn cost_bytes(chunks: u64, bytes: u64) -> u64 {
     bytes + chunks * CHUNK_COST_BYTES
 }

@@ -1,8 +1,8 @@
-//! The progress of the scrub. One coverage is a walk over all held chunks in the order of ids. It is written to a small
-//! file from time to time, so that a restart continues it.
+//! Scrub progress. A scrub pass visits all local chunks in ID order. Its progress is saved periodically, so that it resumes after a
+//! restart.
 //!
-//! The file has 96 bytes: magic, numbers, and a CRC-32C over them. If it is damaged, a new coverage begins; so it need
-//! not be flushed.
+//! The file has 96 bytes: a magic number, the counters, and a CRC-32C. It need not be flushed, because a corrupt file only restarts
+//! the pass.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,24 +12,24 @@ use quorumfs_proto::{ChunkId, SessionId};
 const MAGIC: u64 = u64::from_le_bytes(*b"QFSscrb1");
 const NUMBERS: usize = 11;
 
-/// The progress of a coverage, and the totals of all.
+/// The progress of the current scrub pass, and statistics of completed passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubPass {
-    /// The last chunk that was examined; `None` at the beginning of a coverage.
+    /// The last chunk that was examined; `None` at the beginning of a scrub pass.
     pub cursor: Option<ChunkId>,
-    /// Start of the coverage, in milliseconds since 1970; 0 if it has not begun.
+    /// Start of the scrub pass, in milliseconds since 1970; 0 if it has not begun.
     pub began_unix_ms: u64,
-    /// Number of chunks examined in this coverage.
+    /// Number of chunks examined in this scrub pass.
     pub chunks: u64,
     /// Bytes of these chunks.
     pub bytes: u64,
-    /// Coverages completed since the data folder was created.
+    /// Scrub passes completed since the data directory was created.
     pub completed: u64,
-    /// End of the last completed coverage, in milliseconds since 1970; 0 if there is none.
+    /// End of the last completed scrub pass, in milliseconds since 1970; 0 if there is none.
     pub completed_unix_ms: u64,
-    /// Its duration in milliseconds, pauses and restarts included.
+    /// Duration of the last completed pass in milliseconds, including pauses and restarts.
     pub completed_duration_ms: u64,
-    /// Its number of chunks.
+    /// Number of chunks in the last completed pass.
     pub completed_chunks: u64,
 }
 
@@ -41,7 +41,7 @@ impl ScrubPass {
         self.bytes += u64::from(length);
     }
 
-    /// Completes the coverage: no chunk follows the cursor, and the next coverage starts at the beginning.
+    /// Completes the scrub pass: no chunk follows the cursor, and the next scrub pass starts at the beginning.
     pub fn complete(&mut self, now_unix_ms: u64) {
         *self = ScrubPass {
             completed: self.completed + 1,
@@ -60,7 +60,7 @@ impl ScrubPass {
         }
     }
 
-    /// Loads the coverage from `path`; returns a new one if the file is missing or damaged.
+    /// Loads the scrub pass from `path`; returns a new one if the file is missing or corrupt.
     pub fn load(path: &Path) -> ScrubPass {
         std::fs::read(path)
             .ok()
@@ -68,7 +68,7 @@ impl ScrubPass {
             .unwrap_or_default()
     }
 
-    /// Writes the coverage to `path` as a whole.
+    /// Saves the progress to `path` atomically.
     pub fn save(&self, path: &Path) -> io::Result<()> {
         let beside: PathBuf = path.with_extension("new");
         std::fs::write(&beside, self.encode())?;

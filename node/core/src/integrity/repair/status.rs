@@ -1,4 +1,4 @@
-//! The status of repair.
+//! Builds the response to `GET /repair/status`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{MetadataCheck, Repair, cost_bytes};
 
-/// The last problem of a kind.
+/// The most recent error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct LastError {
     /// Time, in milliseconds since 1970.
@@ -18,64 +18,63 @@ pub struct LastError {
     pub message: String,
 }
 
-/// What was verified and found, and the progress of the scrub.
+/// Scrub progress and repair statistics.
 #[derive(Clone, Debug, PartialEq, Serialize, utoipa::ToSchema)]
 pub struct RepairStatus {
-    /// Whether the scrub is reading now; between passes it rests.
+    /// Whether a scrub pass is running.
     pub running: bool,
-    /// Copies on this node that had the right SHA-256, since it started, in all checks; the same copy may count often.
+    /// Number of successful SHA-256 checks of local replicas since the node started. A replica counts each time it is checked.
     pub verified_chunks: u64,
-    /// Bytes of these copies.
+    /// Bytes of these replicas.
     pub verified_bytes: u64,
-    /// Copies on this node that were found to be bad since it started; each counts once.
+    /// Replicas on this node that were found to be corrupt since it started; each counts once.
     pub found_corrupt: u64,
-    /// Bad copies for which a good copy has been written.
+    /// Corrupt replicas for which an intact replica has been written.
     pub repaired: u64,
-    /// Bad copies of chunks that no file refers to any more: dropped.
+    /// Corrupt replicas that were dropped because this node no longer needs the chunk.
     pub obsolete: u64,
-    /// Bad copies without a good replacement.
+    /// Corrupt replicas without a good replacement.
     pub under_repair: u64,
-    /// Chunks for which all nodes answered and none has a good copy, damaged or missing here.
+    /// Chunks that are corrupt or missing here, and of which every other node has confirmed that it has no intact replica.
     pub unrepairable_chunks: u64,
-    /// The files that these chunks belong to, as far as they could be found within a bound (at most 1000).
+    /// The files that contain these chunks, found by a bounded search (at most 1000).
     pub unrepairable_files: Vec<String>,
-    /// Whether these are all such files.
+    /// Whether `unrepairable_files` is complete.
     pub unrepairable_files_complete: bool,
-    /// Percentage of all held bytes that this coverage has verified.
+    /// Percentage of all held bytes that this scrub pass has verified.
     pub progress_percent: f64,
-    /// Number of chunks that this coverage has verified.
+    /// Number of chunks that this scrub pass has verified.
     pub progress_chunks: u64,
     /// Bytes of these chunks.
     pub progress_bytes: u64,
-    /// Start of this coverage, in milliseconds since 1970; null between two coverages.
+    /// Start of this scrub pass, in milliseconds since 1970; null between two scrub passes.
     pub coverage_began_unix_ms: Option<u64>,
-    /// Seconds until this coverage ends at the highest rate that is set; null between two coverages.
+    /// Seconds until this scrub pass ends at the configured rate limit; null between passes.
     pub coverage_seconds_to_go: Option<u64>,
-    /// Seconds that a whole coverage takes at that rate. Everything is verified within that time plus the interval of a
-    /// pass.
+    /// Seconds that a full scrub pass takes at the rate limit. Every chunk is verified within this time plus the scrub interval.
     pub coverage_seconds: u64,
-    /// Coverages completed since the data folder was created.
+    /// Scrub passes completed since the data directory was created.
     pub coverages_completed: u64,
-    /// End of the last completed coverage, in milliseconds since 1970.
+    /// End of the last completed scrub pass, in milliseconds since 1970.
     pub last_coverage_unix_ms: Option<u64>,
-    /// Its duration in milliseconds, restarts included.
+    /// Duration of the last completed pass in milliseconds, including restarts.
     pub last_coverage_duration_ms: Option<u64>,
-    /// Its number of chunks.
+    /// Number of chunks in the last completed pass.
     pub last_coverage_chunks: Option<u64>,
-    /// Most bytes verified per second.
+    /// Maximum number of bytes verified per second.
     pub bytes_per_s_max: u64,
-    /// Files of this node's content store that its disk could not read whole; they were set aside and can be removed.
+    /// Chunk store files that could not be read completely. They were quarantined and can be deleted.
     pub files_set_aside: Vec<String>,
-    /// The last bad copy or failure.
+    /// The last corrupt replica or failure.
     pub last_error: Option<LastError>,
     /// The last check of the metadata on this node's disk that found it intact; null before the first.
     pub metadata_check: Option<MetadataCheck>,
-    /// Why this node's state, and so all of these numbers, are unreliable; null if nothing is known.
+    /// Why this node's state, and therefore this report, is unreliable; null if no problem is known.
     pub trouble: Option<String>,
 }
 
 impl Repair {
-    /// Returns how many copies on this node were found to be bad since it started, and how many of them were replaced.
+    /// Returns how many replicas on this node were found to be corrupt since it started, and how many of them were replaced.
     pub fn bad_and_repaired(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.found_corrupt, state.repaired)

@@ -1,5 +1,5 @@
-//! Verifies one file: every node reads its copies of the file's chunks from disk, and bad or missing copies are
-//! repaired and waited for.
+//! Verifies one file on demand. Every node reads its replicas of the file's chunks from disk, and the request waits for corrupt or
+//! missing replicas to be repaired.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use crate::replication::peers::VERIFY_IDS_MAX;
 use quorumfs_metadata::{Failure, StorageFault};
 use quorumfs_transport::Purpose;
 
-/// Most chunks verified by one request: 2 GiB of large ones; a request for more returns how far it got.
+/// Maximum number of chunks per request, or up to 2 GiB. For a larger file, the response says where to continue.
 const CHUNKS_MAX: usize = 2048;
 /// Extents looked up per query.
 const EXTENTS_PAGE: u32 = 1024;
-/// Longest wait for the repairs that a request caused.
+/// Maximum wait for the repairs that a request caused.
 const REPAIR_WAIT_MS: u64 = 15_000;
-/// Interval at which repairs are looked for.
+/// Interval between checks for completed repairs.
 const REPAIR_TICK_MS: u64 = 200;
-/// Longest wait to learn the commit index and to apply up to it.
+/// Maximum wait to learn the commit index and to apply up to it.
 const UP_TO_DATE_MS: u64 = 3_000;
 
 /// Why a file was not verified.
@@ -54,76 +54,76 @@ impl From<Failure> for VerifyError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileState {
-    /// Every member has a good copy of every chunk that it should hold.
+    /// Every member has an intact replica of every chunk that it should hold.
     Healthy,
-    /// Some copies were bad or missing; good ones have been written.
+    /// Some replicas were corrupt or missing; intact ones have been written.
     Repaired,
-    /// Some copies are still bad or missing; the other copies that were read are good.
+    /// Some replicas are still corrupt or missing; the other replicas that were read are intact.
     Degraded,
-    /// For some chunk no node that answered has a good copy.
+    /// At least one chunk has no intact replica on any reachable node.
     Damaged,
 }
 
-/// The state of a copy.
+/// The state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyState {
-    /// The copy has the SHA-256 in the metadata.
+    /// The replica has the SHA-256 in the metadata.
     Healthy,
-    /// The node has no copy.
+    /// The node has no replica.
     Missing,
-    /// The node has no copy, and other nodes should hold this chunk.
+    /// The node has no replica, and other nodes should hold this chunk.
     Elsewhere,
-    /// The copy differs.
+    /// The replica is corrupt.
     Corrupt,
-    /// The copy could not be examined: the node did not answer, or is stopping.
+    /// The replica could not be examined: the node did not respond, or is stopping.
     Unknown,
 }
 
-/// The result of a node for its copies.
+/// The verification results of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = NodeVerdict)]
 pub struct NodeResult {
     /// Slot of the node.
     pub slot: u16,
-    /// Number of copies that were good when first read.
+    /// Number of replicas that were intact when first read.
     pub healthy: u64,
-    /// Number of bad copies.
+    /// Number of corrupt replicas.
     pub corrupt: u64,
-    /// Number of missing copies.
+    /// Number of missing replicas.
     pub missing: u64,
-    /// Number of copies that could not be examined.
+    /// Number of replicas that could not be examined.
     pub unknown: u64,
-    /// Bad and missing copies that were good before this answer was given.
+    /// Number of corrupt or missing replicas that were repaired during the request.
     pub repaired: u64,
-    /// Why copies could not be examined; null if all were.
+    /// Why replicas could not be examined; null if all were.
     pub error: Option<String>,
 }
 
-/// A node's copy of a chunk.
+/// A node's replica of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = CopyVerdict)]
 pub struct ReplicaResult {
     /// Slot of the node.
     pub slot: u16,
-    /// The state of the copy when it was read.
+    /// The state of the replica when it was read.
     pub state: CopyState,
-    /// What differs, or why the copy could not be examined; null for good copies.
+    /// A description of the mismatch or read error; null for an intact replica.
     pub detail: Option<String>,
-    /// Whether it has been replaced by a good copy.
+    /// Whether the replica has been repaired.
     pub repaired: bool,
 }
 
 /// A chunk of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct ChunkVerdict {
-    /// Id of the chunk.
+    /// ID of the chunk.
     pub chunk: String,
-    /// Offset of its first extent in the file.
+    /// Offset of the chunk's first extent in the file.
     pub file_offset: u64,
-    /// Its length in bytes.
+    /// The chunk's length in bytes.
     pub length: u32,
-    /// The copies of all members.
+    /// The replicas of all members.
     pub copies: Vec<ReplicaResult>,
 }
 
@@ -135,15 +135,15 @@ pub struct FileResult {
     pub file_path: String,
     /// The file's inode number.
     pub inode: u64,
-    /// Its size in bytes.
+    /// The file's size in bytes.
     pub size: u64,
     /// The state of the file.
     pub state: FileState,
-    /// Offset up to which content was verified; less than `size` if the file has more chunks than one request takes.
+    /// Offset up to which data was verified; less than `size` if the file has more chunks than one request takes.
     pub verified_to: u64,
     /// The result of each member.
     pub nodes: Vec<NodeResult>,
-    /// Each chunk and its copies, by offset in the file.
+    /// Each chunk and its replicas, by offset in the file.
     pub chunks: Vec<ChunkVerdict>,
 }
 
@@ -156,18 +156,15 @@ struct Wanted {
 }
 
 impl Repair {
-    /// Has every member verify its copies of the file at `path` from offset `from` on, and waits for the repairs that
-    /// result. `shown` is the path for people.
-    ///
-    /// # Errors
-    /// [`VerifyError`].
+    /// Makes every member verify its replicas of the file at `path`, starting at offset `from`, and waits for any repairs. `shown` is
+    /// the path to display in the result.
     pub async fn verify_file(
         self: &Arc<Self>,
         path: Vec<Name>,
         shown: &str,
         from: u64,
     ) -> Result<FileResult, VerifyError> {
-        // A file that was just created must be found. Without a leader, this node's state must suffice.
+        // Catch up, so that a newly created file is found. Without a leader, fall back to the local state.
         if let Err(reason) = self.come_up_to_date().await {
             debug!(reason, "verifying a file with the state of this node alone");
         }
@@ -191,7 +188,7 @@ impl Repair {
         Ok(file_result(shown, &wanted, &members, &said, &repaired, belongs))
     }
 
-    /// Verifies this node's copies, and repairs bad ones. Blocking work runs on other threads.
+    /// Verifies this node's replicas, and repairs corrupt ones. Blocking work runs on other threads.
     pub async fn verify_own(self: &Arc<Self>, ids: Vec<ChunkId>) -> Vec<ReplicaCheck> {
         let count = ids.len();
         let repair = Arc::clone(self);
@@ -215,7 +212,7 @@ impl Repair {
             .unwrap_or_else(|panic| vec![ReplicaCheck::Unknown(panic.to_string()); count])
     }
 
-    /// Asks `member` for the state of its copies of `ids`.
+    /// Asks `member` for the state of its replicas of `ids`.
     async fn ask(self: &Arc<Self>, member: &Member, ids: &[ChunkId]) -> Vec<ReplicaCheck> {
         let mut verdicts = Vec::with_capacity(ids.len());
         for page in ids.chunks(VERIFY_IDS_MAX) {
@@ -226,7 +223,7 @@ impl Repair {
             match self.parts.peers.verify(member, page).await {
                 Ok(said) => verdicts.extend(said),
                 Err(error) => {
-                    // The node would not answer for the rest either.
+                    // The node would not respond for the rest either.
                     verdicts.resize(ids.len(), ReplicaCheck::Unknown(error.to_string()));
                     return verdicts;
                 }
@@ -235,7 +232,7 @@ impl Repair {
         verdicts
     }
 
-    /// Returns which of the copies that were not good are good now, after a while if necessary.
+    /// Waits a limited time for `member` to repair its corrupt or missing replicas, and returns which were repaired.
     async fn wait_for_repairs(
         self: &Arc<Self>,
         member: &Member,
@@ -266,7 +263,7 @@ impl Repair {
                     }
                 }
             };
-            // A bad copy is not held, so a held copy is a new one; it was checked when it arrived.
+            // A corrupt replica is not held, so a held replica is a new one; it was checked when it arrived.
             for (id, held) in open.into_iter().zip(held) {
                 repaired.insert(id, held);
             }
@@ -387,7 +384,7 @@ fn file_result(
             }
             let is_good = state == CopyState::Healthy || repaired;
             node.repaired += u64::from(repaired);
-            // A bad copy that other nodes should hold has been removed and is not replaced.
+            // A corrupt replica that other nodes should hold has been removed and is not replaced.
             not_healthy += u64::from(!matches!(state, CopyState::Healthy | CopyState::Elsewhere));
             not_repaired += u64::from(belongs && !is_good);
             good += u64::from(is_good);

@@ -1,14 +1,12 @@
-//! The progress of the sweep in the chunks of each session, so that chunks that a session put and never named are found
-//! without examining everything held. Pure.
+//! Tracks the sweep's progress through each session's chunks, to find abandoned chunks without a full scan. Does no I/O.
 //!
-//! A session's mark is the counter below which it can name nothing new: its low-water mark, or a value above every
-//! counter once it has ended. Chunks below it without a reference are dead; for chunks with one, an apply reports their
-//! death. So examining each stretch once is enough, if all copies have arrived by then: it is done in the pass after
-//! the one that found the mark there. The chunks of an ended session are examined in both passes, because there may be
-//! many.
+//! A session's *mark* is the counter below which it can no longer reference new chunks: its low-water mark, or the maximum value once
+//! it has ended. Unreferenced chunks below the mark are dead, and `apply` reports when referenced ones die. Each range therefore
+//! needs to be examined only once, provided that all of its replicas have arrived. To allow for that, a range is examined one pass
+//! after the mark moved past it. An ended session may leave many chunks, so its range is examined in both passes.
 //!
-//! Invariant: everything held below `looked` was examined after the mark had passed it. A session that is no longer
-//! known is removed here: it ended long before.
+//! Invariant: every stored chunk below `looked` was examined after the mark had passed it. Sessions that are no longer in the
+//! metadata ended long ago, and are dropped.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +21,9 @@ pub type Marks = BTreeMap<SessionId, u64>;
 /// A range of consecutive chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stretch {
-    /// The chunks come after this one; `None` for the first chunk.
+    /// Exclusive lower bound; `None` if unbounded.
     pub after: Option<ChunkId>,
-    /// The chunks come before this one; `None` for the last chunk.
+    /// Exclusive upper bound; `None` if unbounded.
     pub before: Option<ChunkId>,
 }
 
@@ -36,7 +34,7 @@ impl Stretch {
         before: None,
     };
 
-    /// Returns the chunks of `session` from the counter `from` to below `to`.
+    /// Returns the chunks of `session` with counters in `from..to`.
     fn of(session: SessionId, from: u64, to: u64) -> Stretch {
         let last_before = |session: u64| ChunkId {
             session: SessionId(session),
@@ -57,7 +55,7 @@ impl Stretch {
     }
 }
 
-/// The progress of the sweep; see the module documentation.
+/// The progress of the sweep.
 #[derive(Debug, Default)]
 pub struct Progress {
     looked: Marks,
@@ -66,13 +64,13 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Records that everything held was examined after the marks were `now`.
+    /// Records a full pass that started with the marks `now`.
     pub fn all_looked(&mut self, now: Marks) {
         self.looked.clone_from(&now);
         self.found = now;
     }
 
-    /// Returns the stretches that a pass that finds the marks `now` must examine.
+    /// Returns the ranges to examine in a pass that starts with the marks `now`.
     pub fn stretches(&self, now: &Marks) -> Vec<Stretch> {
         let below = |marks: &Marks, session| marks.get(session).copied().unwrap_or(0);
         let mut stretches = Vec::new();
@@ -89,7 +87,7 @@ impl Progress {
         stretches
     }
 
-    /// Records that the pass that found the marks `now` has examined its stretches.
+    /// Records a normal pass that started with the marks `now`.
     pub fn looked(&mut self, now: Marks) {
         self.looked = std::mem::replace(&mut self.found, now);
     }

@@ -1,8 +1,8 @@
-//! Estimates a node's round-trip time to a majority, without the time that probes spend in queues. Pure.
+//! Estimates a node's round-trip time to a majority, without the time that probes spend in queues. Does no I/O.
 //!
-//! The input is the shortest recent round trip to each peer, which filters out short bursts. Sustained load delays every probe,
-//! and those of the leader most, so each leader in turn would look distant. Therefore an estimate can only fall while the
-//! cluster is busy. It follows the measurements in both directions when the cluster is idle.
+//! The input is the shortest recent round trip to each peer, which filters out short bursts. Sustained load delays every probe, and
+//! those of the leader most, so each leader in turn would look distant. Therefore an estimate can only fall while the cluster is
+//! busy. It follows the measurements in both directions when the cluster is idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ pub struct Distances {
 }
 
 impl Distances {
-    /// Notes that the cluster is under load.
+    /// Records that the cluster is under load.
     pub fn note_load(&mut self, now: Instant) {
         self.busy_until = Some(now + LOAD_MEMORY);
     }

@@ -1,10 +1,10 @@
-//! The rule for automatic leadership transfers. Pure: reports and times are arguments.
+//! The rule for automatic leadership transfers. Does no I/O: reports and times are arguments.
 //!
 //! A fit voter is better than the leader if it has a higher priority, or the same priority and a clearly shorter round trip to a
 //! majority. It must stay better for [`PERSISTENCE`] within one term, so every new leader keeps its role at least that long.
 //!
-//! If leadership still moved in a circle, some node would transfer it repeatedly. So each node also waits between its own
-//! transfers, twice as long each time, and remembers this while other nodes lead.
+//! If leadership still moved in a circle, some node would transfer it repeatedly. So each node also waits between its own transfers,
+//! twice as long each time, and remembers this while other nodes lead.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -26,12 +26,12 @@ const PIN_TIME: Duration = Duration::from_hours(1);
 /// Whether a voter could lead.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
-    /// It is healthy and current.
+    /// The voter is healthy and current.
     Fit,
-    /// It can lead on request, but is not chosen automatically: its disk was slow, it is still fetching data, or it cannot reach
-    /// a node that the leader reaches.
+    /// The voter can lead on request, but is not chosen automatically: its disk was slow, it is still fetching data, or it cannot
+    /// reach a node that the leader reaches.
     Degraded,
-    /// It cannot lead, for this reason.
+    /// The voter cannot lead, for this reason.
     Unfit(String),
 }
 
@@ -130,7 +130,7 @@ impl Policy {
         self.better_since.clear();
     }
 
-    /// Notes that this node has made an automatic transfer.
+    /// Records that this node has made an automatic transfer.
     pub fn note_transfer(&mut self, now: Instant) {
         let wait = match self.backoff {
             Some((last, wait)) if now < last + wait + BACKOFF_MAX => (2 * wait).min(BACKOFF_MAX),
@@ -140,7 +140,7 @@ impl Policy {
         self.interrupt();
     }
 
-    /// Notes that an administrator has chosen this node, the leader of `term`.
+    /// Records that an administrator has chosen this node, the leader of `term`.
     pub fn pin(&mut self, now: Instant, term: u64) {
         self.pinned = Some((term, now + PIN_TIME));
     }

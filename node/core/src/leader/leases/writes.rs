@@ -20,10 +20,10 @@ use super::{Leases, OPTIONS, State};
 /// Whether a command waits for the leases of earlier leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// It does.
+    /// The command waits.
     InTurn,
-    /// It does not, because its sender deferred it under a write lease that an earlier version granted and did not record. All others
-    /// wait for that sender.
+    /// The command does not wait, because its sender deferred it under a write lease that an older version granted without recording
+    /// it. All other sessions wait for that sender.
     First,
 }
 
@@ -67,7 +67,7 @@ impl WriteOffer {
     }
 }
 
-/// What a call in progress needs: until this is dropped, no other session gets a write lease on it.
+/// A guard that keeps other sessions from getting write leases on the inodes that a running call needs.
 pub struct NeededInodes<'a> {
     leases: &'a Leases,
     session: SessionId,
@@ -81,7 +81,7 @@ impl Drop for NeededInodes<'_> {
     }
 }
 
-/// The growth of a command in progress below quotas: until this is dropped, no allowance is granted out of it.
+/// A guard that reserves quota for a running command, so that the same space is not granted as a write-lease allowance.
 pub struct QuotaClaim<'a> {
     leases: &'a Leases,
     quotas: Vec<InodeNumber>,
@@ -98,11 +98,11 @@ impl Drop for QuotaClaim<'_> {
     }
 }
 
-/// A put or a command in progress. While it lasts, its sender is not silent.
+/// A guard for a running put or command. Its sender does not count as silent while the guard exists.
 pub struct Work<'a> {
     /// `None` if the sender is not a holder of write leases.
     holder: Option<(&'a Leases, SessionId)>,
-    /// Whether it counts as progress of the sender.
+    /// Whether the request counts as progress by its sender.
     pub has_succeeded: bool,
 }
 
@@ -115,8 +115,8 @@ impl Drop for Work<'_> {
 }
 
 impl Leases {
-    /// Returns when no other session defers changes of what a command of `session` concerns. `concerned` finds that in the present
-    /// state, which the commit of deferred changes may alter.
+    /// Waits until no other session has deferred changes to the inodes that a command of `session` affects. `concerned` computes
+    /// those inodes, and is called again after each wait because committed changes can alter the set.
     pub async fn admit(
         &self,
         session: SessionId,
@@ -137,7 +137,7 @@ impl Leases {
         }
     }
 
-    /// Returns how a command with deferred changes of a mount of an earlier version is admitted.
+    /// Returns how to admit deferred changes from a mount that runs an older version.
     pub fn admission_of_earlier_version(&self, session: SessionId) -> Admission {
         if self.state.lock().table.has_inherited(session, self.now()) {
             Admission::First
@@ -146,8 +146,8 @@ impl Leases {
         }
     }
 
-    /// Returns `None` if no other session deferred changes that a response to `session` should show; it shows `shown` as of
-    /// the index `as_of`. Otherwise waits until they are committed; the query must then be repeated.
+    /// Checks a response that shows the `shown` inodes at index `as_of`. Returns `None` if no other session has deferred changes to
+    /// them. Otherwise waits until those changes are committed, and the caller must repeat the query.
     pub async fn recall_writes(
         &self,
         session: SessionId,
@@ -167,8 +167,8 @@ impl Leases {
         Some(needed)
     }
 
-    /// Removes from a listing for `session` the attributes of inodes that other sessions have write leases on, so that `ls` waits for
-    /// no mount that works further down. Returns whether there were any.
+    /// Removes from a listing the attributes of inodes on which other sessions hold write leases, so that `ls` does not wait for
+    /// mounts that work deeper in the tree. Returns whether any were removed.
     pub fn omit_written(&self, session: SessionId, page: &mut DirectoryPage) -> bool {
         let table = &self.state.lock().table;
         let entries = page.entries.iter_mut();
@@ -197,7 +197,7 @@ impl Leases {
         }
     }
 
-    /// Notes that `session` uses these directories.
+    /// Records that `session` uses these directories.
     pub fn note_use(&self, session: SessionId, directories: impl IntoIterator<Item = InodeNumber>) {
         let (now, mut state) = (self.now(), self.state.lock());
         for directory in directories {
@@ -205,7 +205,7 @@ impl Leases {
         }
     }
 
-    /// Removes from `wanted` what `session` would not be granted. Returns the rest of it that the log has not recorded yet.
+    /// Removes from `wanted` the leases that `session` cannot get. Returns the remaining inodes that the log has not recorded yet.
     pub fn select_writes(&self, session: SessionId, wanted: &mut WantedWrites) -> Vec<InodeNumber> {
         if wanted.existing().next().is_none() {
             return Vec::new();
@@ -220,7 +220,7 @@ impl Leases {
         Vec::from_iter(wanted.existing().filter(|inode| table.writer(*inode).is_none()))
     }
 
-    /// Notes that a command may add `growth` to the quotas of these directories.
+    /// Records that a command may add `growth` to the quotas of these directories.
     pub fn claim(&self, quotas: Vec<InodeNumber>, growth: Allowance) -> QuotaClaim<'_> {
         self.state.lock().table.begin_claim(&quotas, growth);
         QuotaClaim {
@@ -230,17 +230,17 @@ impl Leases {
         }
     }
 
-    /// Recalls the write leases whose allowances `rooms` do not cover, and does not wait for them.
+    /// Recalls the write leases whose allowances exceed the remaining quota in `rooms`, without waiting.
     pub fn recall_uncovered(&self, rooms: &[QuotaSpace]) {
         self.state.lock().recall_uncovered(rooms, self.now());
     }
 
-    /// Like [`Leases::recall_uncovered`]; returns when they have ended.
+    /// Like [`Leases::recall_uncovered`], but waits until those leases have ended.
     pub async fn wait_until_covered(&self, rooms: &[QuotaSpace]) {
         self.wait(|state| state.recall_uncovered(rooms, self.now())).await;
     }
 
-    /// Notes that the cluster works on a put or a command of `session`.
+    /// Records that the cluster works on a put or a command of `session`.
     pub fn begin_work(&self, session: SessionId) -> Work<'_> {
         let is_holder = self.state.lock().table.begin_work(session);
         Work {
@@ -261,8 +261,8 @@ impl Leases {
         Vec::from_iter(holders.filter(|session| table.has_write_leases(*session)))
     }
 
-    /// Counts `step` as silence of the holders, asks them about idle leases, and ends the leases of sessions that have ended. Returns
-    /// the sessions that have write leases, each with the length of its silence.
+    /// Adds `step` to each holder's silence, asks holders to return idle leases, and drops the leases of ended sessions. Returns the
+    /// remaining holders and how long each has been silent.
     pub fn pass_time(
         &self,
         step: Duration,
@@ -301,8 +301,7 @@ impl Leases {
 }
 
 impl State {
-    /// Recalls the write leases of other sessions on what a call of `session` needs. Returns the time at which to ask
-    /// again; `None` if there are none (any more).
+    /// Recalls other sessions' write leases on the `needed` inodes. Returns when to check again, or `None` if no such leases remain.
     fn recall_writes(
         &mut self,
         session: SessionId,

@@ -1,4 +1,4 @@
-//! Silences that end a session, and silences that are only recorded.
+//! Tests when a silent session is ended, and when its silence is only recorded.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,15 +1,16 @@
 //! Replicates one chunk from this node, the *head*, to the nodes that should hold it.
 //!
-//! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each link carries each byte once.
-//! The peer with the smallest backlog comes first, which puts slow peers at the end. Small chunks go directly to every peer, and so does
-//! a single chunk on a fast and idle link if the first peer to answer makes the quorum, because that has the lowest latency.
+//! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each link carries each byte
+//! once. The peer with the smallest backlog comes first, which puts slow peers at the end. Small chunks go directly to every peer,
+//! and so does a single chunk on a fast and idle link if the first peer to respond completes the quorum, because that has the lowest
+//! latency.
 //!
 //! Invariants:
-//! - A node counts as a holder only by its own answer to the head.
+//! - A node counts as a holder only after it has confirmed the chunk to the head itself.
 //! - If a relay fails, stalls, skips a forward or is much slower than the idle head, the head pushes directly, and does not use that
 //!   relay for a while ([`Suspects`]).
-//! - If a holder fails or lags, another node takes a copy instead, where there is one.
-//! - No transfer has a deadline: each ends after a time without progress. Only questions and the head's own disk have one.
+//! - If a holder fails or lags, another node takes a replica instead, where there is one.
+//! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::convert::Infallible;
@@ -34,14 +35,14 @@ use crate::replication::recovery::Recovery;
 use crate::replication::suspects::Suspects;
 use crate::replication::{PeerChunks, PushError, Receipt};
 
-/// Interval at which a copy that takes long is checked.
+/// Interval between checks of a slow transfer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for a relay to say whether it is still forwarding a chunk.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which the head's own disk is considered hung.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a copy was not made.
+/// Why a replica was not made.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CopyError {
     #[error("{0}")]
@@ -75,24 +76,24 @@ pub(super) struct Replicator {
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
     metrics: Arc<Metrics>,
-    /// Nodes that get no copy while others can take it.
+    /// Nodes that are skipped as long as other nodes can take the replica.
     suspects: Suspects,
     /// Nodes that are left out of chains.
     unchained: Suspects,
-    /// Nodes that come last in chains, because they lack space or are behind. There they take nothing of this node's link.
+    /// Nodes that go last in chains because they are full or behind. In that position they use none of this node's bandwidth.
     overloaded: Suspects,
-    /// For each peer with unfinished copies of bulk chunks, their number.
+    /// The number of unfinished bulk transfers to each peer that has any.
     backlog: Mutex<HashMap<NodeId, usize>>,
 }
 
-/// What a copy tells the replication of its chunk.
+/// A progress event of one replica.
 enum Event {
-    /// The copy goes on, but should not be waited for.
+    /// The transfer continues, but is too slow to wait for.
     Lagging,
     Ended(Result<(), CopyError>),
 }
 
-/// What a node of a chain has done for the node after it.
+/// Whether a node is forwarding the chunk to its successor in the chain.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Relaying {
     Pending,
@@ -100,22 +101,22 @@ enum Relaying {
     Broken,
 }
 
-/// The node before a copy's node in the chain.
+/// A replica's predecessor in the chain.
 struct Relay {
     member: Member,
     state: watch::Receiver<Relaying>,
 }
 
-/// The state that the copies of one chunk share.
+/// The state that the replicas of one chunk share.
 struct Replication {
     head: Arc<Replicator>,
     chunk: Chunk,
     span: Arc<ReplicationSpan>,
-    /// Unbounded, but each copy sends two events at most. It is closed when the client has been answered.
+    /// Unbounded, but each replica sends at most two events. The channel closes once the client's result is known.
     events: mpsc::UnboundedSender<(NodeId, Event)>,
 }
 
-/// The copy of a chunk on one node.
+/// The replica of a chunk on one node.
 struct Replica {
     of: Arc<Replication>,
     member: Member,
@@ -143,11 +144,11 @@ impl Replicator {
         })
     }
 
-    /// Returns the holders of `chunk` as soon as they are a quorum. The other copies continue; recovery replaces those that fail.
+    /// Returns the holders of `chunk` as soon as they are a quorum. The other transfers continue; recovery replaces those that fail.
     ///
     /// # Errors
-    /// The copies that failed, if the others are no quorum. A stand-in does not wait for lagging copies either, because the leader may
-    /// have better links to their nodes.
+    /// The replicas that failed, if the others do not form a quorum. A stand-in does not wait for lagging replicas either, because
+    /// the leader may have better links to their nodes.
     pub(super) async fn replicate(
         self: &Arc<Self>,
         chunk: Chunk,
@@ -156,7 +157,7 @@ impl Replicator {
         let voter_sets = self.consensus.voter_sets();
         let (targets, mut substitutes) = self.copy_targets(chunk.id());
         let mut open = targets.len();
-        // The nodes that have a copy, or are expected to have one soon.
+        // The nodes that have a replica, or are expected to have one soon.
         let mut promising = BTreeSet::from_iter(targets.iter().map(|member| member.id));
         let span = self.metrics.replication.begin(chunk.payload().len() as u64, open);
         let (events, mut received) = mpsc::unbounded_channel();
@@ -218,9 +219,9 @@ impl Replicator {
             .ranked(id)
             .into_iter()
             .partition(|node| !suspects.contains(node));
-        // Recovery gives a skipped node its copy when the node is back.
+        // Recovery gives a skipped node its replica when the node is back.
         expected.retain(|node| !suspects.contains(node));
-        // If too few are sound, suspects are asked all the same: there is no quorum without them.
+        // If too few nodes are healthy, use the suspects anyway, because there is no quorum without them.
         expected.extend(sound.iter().chain(&suspected).take(layout.copies()));
         let substitutes = sound
             .into_iter()
@@ -262,7 +263,7 @@ impl Replication {
         self.chunk.payload().len() >= BULK_BYTES_MIN
     }
 
-    /// Begins the copies on the nodes of `chain`.
+    /// Starts the transfers to the nodes of `chain`.
     fn begin(self: &Arc<Self>, chain: Vec<Member>) {
         let mut rest = Vec::from_iter(chain.iter().skip(1).map(|member| member.id));
         let mut previous = None;
@@ -303,7 +304,7 @@ impl Replica {
         self.of.is_bulk() && !self.is_own()
     }
 
-    /// Makes the copy, through `relay` if there is one. Otherwise the node is the first of its chain, and `rest` follow it.
+    /// Writes the replica, through `relay` if there is one. Otherwise the node is the first in its chain, followed by `rest`.
     async fn run(self, relay: Option<Relay>, rest: Vec<NodeId>) {
         let (place, result) = if self.is_own() {
             (CopyPlace::Own, self.store().await)
@@ -327,12 +328,12 @@ impl Replica {
         };
         self.of.span.copied(place, Ending::of(&result));
         let (of, node) = (Arc::clone(&self.of), self.member.id);
-        // Before the client is answered, so that its next chunk does not find this one in the backlog.
+        // Leave the backlog before the client gets its response, so that its next chunk does not see this one there.
         drop(self);
         let _ = of.events.send((node, Event::Ended(result)));
     }
 
-    /// Says that neither the client nor the next node of the chain should wait for this copy.
+    /// Says that neither the client nor the next node of the chain should wait for this replica.
     fn report_lag(&self) {
         if self.relaying.send_replace(Relaying::Broken) != Relaying::Broken {
             // Fails if the chunk is on a quorum already.
@@ -346,7 +347,7 @@ impl Replica {
             sleep(STALL_TIME).await;
             self.report_lag();
             sleep(DISK_TIMEOUT - STALL_TIME).await;
-            // Without a client that waits, the result is worth waiting for.
+            // If no client is waiting, there is no reason to give up on the write.
             if self.of.events.is_closed() {
                 std::future::pending::<()>().await;
             }
@@ -358,7 +359,7 @@ impl Replica {
         }
     }
 
-    /// Pushes the chunk directly. While the client waits, the push waits for room in the queue to the node.
+    /// Pushes the chunk directly. While the client waits, the push waits for space in the queue to the node.
     async fn push(&self, rest: &[NodeId]) -> Result<Receipt, PushError> {
         let peers = &self.of.head.peers;
         let pushing = async {
@@ -382,7 +383,7 @@ impl Replica {
         }
     }
 
-    /// Accompanies a push that takes long: notices when it lags, and keeps the node from fetching the same chunk by recovery.
+    /// Monitors a slow push: reports when it lags, and keeps the receiver's recovery from fetching the same chunk.
     async fn watch_push(&self) -> Infallible {
         sleep(STALL_TIME).await;
         let notice_lag = async {
@@ -415,11 +416,11 @@ impl Replica {
             biased;
             receipt = self.await_receipt() => match receipt {
                 Ok(_) | Err(PushError::NoSpace { .. }) => return receipt,
-                // The node is down, or runs an earlier version.
+                // The node is down, or runs an older version.
                 Err(_) => self.member.id,
             },
             () = self.chain_break(&mut relay) => {
-                // A relay that has finished its forward has stopped forwarding too.
+                // The relay may have stopped forwarding because it has finished, so check with the receiver.
                 let patience = head.peers.patience_with(relay.member.id, CHECK_INTERVAL);
                 match timeout(patience, head.peers.ask_for_receipt(&self.member, id, false)).await {
                     Ok(Ok(Some(receipt))) => return Ok(receipt),

@@ -1,4 +1,4 @@
-//! The holders of each chunk, as far as the leader knows, between a chunk's put and the command that names it. Pure.
+//! The leader's in-memory record of which nodes hold a chunk, from its put until the command that references it.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -7,8 +7,8 @@ use quorumfs_proto::{ChunkId, NodeId};
 
 use quorumfs_consensus::VoterSets;
 
-/// Most chunks whose holders are remembered between put and command; beyond it the oldest are forgotten and the peers
-/// are asked. 64 Ki chunks are up to 64 GiB in progress.
+/// Maximum number of tracked chunks, enough for up to 64 GiB in flight. Beyond that, the oldest are dropped and their holders are
+/// queried again when needed.
 const HOLDERS_REMEMBERED_MAX: usize = 64 << 10;
 
 /// Time for which a node counts as a holder after it has confirmed the chunk; then it is asked again.
@@ -29,9 +29,8 @@ impl ChunkHolders {
     }
 }
 
-/// The holders of each chunk between its put and the command that names it. They are valid only in the term in which
-/// they were learned: a node that led, was deposed and leads again may have missed that a holder was replaced. They are
-/// not valid for long: a node can lose chunks.
+/// The confirmed holders of uncommitted chunks. A confirmation is valid only within its term, because a re-elected leader may have
+/// missed the replacement of a holder. It also expires, because a node can lose chunks.
 #[derive(Default)]
 pub(super) struct Holders {
     by_chunk: HashMap<ChunkId, ChunkHolders>,

@@ -1,10 +1,9 @@
-//! Permits a node to give up its state.
+//! The leader's decision whether a node may discard its state and rejoin.
 //!
-//! A node that has lost its promises, or whose state is damaged, could be rebuilt from the others; but only if these
-//! are a majority without it. If two of three gave up their state at once, it would be unknown what was acknowledged,
-//! although the state they discarded may have shown it. So such a node asks the leader, who permits it if a quorum that
-//! does not include it answers from then on and has everything that is committed. The node stops taking part before it
-//! asks for the last time: of two that ask at once, at most one finds the other among those that answer.
+//! A node with a lost log or corrupt metadata can be rebuilt only if the other nodes form a majority without it. If two of three
+//! nodes discarded their state together, acknowledged changes could be lost. The leader therefore agrees only if a quorum without the
+//! node responds after the request and has every committed entry. The node stops participating before its final request, so two nodes
+//! cannot each be counted in the other's quorum.
 
 use std::time::{Duration, Instant};
 
@@ -13,15 +12,12 @@ use tracing::info;
 
 use super::{ChangeError, MembershipChanges};
 
-/// Time reserved for a node that was permitted, before another is: two nodes that stop at the same moment would both
-/// find that a majority is missing, and both would have stopped in vain.
+/// Time after one node gets permission during which no other node does. Two nodes that stopped together would both find the majority
+/// gone, and would have stopped for nothing.
 const GOING: Duration = Duration::from_secs(20);
 
 impl MembershipChanges {
-    /// Checks whether `node` may give up its state, which could not advance beyond entry `applied`. For the leader.
-    ///
-    /// # Errors
-    /// [`ChangeError`] with the reason if it may not.
+    /// Checks, on the leader, whether `node` may discard its state. `applied` is the entry that the node failed to apply, or 0.
     pub async fn may_renounce(&self, node: NodeId, applied: u64) -> Result<(), ChangeError> {
         self.must_lead()?;
         let mut let_go = self.renouncing.lock().await;

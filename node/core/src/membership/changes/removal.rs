@@ -1,14 +1,14 @@
-//! Removing members: a goal that the leader pursues.
+//! Removes members. The leader carries out a removal in the background:
 //!
-//! 1. [`MembershipChanges::remove`] sets the goal, and waits a while.
-//! 2. [`MembershipChanges::run_removals`] asks the remaining nodes repeatedly whether they hold everything they will
-//!    have to hold, which makes them fetch it; when enough do, it changes the voters.
-//! 3. Content that was named between that check and the change may lack on a remaining node, and they fetch it from
-//!    each other. A caller that still waits is told when that is done too.
+//! 1. [`MembershipChanges::remove`] records the request and waits a limited time.
+//! 2. [`MembershipChanges::run_removals`] polls the remaining nodes for completeness under the new placement, which also makes them
+//!    fetch what they lack. Once enough of them are complete, it changes the voters.
+//! 3. The remaining nodes may still lack chunks written between the check and the change, and fetch those from each other. A caller
+//!    that is still waiting is told when that has finished.
 //!
-//! Invariants: one removal is pursued at a time; a newer one replaces it. It is in memory only and ends with the
-//! leadership, so that no node is removed long after the last request; when it is requested again, it continues with
-//! what has been fetched ([`Placement::prepare_for`](crate::replication::placement::Placement::prepare_for)).
+//! Invariants: only one removal is pending at a time, and a newer request replaces it. A pending removal exists only in memory and
+//! ends with the leadership, so that a node is not removed long after the request. A repeated request reuses the chunks already
+//! fetched ([`Placement::prepare_for`](crate::replication::placement::Placement::prepare_for)).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use tracing::{debug, info, warn};
 
 use super::{ChangeError, MembershipChanges, POLL_INTERVAL_MS, SLOT_KEPT, slots_of};
 
-/// Longest wait of a request for a removal.
+/// Maximum time that a removal request waits for completion.
 const REMOVAL_WAIT_MS: u64 = 30_000;
-/// Interval at which the remaining nodes are asked while no request waits: they examine everything they should hold.
-/// Much shorter than the time after which they forget what to prepare for.
+/// Polling interval while no request is waiting. It is long because the checks are expensive, but much shorter than the time after
+/// which the nodes drop the planned placement.
 const UNWATCHED_POLL_INTERVAL_MS: u64 = 10_000;
 
 /// How slots without a member are treated.
@@ -31,7 +31,7 @@ const UNWATCHED_POLL_INTERVAL_MS: u64 = 10_000;
 pub enum Gone {
     /// The request is refused.
     Refuse,
-    /// They are ignored: the removal has been requested before, and may have taken place.
+    /// The slots are ignored, because this is a retry and the removal may already have happened.
     PassOver,
 }
 
@@ -46,11 +46,11 @@ pub enum Removal {
     Pending(String),
 }
 
-/// The removal that is being pursued.
+/// A pending removal.
 #[derive(Clone)]
 pub(super) struct Aim {
     leaving: BTreeSet<NodeId>,
-    /// Whether it has already changed the voters.
+    /// Whether the removal has already changed the voters.
     voters_changed: bool,
     looked: Option<Instant>,
     stage: watch::Sender<Stage>,
@@ -65,9 +65,6 @@ enum Stage {
 
 impl MembershipChanges {
     /// Removes the members in `slots`. After [`Removal::Done`] or [`Removal::Out`] they may be stopped.
-    ///
-    /// # Errors
-    /// [`ChangeError`].
     pub async fn remove(&self, slots: &BTreeSet<u16>, gone: Gone) -> Result<Removal, ChangeError> {
         self.must_lead()?;
         let deadline = tokio::time::Instant::now() + Duration::from_millis(REMOVAL_WAIT_MS);
@@ -85,7 +82,7 @@ impl MembershipChanges {
         if leaving.is_empty() {
             return Ok(self.settled(deadline).await);
         }
-        // An impossible removal must not replace the one that is being pursued.
+        // Validate first, so that an impossible removal does not replace the pending one.
         self.remaining_without(&leaving)?;
         let mut stage = self.aim_at(leaving);
         let ended = tokio::time::timeout_at(
@@ -108,7 +105,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Returns why the removal that this node pursues, if any, is not done yet.
+    /// Returns what the pending removal is waiting for, if there is one.
     pub fn pending_removal(&self) -> Option<String> {
         let aim = self.removal.lock();
         let stage = aim.as_ref()?.stage.borrow().clone();
@@ -123,7 +120,7 @@ impl MembershipChanges {
         loop {
             tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             if !self.consensus.is_leader() {
-                // A leader that no quorum answers for a moment goes on after it.
+                // Keep the removal if this leader has only lost contact with its quorum, which may be brief.
                 if !self.consensus.claims_to_lead() {
                     self.end_removal(&ChangeError::NotLeader(self.consensus.leader()));
                 }
@@ -143,7 +140,7 @@ impl MembershipChanges {
                     let slots: Vec<String> = slots_of(&aim.leaving).iter().map(u16::to_string).collect();
                     Stage::Pending(format!("slots {}: {reason}", slots.join(", ")))
                 }
-                // It has lost its quorum in the middle, perhaps for a moment only.
+                // The leader lost its quorum midway, perhaps only briefly.
                 Err(ChangeError::NotLeader(_)) if self.consensus.claims_to_lead() => continue,
                 Err(error) => {
                     if let ChangeError::Refused(reason) = &error {
@@ -156,7 +153,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Gives up the removal for this reason.
+    /// Cancels the pending removal with this error.
     pub(super) fn end_removal(&self, reason: &ChangeError) {
         if let Some(aim) = self.removal.lock().take() {
             aim.stage.send_replace(Stage::Ended(reason.clone()));
@@ -170,7 +167,7 @@ impl MembershipChanges {
             .is_some_and(|aim| aim.leaving.iter().any(|id| id.slot == slot))
     }
 
-    /// Starts to pursue the removal of `leaving`, unless it is already pursued.
+    /// Starts the removal of `leaving` unless it is already pending, and subscribes to its progress.
     fn aim_at(&self, leaving: BTreeSet<NodeId>) -> watch::Receiver<Stage> {
         let mut removal = self.removal.lock();
         if let Some(aim) = removal.as_mut().filter(|aim| aim.leaving == leaving) {
@@ -189,7 +186,7 @@ impl MembershipChanges {
         told
     }
 
-    /// Records the stage of `aim`, if it is still pursued.
+    /// Records the stage of `aim`, if that removal is still the pending one.
     fn reached(&self, aim: &Aim, stage: Stage) {
         let mut removal = self.removal.lock();
         let Some(pursued) = removal.as_mut().filter(|pursued| pursued.leaving == aim.leaving) else {
@@ -203,10 +200,10 @@ impl MembershipChanges {
         }
     }
 
-    /// Returns the voters without `leaving`; `None` if none of these votes. Where an even number would remain, a learner takes the place of
-    /// one that leaves.
+    /// Returns the voters without `leaving`, or `None` if no leaving node is a voter. If an even number would remain, a learner is
+    /// added.
     fn remaining_without(&self, leaving: &BTreeSet<NodeId>) -> Result<Option<BTreeSet<NodeId>>, ChangeError> {
-        // A change that another leader began and did not complete counts too: it must be completed.
+        // Check both halves of a joint configuration, because a previous leader's unfinished change must be completed.
         let sets = self.consensus.voter_sets();
         if !leaving.iter().any(|node| sets.contains(node)) {
             return Ok(None);
@@ -247,7 +244,7 @@ impl MembershipChanges {
                 let reason = format!("node {} takes the place when it holds everything", id.slot);
                 return Err(ChangeError::Unavailable(reason));
             }
-            // Nodes that prepare for a change drop nothing, so the check still holds when the turn has come.
+            // Nodes delete no replicas while they prepare for a change, so the check is still valid after waiting for the lock.
             let _turn = self.changing.lock().await;
             if self.consensus.voters() != voters {
                 return Err(ChangeError::Unavailable("the voters have changed".to_string()));
@@ -273,8 +270,9 @@ impl MembershipChanges {
         Ok(voters_changed)
     }
 
-    /// Checks that the learners among `leaving` have nothing that the voters still need. After a recovery by hand, a learner may have the
-    /// only copy of a chunk. A silent one may only be paused, so it is waited for while a voter lacks chunks, up to [`SLOT_KEPT`].
+    /// Checks that the learners among `leaving` have nothing that the voters still need. After a manual recovery, a learner may have
+    /// the only replica of a chunk. An unreachable learner may only be paused, so it is waited for while a voter lacks chunks, up to
+    /// [`SLOT_KEPT`].
     async fn must_be_dispensable(
         &self,
         members: &[Member],
@@ -307,7 +305,7 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// A leader that is being removed hands leadership to another.
+    /// Transfers leadership to a remaining voter, because this leader is being removed.
     async fn hand_on(&self, remaining: &BTreeSet<NodeId>) -> ChangeError {
         if remaining.is_empty() {
             return ChangeError::Refused("the last voter cannot be removed".to_string());
@@ -322,7 +320,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Checks that enough of `voters` hold what they should, so that f + 1 have each chunk; the others fetch it.
+    /// Checks that enough `voters` are complete for every chunk to be on f + 1 of them. Incomplete voters start fetching.
     async fn must_be_whole(&self, members: &[Member], voters: &BTreeSet<NodeId>) -> Result<(), ChangeError> {
         let lacking = self.lacking(members, voters).await;
         let needed = self.holders_needed(voters);

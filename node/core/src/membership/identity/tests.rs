@@ -1,4 +1,4 @@
-//! A data folder keeps its identity, and refuses whoever it does not belong to.
+//! Tests that a data directory keeps its identity and cannot be used by another node.
 
 use super::*;
 

@@ -1,18 +1,16 @@
-//! The clock with which a leader stamps commands, and whose time it sends to mounts: the node's own clock, unless that
-//! is far ahead of the others'.
+//! The clock that a leader uses for command timestamps and sends to mounts. It follows the node's wall clock, unless that is far
+//! ahead of the peers' clocks.
 //!
-//! The times that were applied, stamped or sent never run backwards: if this node's clock is behind the last applied
-//! stamp (it was set back, or the previous leader was ahead), time advances slowly until it has caught up
-//! ([`SteadyTime`]).
+//! This clock never runs backwards. If the wall clock is behind the last applied timestamp, because it was set back or the previous
+//! leader was ahead, time advances slowly until the wall clock catches up ([`SteadyTime`]).
 //!
-//! Applied time never runs backwards (the state machine uses the later of stamp and last stamp), so a single command
-//! stamped by a clock that is a year ahead would stop time for a year. So the wall clock is trusted only as far as it
-//! has advanced with the monotonic clock since it was last confirmed. Each round of probes compares it with the median
-//! of the others' clocks: within [`LEAP_MAX`] it is confirmed; if it is further ahead, the median becomes the anchor,
-//! and stamps continue from there with the monotonic clock.
+//! The state machine also keeps timestamps monotonic, so one command from a clock that is a year ahead would freeze time for a year.
+//! Forward jumps of the wall clock are therefore ignored until the peers confirm them. Each probe round compares the wall clock with
+//! the median of the peers' clocks. If it is more than [`LEAP_MAX`] ahead, timestamps continue from the median, using the monotonic
+//! clock.
 //!
-//! A clock may be wrong from the start, and a node may lead before its first round of probes: its first stamps wait
-//! briefly for a comparison with a majority ([`CommandClock::command_clock`]).
+//! A clock may be wrong from the start, and a node may become leader before its first probe round. Its first timestamps therefore
+//! wait briefly for a comparison with a majority ([`CommandClock::stamp`]).
 
 use std::fmt;
 use std::time::{Duration, Instant, SystemTime};
@@ -21,12 +19,12 @@ use parking_lot::Mutex;
 use quorumfs_proto::{SteadyTime, Timestamp};
 use tokio::sync::watch;
 
-/// Most by which the wall clock may be ahead.
+/// Maximum amount by which the wall clock may be ahead and still be trusted.
 const LEAP_MAX: Duration = Duration::from_secs(2);
-/// Longest wait of a stamp for the first comparison. A majority has just voted for the leader, so it answers.
+/// Maximum wait for the first comparison. A majority has just voted for the leader, so it should respond quickly.
 const FIRST_COMPARISON_WAIT: Duration = Duration::from_secs(1);
 
-/// The stamping clock of a node; see the module documentation.
+/// The source of command timestamps.
 #[derive(Debug)]
 pub struct CommandClock {
     // Locked for a comparison, and for each command.
@@ -39,7 +37,7 @@ pub struct CommandClock {
     steady: Mutex<SteadyTime>,
 }
 
-/// Returns the last stamp that was applied on this node.
+/// Returns the last timestamp that was applied on this node.
 struct AppliedTime(Box<dyn Fn() -> Timestamp + Send + Sync>);
 
 impl fmt::Debug for AppliedTime {
@@ -52,7 +50,7 @@ impl fmt::Debug for AppliedTime {
 struct Anchor {
     wall: SystemTime,
     at: Instant,
-    /// By how much the wall clock was ahead of the others', if that was too much.
+    /// How far the wall clock was ahead of the peers' clocks, if that exceeded [`LEAP_MAX`].
     ahead: Option<Duration>,
 }
 
@@ -73,8 +71,8 @@ impl Anchor {
 }
 
 impl CommandClock {
-    /// Makes a clock that trusts the present wall clock until the first comparison. `applied` returns the last stamp
-    /// that was applied.
+    /// Creates a clock that trusts the current wall clock until the first comparison. `applied` returns the last timestamp that was
+    /// applied.
     pub fn new(applied: impl Fn() -> Timestamp + Send + Sync + 'static) -> CommandClock {
         CommandClock {
             applied: AppliedTime(Box::new(applied)),
@@ -89,7 +87,7 @@ impl CommandClock {
         }
     }
 
-    /// Returns the stamp for a command. Waits for the first comparison, but at most a second.
+    /// Returns the timestamp for a command. Waits for the first comparison, but at most a second.
     pub async fn stamp(&self) -> Timestamp {
         if !self.is_compared() {
             let mut compared = self.compared.subscribe();
@@ -99,7 +97,7 @@ impl CommandClock {
         self.advance()
     }
 
-    /// Returns the time with which a client may stamp its changes; `None` before the first comparison.
+    /// Returns the time with which a client may timestamp its changes; `None` before the first comparison.
     pub fn told(&self) -> Option<Timestamp> {
         self.is_compared().then(|| self.advance())
     }
@@ -115,7 +113,7 @@ impl CommandClock {
             .send_if_modified(|compared| !std::mem::replace(compared, true));
     }
 
-    /// Returns the time. It must not be used as a stamp.
+    /// Returns the current time. Later results may be earlier, so it must not be used as a command timestamp.
     pub fn now(&self) -> Timestamp {
         let (moment, wall) = self.wall();
         let mut steady = self.steady.lock();
@@ -123,7 +121,7 @@ impl CommandClock {
         steady.at(moment, wall)
     }
 
-    /// Returns the time; later stamps and times sent are not before it.
+    /// Returns the current time, and ensures that no later result is earlier.
     fn advance(&self) -> Timestamp {
         let (moment, wall) = self.wall();
         let mut steady = self.steady.lock();
@@ -131,7 +129,7 @@ impl CommandClock {
         steady.advance(moment, wall)
     }
 
-    /// Returns this node's clock without its jumps, and the time of the monotonic clock.
+    /// Returns the monotonic time, and the wall time without unconfirmed forward jumps.
     fn wall(&self) -> (Duration, Timestamp) {
         let anchor = *self.anchor.lock();
         let now = Instant::now();
@@ -139,13 +137,13 @@ impl CommandClock {
         (now.saturating_duration_since(self.began), Timestamp::from(wall))
     }
 
-    /// Returns by how much the wall clock was ahead of the others' at the last comparison, if that was too much.
+    /// Returns how far the wall clock was ahead of the peers' clocks at the last comparison, if it is not trusted.
     pub fn ahead(&self) -> Option<Duration> {
         self.anchor.lock().ahead
     }
 
-    /// Compares `wall`, this node's clock at `now`, with the others' clocks at the same moment. Returns whether the
-    /// clock has become trusted or has ceased to be.
+    /// Compares `wall`, this node's clock at `now`, with the peers' clocks at the same moment. Returns whether the clock changed
+    /// between trusted and untrusted.
     pub fn compare(&self, wall: SystemTime, now: Instant, others: Vec<SystemTime>) -> bool {
         let mut anchor = self.anchor.lock();
         let before = anchor.ahead.is_some();
@@ -165,9 +163,8 @@ impl CommandClock {
     }
 }
 
-/// Returns by how much `wall` is ahead of the median of the others, and the median; `None` if it is not ahead, or there
-/// are no others. Of an even number the later of the two middle values is used: half of the others and this node are a
-/// majority.
+/// Returns how far `wall` is ahead of the peers' median, and that median; `None` if it is not ahead or there are no peers. With an
+/// even number of peers the later middle value is used, because this node and half of its peers form a majority.
 fn ahead_of_median(wall: SystemTime, mut others: Vec<SystemTime>) -> Option<(Duration, SystemTime)> {
     others.sort_unstable();
     let median = *others.get(others.len() / 2)?;

@@ -1,9 +1,9 @@
-//! Estimates the offset of this node's clock from samples of NTP servers. Pure: no sockets, no clock.
+//! Estimates the offset of this node's clock from NTP samples. Does no I/O.
 //!
-//! Of one server's samples the one with the least possible error is used: mostly that with the least delay, because other
-//! delays may be asymmetric. Of several servers the one with the least delay is used among those with which a majority agrees: of three, one may be wrong.
-//! An estimate is kept while servers do not answer; its uncertainty grows with the possible drift of the clock, until
-//! it is too old.
+//! For each server, the sample with the smallest error bound is used. That is usually the one with the shortest delay, because longer
+//! delays may be asymmetric. Among the servers that agree with a majority, the one with the shortest delay wins, so one of three
+//! servers may be wrong. While the servers are unreachable, the last estimate is kept until it is too old, and its uncertainty grows
+//! with the possible clock drift.
 
 use std::time::{Duration, Instant};
 
@@ -18,12 +18,12 @@ const FAILED_ROUNDS_MAX: u32 = 8;
 /// Possible drift of an ordinary quartz clock.
 const DRIFT_PPM: u64 = 15;
 
-/// One answer of one server.
+/// One response from an NTP server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     /// The value to add to this node's clock to get the server's time, in microseconds.
     pub offset_us: i64,
-    /// Round trip without the server's own time, in microseconds.
+    /// Round-trip time excluding the server's processing time, in microseconds.
     pub delay_us: u64,
     /// Possible error of the server's clock, in microseconds: half its root delay plus its root dispersion.
     pub root_us: u64,
@@ -33,7 +33,7 @@ pub struct Sample {
     pub at: Instant,
 }
 
-/// The result of a round of questions.
+/// The result of a round of queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Estimate {
     /// Address of the server.
@@ -52,7 +52,7 @@ impl Sample {
             .saturating_add(drift)
     }
 
-    /// Whether both can be true at the time of the newer one; else this node's clock was set in between.
+    /// Whether the two samples agree within their error bounds. If not, this node's clock was set between them.
     pub fn fits(&self, newer: &Sample) -> bool {
         let apart = self.offset_us.abs_diff(newer.offset_us);
         apart
@@ -75,8 +75,7 @@ impl Estimate {
     }
 }
 
-/// Returns the best estimate: the one with the least delay among those with which more than half of all agree. Without
-/// a majority, the one with the least delay.
+/// Returns the estimate with the shortest delay among those that agree with a majority, or among all if there is no majority.
 pub fn best_estimate(estimates: Vec<Estimate>) -> Option<Estimate> {
     let agreeing = |one: &Estimate| estimates.iter().filter(|other| one.agrees_with(other)).count();
     let majority: Vec<&Estimate> = estimates
@@ -99,7 +98,7 @@ pub enum ClockState {
     /// No NTP server is configured.
     #[default]
     Off,
-    /// No NTP server has answered, ever or recently.
+    /// No NTP server has responded, ever or recently.
     Unsynchronized,
     /// The clock was compared with an NTP server.
     Synchronized,
@@ -119,7 +118,7 @@ pub struct ClockFilter {
 }
 
 impl ClockFilter {
-    /// Returns the state before the first round; `off` stays if no server is configured.
+    /// Returns the state before the first round. `off` means that no server is configured.
     pub fn new(off: bool) -> ClockFilter {
         let (state, reason) = match off {
             true => (ClockState::Off, None),
@@ -198,8 +197,7 @@ impl ClockFilter {
         (self.rounds, self.failed_rounds)
     }
 
-    /// Returns the pause before the next round, for rounds that are at least `interval` apart: servers that do not answer are
-    /// asked less and less often.
+    /// Returns the pause before the next round: `interval`, or up to four times that while the servers do not respond.
     pub fn pause(&self, interval: Duration) -> Duration {
         interval * (1 << self.failed_in_row.saturating_sub(1).min(2))
     }

@@ -1,13 +1,12 @@
-//! Queries NTP servers: resolves names to addresses and asks each address one question in a round.
+//! The NTP client: resolves server names and sends one query to each address per round.
 //!
-//! Whose servers these are nobody knows, so the manners are those of RFC 4330 (section 10) and RFC 5905 (section 7.4): the
-//! rounds are 64 s or more apart, a server that answers is kept instead of resolving its name again, one that denies service is
-//! never asked again, and one that is asked too often is asked half as often from then on.
+//! The servers may be public, so the client follows RFC 4330 (section 10) and RFC 5905 (section 7.4). Rounds are at least 64 s apart.
+//! A responsive server is kept without resolving its name again. A server that denies service is never queried again, and a
+//! rate-limit response halves the query rate.
 //!
-//! The protocol is implemented by `sntpc`, which refuses answers to questions that were not asked, answers of servers
-//! that are not synchronized (leap indicator 3, stratum 16, a root too far away), and refusals (stratum 0). It has no
-//! time-outs and asks a clock; both are supplied here. That clock is anchored once and then follows the monotonic
-//! clock, so that a jump between question and answer is not taken for an offset.
+//! `sntpc` implements the protocol. It rejects unsolicited responses, unsynchronized servers (leap indicator 3, stratum 16, excessive
+//! root distance) and kiss-of-death packets (stratum 0). This module supplies the timeouts and the clock. That clock reads the wall
+//! time once and then follows the monotonic clock, so that a jump during a query is not mistaken for an offset.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,17 +20,17 @@ use super::filter::{Estimate, Sample, best_estimate};
 
 /// Samples of one server that are kept, as in other clients.
 const SAMPLES_MAX: usize = 8;
-/// A server that leaves this many questions in a row unanswered is given up: its name may lead to another address now.
+/// A server is dropped after this many consecutive failed queries, because its name may resolve to another address now.
 const UNANSWERED_MAX: u32 = 2;
-/// Most time for an answer.
+/// Maximum time for a response.
 const SAMPLE_TIMEOUT_MS: u64 = 1_500;
-/// Most time for the system to resolve a name.
+/// Maximum time for the system to resolve a name.
 const RESOLVE_TIMEOUT_MS: u64 = 5_000;
-/// Most addresses used of a name with many (a pool).
+/// Maximum number of addresses to use from one name, such as a pool.
 const ADDRESSES_PER_NAME_MAX: usize = 4;
-/// Most rounds from one question to the next for a server that wants fewer questions.
+/// Maximum number of rounds between queries to a server that is rate-limiting this node.
 const ROUNDS_APART_MAX: u64 = 64;
-/// Most servers that denied service that are remembered. Beyond it no new address is asked.
+/// Maximum size of the list of servers that denied service. Once it is full, no new address is queried.
 const DENIED_MAX: usize = 1 << 10;
 
 /// The servers, and the state kept from round to round.
@@ -51,7 +50,7 @@ struct Server {
     /// The newest is last.
     samples: VecDeque<Sample>,
     unanswered: u32,
-    /// Rounds from one question to the next, and the round of the next.
+    /// The number of rounds between queries, and the round of the next query.
     rounds_apart: u64,
     due: u64,
 }
@@ -61,9 +60,9 @@ struct Server {
 enum NoSample {
     /// A failure, with its description.
     Failed(String),
-    /// The server denied service for good.
+    /// The server denied service permanently.
     Denied(String),
-    /// The server wants fewer questions.
+    /// The server wants fewer queries.
     TooOften(String),
 }
 
@@ -77,7 +76,7 @@ impl Server {
         estimates.min_by_key(|estimate| estimate.uncertainty_us(now))
     }
 
-    /// Notes the answer to a question of `round`. Returns why there is no sample, if there is none.
+    /// Records the result of the query in `round`, and returns its error, if any.
     fn answered(&mut self, round: u64, answer: Result<Sample, NoSample>) -> Option<NoSample> {
         self.unanswered += 1;
         let missing = match answer {
@@ -113,7 +112,7 @@ impl NtpServers {
         }
     }
 
-    /// Asks the servers whose turn it is; returns the common estimate of all, or why there is none.
+    /// Queries the servers that are due. Returns the best estimate, or the reason why there is none.
     pub async fn ask(&mut self) -> Result<Estimate, String> {
         self.round += 1;
         let mut reasons = self.find().await;
@@ -144,7 +143,7 @@ impl NtpServers {
         best.ok_or_else(|| format!("no NTP server answers: {}", reasons.join("; ")))
     }
 
-    /// Looks for servers of the names that have none. Returns why some still have none.
+    /// Resolves the names that have no server yet. Returns the errors.
     async fn find(&mut self) -> Vec<String> {
         let is_unknown = |name: &&String| !self.servers.iter().any(|server| server.name == **name);
         let unknown: Vec<String> = self.names.iter().filter(is_unknown).cloned().collect();
@@ -209,8 +208,8 @@ async fn sample(address: SocketAddr) -> Result<Sample, NoSample> {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    // One socket for each question, so that a late answer to another one is never read. It is connected, so that
-    // answers of other hosts are ignored and a closed port is reported at once.
+    // Use a new socket for each query, so that a late response to an earlier query is never read. Connecting it filters out other
+    // hosts and reports a closed port immediately.
     let socket = UdpSocket::bind(any)
         .await
         .map_err(|e| failed("cannot open a socket", e))?;

@@ -9,15 +9,14 @@ use super::merged::{AgedView, Belief, View};
 use super::peer_health::HealthState;
 use crate::observe::clock::{ClockBelief, ClockState, whole_ms};
 
-/// Most views in one message, the sender's own first: keeps a probe far below the largest message even in the largest
-/// cluster.
+/// Maximum number of views in one message. It keeps a probe far below the message size limit, even in the largest cluster.
 pub const VIEWS_MAX: usize = 16;
-/// Most beliefs in one view: as many as there are slots.
+/// Maximum number of beliefs in one view: one per possible slot.
 const BELIEFS_MAX: usize = 255;
-/// Most characters kept of a reason.
+/// Maximum length of a received reason, in characters.
 const REASON_CHARS_MAX: usize = 500;
 
-/// Decodes a node's id; `None` if it is not valid.
+/// Decodes a node's ID; `None` if it is not valid.
 pub fn node_from_wire(node: Option<&wire::NodeRef>) -> Option<NodeId> {
     let node = node?;
     let slot = u16::try_from(node.slot).ok().filter(|slot| *slot > 0)?;

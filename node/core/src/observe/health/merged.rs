@@ -1,11 +1,10 @@
-//! Merges the views of all nodes, and describes the problems that follow. Pure.
+//! Merges the health views of all nodes to detect partitions and unreachable nodes. Does no I/O.
 //!
-//! A view contains the beliefs of one node at some moment. Views travel with probes in both directions and are passed
-//! on, so each node knows the views of all others, even of nodes that it cannot reach itself. An old view says nothing
-//! about the present: it counts only while it is fresh.
+//! A *belief* is one node's probe result for one peer, and a *view* is all of a node's beliefs at one moment. Nodes exchange and
+//! relay views with their probes, so a node also learns the views of nodes that it cannot reach. Only fresh views count.
 //!
-//! A one-way partition is reported only if it cannot be the trace of a node that died, or has just started: the view of
-//! the side that gets through must be newer than the other side's judgement, and must have held for a round of probes.
+//! A node that has just died or started can look like a one-way partition. A partition is therefore reported only if the working
+//! direction was confirmed after the other direction failed, and has worked for a full probe round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,16 +14,16 @@ use quorumfs_proto::NodeId;
 use super::peer_health::HealthState;
 use crate::observe::clock::ClockBelief;
 
-/// The belief of a node about one other.
+/// One node's probe result for one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Belief {
-    /// The node that it is about.
+    /// The probed peer.
     pub subject: NodeId,
-    /// The believed state.
+    /// The peer's state, according to the observer.
     pub state: HealthState,
     /// How long that state had held when the view was sent.
     pub state_age: Duration,
-    /// The reason of the last failed probe.
+    /// The reason for the last failed probe.
     pub last_error: Option<String>,
     /// Mean of the latest response times, in microseconds.
     pub mean_us: Option<u64>,
@@ -35,7 +34,7 @@ pub struct Belief {
 pub struct View {
     /// One belief for each other member.
     pub beliefs: Vec<Belief>,
-    /// The state of its clock.
+    /// The state of the observer's clock.
     pub clock: ClockBelief,
 }
 
@@ -48,12 +47,12 @@ pub struct AgedView {
     pub age: Duration,
 }
 
-/// A node in the eyes of the nodes whose view is fresh.
+/// A node's reachability, according to the fresh views.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedHealth {
-    /// Nodes that reach it.
+    /// Nodes that reach the node.
     pub reached_by: Vec<NodeId>,
-    /// Nodes that do not reach it.
+    /// Nodes that do not reach the node.
     pub not_reached_by: Vec<NodeId>,
 }
 
@@ -68,9 +67,9 @@ pub struct Merged {
 /// One direction of a pair: the belief of `from` about `to`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reach {
-    /// `from` reaches `to`, since `lasts`; the view has this age.
+    /// `from` has been reaching `to` for the duration `lasts`, according to a view of this `age`.
     Yes { lasts: Duration, age: Duration },
-    /// `from` does not reach `to`, since `lasts`.
+    /// `from` has been failing to reach `to` for the duration `lasts`.
     No { lasts: Duration },
 }
 

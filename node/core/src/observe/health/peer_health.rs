@@ -1,6 +1,6 @@
-//! Judges the health of a peer from the probes of one node. Pure: results and times are arguments.
+//! Derives a peer's health state from probe results. Does no I/O: results and times are arguments.
 //!
-//! A peer is unhealthy after [`FAILURES_MAX`] failures in a row, healthy after one success; before either its state is
+//! A peer is unhealthy after [`FAILURES_MAX`] consecutive failures, and healthy after one success. Until either happens, its state is
 //! unknown.
 
 use std::collections::VecDeque;
@@ -8,40 +8,40 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-/// Number of failures in a row that makes a peer unhealthy.
+/// Number of consecutive failures that makes a peer unhealthy.
 pub const FAILURES_MAX: u32 = 3;
-/// Number of response times kept: at one probe in 5 s, those of the last 21 minutes.
+/// Number of response times to keep: 21 minutes' worth at the default probe interval.
 const WINDOW_PROBES: usize = 256;
-/// Number of latest response times of which the minimum is taken: at one probe in 5 s, those of the last minute.
+/// Number of recent response times from which the minimum is taken: one minute's worth at the default probe interval.
 const MINIMUM_WINDOW_PROBES: usize = 12;
 /// Number of response times needed for a minimum. The first one includes the setup of the connection.
 const MINIMUM_PROBES_MIN: usize = 3;
-/// Most bytes kept of the reason of a failed probe.
+/// Maximum length of a stored error message, in bytes.
 const REASON_BYTES_MAX: usize = 200;
 
-/// The health of a peer, judged by one node.
+/// The health of a peer, as seen by one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum HealthState {
-    /// The state is not decided yet.
+    /// Too few probes have completed to tell.
     #[default]
     Unknown,
-    /// The last probe was answered, or fewer than three in a row were not.
+    /// At least one of the last three probes succeeded.
     Healthy,
-    /// At least three probes in a row were not answered.
+    /// The last three probes failed.
     Unhealthy,
 }
 
 /// A change of the peer's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The peer answers. The value is how long it was unhealthy, or `None` if it was not judged before.
+    /// The peer is reachable. The value is how long it was unhealthy, or `None` if its state was unknown.
     BecameHealthy(Option<Duration>),
-    /// The peer does not answer, for this reason of the last probe.
+    /// The peer is unreachable. The value is the error of the last probe.
     BecameUnhealthy(String),
 }
 
-/// The judgement of one peer.
+/// The probe statistics and health state of one peer.
 #[derive(Clone, Debug)]
 pub struct PeerHealth {
     state: HealthState,
@@ -105,12 +105,12 @@ impl PeerHealth {
         }
     }
 
-    /// Returns the present judgement.
+    /// Returns the current state.
     pub fn state(&self) -> HealthState {
         self.state
     }
 
-    /// Returns the time since which it holds.
+    /// Returns when the peer entered its current state.
     pub fn since(&self) -> Instant {
         self.since
     }
@@ -125,12 +125,12 @@ impl PeerHealth {
         (self.probes, self.failures)
     }
 
-    /// Returns the time of the last answered probe.
+    /// Returns the time of the last successful probe.
     pub fn last_success(&self) -> Option<Instant> {
         self.last_success
     }
 
-    /// Returns the reason of the last failed probe.
+    /// Returns the reason for the last failed probe.
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
     }
@@ -166,7 +166,7 @@ impl ResponseTimes {
             .push_back(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// Returns the number of times.
+    /// Returns the number of samples.
     pub fn count(&self) -> usize {
         self.latest_us.len()
     }

@@ -1,4 +1,4 @@
-//! `GET /health/status`: this node's probes, the beliefs of all nodes, and the problems.
+//! Builds the response to `GET /health/status`: this node's probe results, the views of all nodes, and the detected problems.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,15 +11,15 @@ use super::peer_health::HealthState;
 use crate::observe::clock::{ClockBelief, ClockReport, ClockState, whole_ms};
 use crate::wall_clock::unix_ms_ago;
 
-/// Distance from the median of all members' clocks above which a clock is a problem, whatever NTP says.
+/// A clock that differs from the median of all members' clocks by more than this is reported, regardless of its NTP state.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 
-/// The answer of `GET /health/status`.
+/// The response to `GET /health/status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct HealthReport {
-    /// The slot of the node that answers.
+    /// The slot (node ID) of the responding node.
     pub node: u16,
-    /// Whether there is no problem: `problems` is empty, every node was heard, and the cluster is judged to be well.
+    /// True if `problems` is empty, every node is reachable, and the cluster state is healthy.
     pub healthy: bool,
     /// All problems: unhealthy nodes, partitions, clocks.
     pub problems: Vec<String>,
@@ -27,13 +27,13 @@ pub struct HealthReport {
     pub partitions: Vec<String>,
     /// Problems of the nodes' clocks; also in `problems`.
     pub clock_problems: Vec<String>,
-    /// Interval of the probes of each other node, in milliseconds.
+    /// Interval between probes of each peer, in milliseconds.
     pub probe_interval_ms: u64,
     /// This node's own view: the results of its probes.
     pub peers: Vec<PeerReport>,
-    /// The merged view: each member in the eyes of the nodes heard recently.
+    /// The state of each member, merged from all recent views.
     pub nodes: Vec<NodeReport>,
-    /// The beliefs of each node heard recently, including this one.
+    /// The recent view of each node, including this one.
     pub views: Vec<ViewReport>,
     /// This node's clock.
     pub clock: ClockReport,
@@ -44,13 +44,13 @@ pub struct HealthReport {
 pub struct PeerReport {
     /// The other node's slot.
     pub slot: u16,
-    /// Its incarnation, 16 hexadecimal digits.
+    /// The peer's incarnation, 16 hexadecimal digits.
     pub incarnation: String,
     /// The address that is probed.
     pub grpc_address: String,
-    /// `unhealthy` after three failures in a row, `healthy` after one success, `unknown` before either.
+    /// `unhealthy` after three consecutive failures, `healthy` after one success, `unknown` before either.
     pub state: HealthState,
-    /// Time since which the state holds, in milliseconds since 1970 by this node's clock.
+    /// When the peer entered this state, in milliseconds since 1970 by this node's clock.
     pub since_unix_ms: u64,
     /// Duration of the state, in milliseconds.
     pub since_ms_ago: u64,
@@ -60,24 +60,24 @@ pub struct PeerReport {
     pub failures: u64,
     /// Number of failed probes since the last success.
     pub failures_in_row: u32,
-    /// The reason of the last failure.
+    /// The reason for the last failure.
     pub last_error: Option<String>,
-    /// Time since the last answer, in milliseconds.
+    /// Time since the last successful probe, in milliseconds.
     pub last_success_ms_ago: Option<u64>,
-    /// Time since that node's last probe of this one, in milliseconds: shows whether it reaches this node.
+    /// Time since the peer last probed this node, in milliseconds. Shows whether the reverse direction works.
     pub probed_us_ms_ago: Option<u64>,
     /// Response times of the latest probes.
     pub response: ResponseReport,
-    /// How far its clock is ahead of this node's (negative: behind), in microseconds.
+    /// How far the peer's clock is ahead of this node's (negative: behind), in microseconds.
     pub clock_ahead_us: Option<i64>,
 }
 
-/// Response times of the latest answered probes.
+/// Response times of the latest successful probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct ResponseReport {
     /// Number of values; at most 256.
     pub count: usize,
-    /// The last one, in microseconds.
+    /// The latest response time, in microseconds.
     pub last_us: Option<u64>,
     /// The mean, in microseconds.
     pub mean_us: Option<u64>,
@@ -85,19 +85,19 @@ pub struct ResponseReport {
     pub p99_us: Option<u64>,
 }
 
-/// A member in the eyes of all nodes.
+/// A member's health, merged from the views of all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct NodeReport {
     /// The member's slot.
     pub slot: u16,
-    /// `healthy` if all nodes with a belief reach it, `unhealthy` if none does, `disputed` if some do, `unknown` if no
-    /// node has a belief.
+    /// `healthy` if all observers reach the member, `unhealthy` if none does, `disputed` if some do, and `unknown` if there are no
+    /// probe results.
     pub state: MergedState,
-    /// Slots of the nodes that reach it.
+    /// Slots of the nodes that reach the member.
     pub reached_by: Vec<u16>,
-    /// Slots of the nodes that do not.
+    /// Slots of the nodes that cannot reach the member.
     pub not_reached_by: Vec<u16>,
-    /// Its own report about its clock, if it was heard recently.
+    /// The state of the member's clock, if the member has reported it recently.
     pub clock: Option<ClockSummary>,
 }
 
@@ -105,13 +105,13 @@ pub struct NodeReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum MergedState {
-    /// All nodes with a belief reach it.
+    /// All observers reach the node.
     Healthy,
-    /// No node with a belief reaches it.
+    /// No observer reaches the node.
     Unhealthy,
-    /// Some nodes reach it.
+    /// Only some observers reach the node.
     Disputed,
-    /// No node has a belief about it.
+    /// There are no probe results for the node.
     Unknown,
 }
 
@@ -126,34 +126,34 @@ pub struct ClockSummary {
     pub uncertainty_us: Option<u64>,
 }
 
-/// The beliefs of one node.
+/// One node's view of its peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct ViewReport {
     /// The slot of the observer.
     pub observer: u16,
     /// Age of the view, in milliseconds.
     pub age_ms: u64,
-    /// Its beliefs about each other node.
+    /// The observer's probe result for each peer.
     pub beliefs: Vec<BeliefReport>,
 }
 
-/// The belief of one node about another.
+/// One node's probe result for one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct BeliefReport {
     /// The slot of the other node.
     pub slot: u16,
-    /// The believed state.
+    /// The peer's state, according to the observer.
     pub state: HealthState,
     /// Duration of that state, in milliseconds.
     pub since_ms_ago: u64,
-    /// Mean of its response times, in microseconds.
+    /// Mean of the peer's response times, in microseconds.
     pub mean_us: Option<u64>,
-    /// The reason of its last failed probe.
+    /// The error of the last failed probe.
     pub last_error: Option<String>,
 }
 
 impl HealthMonitor {
-    /// Returns the present report.
+    /// Returns the current report.
     pub fn report(&self) -> HealthReport {
         let now = Instant::now();
         let merged = self.merged(now);
@@ -238,7 +238,7 @@ fn node_report(merged: &Merged, member: NodeId) -> NodeReport {
     let standing = merged.standing(member);
     let slots = |nodes: &[NodeId]| nodes.iter().map(|node| node.slot).collect::<Vec<u16>>();
     let state = match (standing.reached_by.len(), standing.not_reached_by.len()) {
-        // A cluster of one node: the node answers, so it is healthy.
+        // A single node has no observers. It is serving this request, so it is healthy.
         (0, 0) if merged.members().len() == 1 => MergedState::Healthy,
         (0, 0) => MergedState::Unknown,
         (0, _) => MergedState::Unhealthy,
@@ -297,8 +297,7 @@ fn clock_problem(slot: u16, clock: &ClockBelief) -> Option<String> {
     }
 }
 
-/// Describes clocks that are far from the median of all. Of an even number the later of the two middle values is the
-/// median.
+/// Describes the clocks that are far from the median. With an even number of clocks, the median is the later middle value.
 fn clocks_apart(clocks: &[(NodeId, SystemTime)]) -> Vec<String> {
     let mut sorted: Vec<SystemTime> = clocks.iter().map(|(_, clock)| *clock).collect();
     sorted.sort_unstable();

@@ -1,10 +1,10 @@
 //! `GET /metrics` for Prometheus: exposition format 0.0.4, encoded by the crate `prometheus`.
 //!
-//! Base units (seconds, bytes), counters end in `_total`. Histograms have fixed bounds; a value within 1/32 of a bound
-//! may be counted in the next bucket.
+//! Metrics use base units (seconds, bytes), and counters end in `_total`. Histograms have fixed bounds; a value within 1/32 of a
+//! bound may be counted in the next bucket.
 //!
-//! The crate's own counters and registry are not used: the same numbers are shown as JSON with quantiles, which its
-//! histograms do not keep, so what was counted is converted when it is asked for.
+//! The crate's own counters and registry are not used: the same numbers are shown as JSON with quantiles, which its histograms do not
+//! keep, so the values are converted on each scrape.
 
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
@@ -16,7 +16,7 @@ use crate::observe::cluster_health::ClusterState;
 
 const NANOS_PER_SECOND: f64 = 1e9;
 
-/// Upper bounds of durations, in nanoseconds: from an answer out of memory to a time-out.
+/// Upper bounds of the duration buckets, in nanoseconds. They range from an in-memory response to a timeout.
 const BOUNDS_NS: [u64; 19] = [
     10_000,
     25_000,
@@ -41,10 +41,10 @@ const BOUNDS_NS: [u64; 19] = [
 /// Upper bounds of the number of entries in a flush.
 const BOUNDS_ENTRIES: [u64; 10] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 1024];
 
-/// The content type of the result of [`text`].
+/// The `Content-Type` of the result of [`text`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Families of one kind, each with its name, its help and its value.
+/// Adds metric families of one type, each given as a name, a help text and a value.
 macro_rules! table {
     ($families:ident.$add:ident: $($name:literal $help:literal $value:expr,)*) => {
         $($families.$add($name, $help, $value);)*
@@ -54,7 +54,7 @@ macro_rules! table {
 /// Returns all metrics in Prometheus' text format.
 ///
 /// # Errors
-/// Only if a metric has no value, which is a defect of this program.
+/// Only if a metric has no value, which would be a bug.
 pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     let mut families = Families::default();
     operations(&mut families, &report.operations);

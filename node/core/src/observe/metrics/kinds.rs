@@ -1,6 +1,6 @@
-//! The classes by which events are counted: kinds of operations, their origins, reasons of refusals, HTTP endpoints.
+//! The labels of the metrics: operation kinds, origins, refusal reasons and HTTP endpoints.
 //!
-//! Each is an enum with a fixed list, so that its counter is found by an index.
+//! Each label is an enum, so that its counter can be found by index.
 
 use quorumfs_proto::{ClientResponse, Operation, Query, Refusal};
 use serde::Serialize;
@@ -40,8 +40,7 @@ impl Origin {
     }
 }
 
-/// Defines an enum whose values have a name for machines and a meaning for people, and the list of all values in the
-/// order of their numbers.
+/// Defines an enum with a label and a description for each variant, and a list of all variants in index order.
 macro_rules! kinds {
     ($(#[$about:meta])* $kind:ident { $($variant:ident $name:literal $meaning:literal,)* }) => {
         $(#[$about])*
@@ -61,7 +60,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Returns the meaning, for people.
+            /// Returns the human-readable description.
             pub fn meaning(self) -> &'static str {
                 match self {
                     $($kind::$variant => $meaning,)*
@@ -113,7 +112,7 @@ kinds! {
 }
 
 kinds! {
-    /// Reasons why a call was not decided; the client repeats it.
+    /// Reasons why a call was refused without being executed.
     RefusalKind {
         NotLeader "not_leader" "this node does not lead",
         Unavailable "unavailable" "no node can decide now",
@@ -142,7 +141,7 @@ kinds! {
 }
 
 impl OperationKind {
-    /// Returns the kind of an operation of a command; `None` if it only states something about others.
+    /// Returns the kind of an operation; `None` for markers and preconditions, which only qualify other operations.
     pub fn of_operation(operation: &Operation) -> Option<OperationKind> {
         use quorumfs_proto::command::NewKind;
         Some(match operation {

@@ -8,9 +8,9 @@ use utoipa::ToSchema;
 use super::mounts::MountRow;
 use crate::replication::PeerChunks;
 
-/// The throughput below which the status names a link: a quarter of what Fast Ethernet carries.
+/// The status reports a link as slow below this throughput, which is a quarter of Fast Ethernet.
 const SLOW_BYTES_PER_S: u64 = 3 << 20;
-/// The maximum number of mounts that the status names.
+/// Maximum number of slow mount links in the status.
 const SLOW_MOUNTS_MAX: usize = 5;
 
 /// The pushes of chunks from this node to another.
@@ -46,7 +46,7 @@ pub fn slow_links(slot: u16, links: &[LinkRow], mounts: &[MountRow]) -> Vec<Stri
         .filter(|link| link.pushes.bytes_per_s.is_some())
         .count();
     let of_node = match &slow[..] {
-        // The cause is then most likely at this end.
+        // If every link is slow, the cause is most likely at this node.
         [(_, speed), _, ..] if slow.len() == measured => {
             vec![format!("every link from node {slot} is slow: {speed}")]
         }

@@ -1,7 +1,7 @@
-//! The memory of this process, and its large parts as they count themselves.
+//! Reports the memory use of this process and of its largest components.
 //!
-//! What the parts do not name is the program itself (some 45 MiB), the tables of openraft's histograms (25 MiB), what is on its way
-//! between nodes, and what the allocator keeps for each thread.
+//! The components' numbers exclude the binary (about 45 MiB), openraft's histogram tables (25 MiB), data in transit between nodes,
+//! and the allocator's per-thread caches.
 
 use quorumfs_consensus::{Consensus, ConsensusMemory};
 use quorumfs_content::ContentStore;
@@ -11,22 +11,22 @@ use utoipa::ToSchema;
 /// The memory of a node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct MemoryReport {
-    /// Memory of the process that is in use, the program included.
+    /// Resident memory of the process, including the binary.
     pub resident_bytes: u64,
     /// Threads of the process; the allocator keeps some memory for each.
     pub threads: u64,
-    /// The newest entries of the log, and the index of all.
+    /// The cached log entries and the log's index.
     pub log_bytes: u64,
-    /// Metadata that were applied and are not in the database yet.
+    /// Metadata that was applied and is not in the database yet.
     pub metadata_overlay_bytes: u64,
     /// Pages of the metadata database.
     pub metadata_cache_bytes: u64,
-    /// The index of the content store.
+    /// The index of the chunk store.
     pub content_index_bytes: u64,
 }
 
 impl MemoryReport {
-    /// Asks the parts and the kernel.
+    /// Collects the numbers from the components and the kernel.
     pub fn gather(consensus: &Consensus, content: &ContentStore) -> MemoryReport {
         let (resident_bytes, threads) = of_process();
         let ConsensusMemory {
@@ -45,7 +45,7 @@ impl MemoryReport {
     }
 }
 
-/// Returns the resident bytes of this process and its number of threads, 0 if the kernel does not tell.
+/// Returns the resident bytes and the thread count of this process, or zeros if they are unavailable.
 fn of_process() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     (field(&status, "VmRSS:") << 10, field(&status, "Threads:"))

@@ -1,13 +1,12 @@
-//! The metrics of this node: operations by kind and origin, HTTP requests, replication, commits. [`Metrics`] is the one
-//! registry and [`report`] the one reading of it, from which Prometheus' text ([`exposition`]), an analysis ([`tradeoffs`]) and a line
-//! in the log ([`summary`]) are printed.
+//! This node's metrics: operations by kind and origin, HTTP requests, replication and commits. [`Metrics`] holds the counters, and
+//! [`report`] reads them. The Prometheus output ([`exposition`]), the trade-off analysis ([`tradeoffs`]) and the periodic log line
+//! ([`summary`]) are all derived from that report.
 //!
-//! Recording is a few relaxed atomic additions (see [`quorumfs_measure`]), without allocation and without a lock,
-//! except for a shared lock that finds the origin of a call's session. Present rates come from samples taken once a
-//! second ([`window`]), so they add no cost to the calls. Counts begin with the process and are never reset.
+//! Recording costs a few relaxed atomic additions (see [`quorumfs_measure`]) and does not allocate. The only lock is a read lock to
+//! find a session's origin. Rates come from samples taken once a second ([`window`]), so they add no cost to calls. Counters start
+//! with the process and are never reset.
 //!
-//! The leader counts the calls of clients to the cluster, and reads that reached it; the other nodes only count what
-//! reached them. Nothing here decides anything.
+//! Each node counts only the requests that reach it, so commands and queries appear on the leader.
 
 pub mod exposition;
 pub mod kinds;
@@ -34,7 +33,7 @@ use mounts::Mounts;
 use replication::Replication;
 use window::Window;
 
-/// Most sessions whose origin is cached; beyond it all are dropped and looked up again.
+/// Maximum number of sessions whose origin is cached. The cache is cleared when it is full.
 const ORIGINS_MAX: usize = 16 << 10;
 /// Interval of the samples.
 const SAMPLE_INTERVAL_MS: u64 = 1_000;
@@ -46,7 +45,7 @@ pub struct Metrics {
     operations: Vec<CallCounter>,
     refusals: [AtomicU64; RefusalKind::ALL.len()],
     http: Vec<HttpCounter>,
-    /// Commands decided through this node's log.
+    /// Commands committed through this node's log.
     pub commits: CallCounter,
     /// Counters of the replication of chunks.
     pub replication: Arc<Replication>,
@@ -103,7 +102,7 @@ impl Metrics {
         &self.operations[origin as usize * OperationKind::ALL.len() + kind as usize]
     }
 
-    /// Records the reply to a command. Its operations count if it was decided; a refusal counts as one event.
+    /// Records the reply to a command. Its operations count if it was committed; a refusal counts as one event.
     pub fn command(
         &self,
         origin: Origin,
@@ -157,7 +156,7 @@ impl Metrics {
         self.refusals[kind as usize].load(Ordering::Relaxed)
     }
 
-    /// Records an HTTP request that was answered with `status`, and the `bytes` of content that it moved.
+    /// Records an HTTP request, with its response `status` and the `bytes` that it transferred.
     pub fn http(&self, endpoint: Endpoint, status: u16, bytes: u64, duration: Duration) {
         let ending = match status {
             0..400 => Ending::Done,
@@ -189,7 +188,7 @@ impl Metrics {
         if let Some(known) = self.origins.read().get(&session) {
             return *known;
         }
-        // An unknown description (the session is being opened) is looked up again.
+        // Do not cache the default: the description is missing while the session is being opened.
         let Some(description) = describe() else {
             return Origin::Mount;
         };
@@ -240,14 +239,14 @@ impl Metrics {
             .lately(&self.commits.snapshot().durations)
     }
 
-    /// Returns the present rates of each kind of operation, then of each endpoint, and the window they cover.
+    /// Returns the current rates of each kind of operation, then of each endpoint, and the window they cover.
     fn rates(&self) -> (Duration, Vec<window::Rate>) {
         let totals = self.totals();
         self.window.lock().rates(self.began, Instant::now(), &totals)
     }
 }
 
-/// The countable parts of a command, kept while the command itself is processed.
+/// A command's operation counts, extracted before the command is consumed.
 #[derive(Clone, Copy, Debug)]
 pub struct CountedCommand {
     /// Number of operations of each kind; a command has at most 256.

@@ -9,7 +9,7 @@ use quorumfs_proto::statistics::ClientStatistics;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// Most mounts that are remembered; more are not shown.
+/// Maximum number of mounts that are tracked; more are not shown.
 const MOUNTS_MAX: usize = 1024;
 /// A mount that was silent for this long (several keep-alives) is not shown any more.
 const SILENCE_MS_MAX: u64 = 30_000;
@@ -23,7 +23,7 @@ pub struct MountRow {
     pub description: String,
     /// Age of the report, in milliseconds.
     pub age_ms: u64,
-    /// When its certificate ends, in seconds since 1970; null without TLS.
+    /// When the mount's certificate expires, in seconds since 1970; null without TLS.
     pub certificate_ends_unix_s: Option<i64>,
     /// The mount's statistics since it was mounted.
     pub statistics: ClientStatistics,
@@ -37,7 +37,7 @@ struct Heard {
     statistics: ClientStatistics,
 }
 
-/// The mounts heard recently.
+/// The mounts that reported recently.
 #[derive(Debug, Default)]
 pub struct Mounts {
     heard: Mutex<HashMap<SessionId, Heard>>,
@@ -73,7 +73,7 @@ impl Mounts {
         self.heard.lock().remove(&session);
     }
 
-    /// Returns the mounts heard recently, in the order of their descriptions.
+    /// Returns the mounts that reported recently, in the order of their descriptions.
     pub fn rows(&self) -> Vec<MountRow> {
         let mut heard = self.heard.lock();
         heard.retain(|_, row| is_fresh(row));

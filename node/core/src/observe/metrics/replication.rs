@@ -1,4 +1,4 @@
-//! The replication of chunks: time to a quorum, time to all nodes, bytes copied for each byte received.
+//! Chunk replication metrics: time to reach a quorum, time to reach all holders, and bytes replicated per byte received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use quorumfs_measure::{CallCounter, Distribution, Ending};
 
-/// The place of a copy.
+/// The location of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyPlace {
     /// On this node's disk.
@@ -20,13 +20,13 @@ pub enum CopyPlace {
 pub struct Replication {
     /// Chunks sent by clients; bytes of those that reached a quorum; time to the quorum.
     pub to_quorum: CallCounter,
-    /// Time until all nodes that should hold a chunk had it, in nanoseconds; only chunks that all of them took.
+    /// Time until all assigned nodes had a chunk, in nanoseconds. Chunks with a failed replica are excluded.
     pub to_all: Distribution,
-    /// Copies made on this node.
+    /// Replicas made on this node.
     pub own_replicas: CallCounter,
-    /// Copies made on other nodes, from the first byte to their answer that the chunk is on disk.
+    /// Replicas written to peers, timed from the first byte until the peer confirms that the chunk is on disk.
     pub peer_replicas: CallCounter,
-    /// Bytes of content inside commands (they are in every node's log, then in its content store).
+    /// Bytes of data inside commands (they are in every node's log, then in its chunk store).
     pub inline_bytes: AtomicU64,
 }
 
@@ -54,7 +54,7 @@ pub struct ReplicationSpan {
 }
 
 impl ReplicationSpan {
-    /// Records the result of one copy.
+    /// Records the result of one replica.
     pub fn copied(&self, place: CopyPlace, ending: Ending) {
         let took = self.began.elapsed();
         let copies = match place {
@@ -71,12 +71,12 @@ impl ReplicationSpan {
         }
     }
 
-    /// Records that one more node takes a copy instead of another.
+    /// Records that a substitute node takes an additional replica.
     pub fn goes_on_to_another(&self) {
         self.left.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Records that the client was answered: the chunk is on a quorum, or could not be replicated.
+    /// Records the result for the client: the chunk reached a quorum, or replication failed.
     pub fn answered(&self, ending: Ending) {
         self.replication
             .to_quorum

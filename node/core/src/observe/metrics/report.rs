@@ -1,5 +1,5 @@
-//! One reading of all counters of a node. It is `GET /metrics` as JSON; Prometheus' text, the line in the log, the trade-offs,
-//! and what the node tells dashboards and histories are printed from it, and read no counter themselves.
+//! A snapshot of all of a node's counters, served as JSON by `GET /metrics`. The Prometheus output, the log summary, the trade-off
+//! analysis and the status reports are derived from it, and do not read counters themselves.
 
 use std::sync::atomic::Ordering;
 
@@ -28,16 +28,15 @@ pub struct MetricsReport {
     pub slot: u16,
     /// Time since the node started, in seconds.
     pub uptime_s: u64,
-    /// Whether the node leads: the leader counts the calls of clients to the cluster, the others only what reached
-    /// them.
+    /// Whether the node is the leader. Each node counts only the requests that reach it.
     pub is_leader: bool,
     /// The leader's slot, if known.
     pub leader_slot: Option<u16>,
-    /// The present throughput.
+    /// The current throughput.
     pub throughput: Throughput,
     /// Operations on files by kind and origin; kinds that never occurred are left out.
     pub operations: Vec<OperationRow>,
-    /// Calls that were not decided on this node; the clients repeat them.
+    /// Calls that this node refused without executing them, by reason.
     pub refusals: Vec<RefusalRow>,
     /// HTTP requests by endpoint; endpoints without requests are left out.
     pub http: Vec<HttpRow>,
@@ -45,9 +44,9 @@ pub struct MetricsReport {
     pub replication: ReplicationReport,
     /// The links over which this node pushes chunks.
     pub links: Vec<LinkRow>,
-    /// The consensus and its log.
+    /// Raft and its log.
     pub raft: RaftReport,
-    /// The content store.
+    /// The chunk store.
     pub content: ContentReport,
     /// The memory of this process.
     pub memory: MemoryReport,
@@ -57,13 +56,13 @@ pub struct MetricsReport {
     pub space: SpaceReport,
     /// The reports of the mounts; only the leader receives them.
     pub mounts: Vec<MountRow>,
-    /// How the cluster is.
+    /// Key health indicators.
     pub standing: ClusterIndicators,
     /// The background tasks.
     pub tasks: Vec<TaskReport>,
 }
 
-/// The throughput of the last seconds.
+/// The throughput over the last few seconds.
 #[derive(Clone, Copy, Debug, Default, Serialize, ToSchema)]
 pub struct Throughput {
     /// Length of the window, in seconds: about 10.
@@ -78,12 +77,12 @@ pub struct Throughput {
     pub written_bytes_per_s: f64,
     /// HTTP requests per second.
     pub http_requests_per_s: f64,
-    /// Durations of the commands decided through this node.
+    /// Durations of the commands committed through this node.
     pub commit_latency: Latency,
 }
 
 impl Throughput {
-    /// Returns the present throughput of this node.
+    /// Returns the current throughput of this node.
     fn gather(metrics: &Metrics) -> Throughput {
         let (window, rates) = metrics.rates();
         let (operation_rates, http_rates) = rates.split_at(Origin::ALL.len() * OperationKind::ALL.len());
@@ -96,39 +95,39 @@ impl Throughput {
     }
 }
 
-/// How the cluster is, as far as this node knows: what an administrator wants to be told of.
+/// Key health indicators as seen by this node, suitable for alerting.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 #[schema(as = Standing)]
 pub struct ClusterIndicators {
-    /// The state, as in the judgement of `/status`.
+    /// The cluster state, as in `/status`.
     pub state: ClusterState,
-    /// Number of further nodes that may fail now.
+    /// Number of additional nodes that the cluster can lose.
     pub may_fail: usize,
-    /// Other members that do not answer.
+    /// Number of unreachable members.
     pub peers_away: usize,
     /// Chunks that this node should hold and does not.
     pub missing_chunks: u64,
-    /// Their bytes.
+    /// Total size of the missing chunks, in bytes.
     pub missing_bytes: u64,
-    /// Seconds until it has them, at the present rate; null if nothing is being fetched.
+    /// Estimated seconds until the missing chunks are fetched; null if nothing is being fetched.
     pub recovery_seconds_to_go: Option<u64>,
-    /// Missing chunks that no node has, although all answered.
+    /// Missing chunks that no node has, as confirmed by all nodes.
     pub lost_chunks: u64,
     /// Entries of `/quorumfs-recovered`: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
-    /// Copies on this node that were found to be bad since it started.
+    /// Replicas on this node that were found to be corrupt since it started.
     pub corrupt_copies: u64,
-    /// Bad copies that were replaced.
+    /// Corrupt replicas that were replaced.
     pub repaired_copies: u64,
     /// How far this node's clock is from the time of its NTP servers, in seconds, if that is known.
     pub clock_offset_s: Option<f64>,
     /// Mounts, and nodes that serve REST.
     pub sessions: usize,
-    /// Files with locks that the cluster knows.
+    /// Files with locks recorded in the cluster.
     pub locked_files: usize,
     /// Leases on files and directories that this node has granted, as the leader.
     pub leases: usize,
-    /// Recalls of leases that it has sent.
+    /// Lease recalls that this node has sent.
     pub recalls: u64,
 }
 
@@ -143,25 +142,25 @@ pub struct OperationRow {
     pub meaning: &'static str,
     /// Number of operations.
     pub count: u64,
-    /// Operations answered with an error, which may be the expected answer (a name that does not exist).
+    /// Operations that returned an error, including expected errors such as the lookup of a missing name.
     pub failures: u64,
     /// Fraction of operations that succeeded, 0 to 1.
     pub success_rate: f64,
-    /// Bytes of content that they moved.
+    /// Bytes of file data transferred.
     pub bytes: u64,
     /// Durations on this node.
     #[schema(value_type = Latency)]
     pub latency: HistogramSnapshot,
-    /// Present rate per second.
+    /// Current rate per second.
     pub per_s: f64,
-    /// Present bytes per second.
+    /// Current bytes per second.
     pub bytes_per_s: f64,
 }
 
-/// Counters of one reason of refusals.
+/// The number of calls refused for one reason.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct RefusalRow {
-    /// Reason of the refusals.
+    /// Reason for the refusals.
     pub reason: &'static str,
     /// Number of refusals.
     pub count: u64,
@@ -174,18 +173,18 @@ pub struct HttpRow {
     pub endpoint: &'static str,
     /// Number of requests.
     pub count: u64,
-    /// Requests answered with 400 or more.
+    /// Requests with a response status of 400 or above.
     pub failures: u64,
     /// Number of responses in each class of statuses.
     pub statuses: Vec<StatusRow>,
-    /// Bytes of bodies: of the requests for uploads, of the responses for all others.
+    /// Bytes of request bodies for uploads, and of response bodies for all other endpoints.
     pub bytes: u64,
     /// Time from the head of the request to the end of the response's body.
     #[schema(value_type = Latency)]
     pub latency: HistogramSnapshot,
-    /// Present rate per second.
+    /// Current rate per second.
     pub per_s: f64,
-    /// Present bytes per second.
+    /// Current bytes per second.
     pub bytes_per_s: f64,
 }
 
@@ -203,49 +202,49 @@ pub struct StatusRow {
 pub struct ReplicationReport {
     /// Number of nodes that should hold each chunk.
     pub copies: usize,
-    /// Number of nodes that must have it before the client is answered.
+    /// Number of nodes that must have a chunk before it is acknowledged.
     pub quorum: usize,
     /// Number of chunks received.
     pub chunks: u64,
     /// Chunks that did not reach a quorum in time.
     pub failures: u64,
-    /// Bytes of the chunks that did.
+    /// Bytes of the chunks that reached a quorum.
     pub bytes: u64,
-    /// Time until a quorum had the chunk on disk: the client waits for it.
+    /// Time until a quorum had the chunk on disk. This is how long the client waits.
     #[schema(value_type = Latency)]
     pub time_to_quorum: HistogramSnapshot,
-    /// Time until all had it on disk.
+    /// Time until all assigned nodes had the chunk on disk.
     #[schema(value_type = Latency)]
     pub time_to_all: HistogramSnapshot,
-    /// Time until this node had it on disk.
+    /// Time until this node had the chunk on disk.
     #[schema(value_type = Latency)]
     pub own_copy: HistogramSnapshot,
-    /// Time until another node had it on disk.
+    /// Time until another node had the chunk on disk.
     #[schema(value_type = Latency)]
     pub peer_copy: HistogramSnapshot,
-    /// Copies that could not be made; recovery makes them later.
+    /// Replicas that could not be made; recovery makes them later.
     pub failed_copies: u64,
-    /// Those of them that were for this node.
+    /// Failed replicas that were meant for this node.
     pub own_failed_copies: u64,
-    /// Bytes of all copies made, including those of this node.
+    /// Bytes of all replicas made, including those of this node.
     pub copied_bytes: u64,
-    /// Bytes of the copies on this node.
+    /// Bytes of the replicas on this node.
     pub own_copied_bytes: u64,
     /// Bytes copied for each byte received; null if nothing was received.
     pub overhead_factor: Option<f64>,
-    /// Bytes of content inside commands; each node writes them to its log and to its content store.
+    /// Bytes of data inside commands; each node writes them to its log and to its chunk store.
     pub inline_bytes: u64,
 }
 
-/// The consensus and its log.
+/// Raft and its log.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct RaftReport {
     /// This node's role.
     #[schema(value_type = String, example = "leader")]
     pub role: Role,
-    /// The present term.
+    /// The current term.
     pub term: u64,
-    /// Voters in the present configuration.
+    /// Voters in the current configuration.
     pub voters: usize,
     /// Index of the last entry in this node's log.
     pub last_index: Option<u64>,
@@ -253,9 +252,9 @@ pub struct RaftReport {
     pub committed_index: Option<u64>,
     /// Index up to which entries are applied on this node.
     pub applied_index: Option<u64>,
-    /// Commands that were decided through this node.
+    /// Commands that were committed through this node.
     pub commits: u64,
-    /// Commands that were not decided on this node.
+    /// Commands that this node proposed without seeing them committed.
     pub commit_failures: u64,
     /// Time from the proposal to the result: a quorum has flushed the entry and this node has applied it.
     #[schema(value_type = Latency)]
@@ -276,7 +275,7 @@ pub struct RaftReport {
     pub entries_per_flush: f64,
     /// Largest number of entries in a flush.
     pub entries_per_flush_max: u64,
-    /// The distribution of these numbers.
+    /// The distribution of entries per flush.
     #[serde(skip)]
     pub flush_entries: HistogramSnapshot,
     /// Bytes of the log's files.
@@ -285,7 +284,7 @@ pub struct RaftReport {
     pub barrier_rounds: u64,
 }
 
-/// The content store.
+/// The chunk store.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ContentReport {
     /// Number of chunks held.
@@ -306,9 +305,9 @@ pub struct ContentReport {
 /// The caches in memory.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct CachesReport {
-    /// Bytes of metadata that were applied and are not in the database yet.
+    /// Bytes of metadata that was applied and is not in the database yet.
     pub overlay_bytes: u64,
-    /// Hits in the chunk caches of all mounts heard recently.
+    /// Hits in the chunk caches of all mounts that reported recently.
     pub mount_hits: u64,
     /// Misses in these caches.
     pub mount_misses: u64,
@@ -321,24 +320,24 @@ pub struct CachesReport {
 pub struct SpaceReport {
     /// Bytes of this node's filesystem.
     pub capacity_bytes: u64,
-    /// Bytes on it that are free for content.
+    /// Bytes available for file data on that filesystem.
     pub available_bytes: u64,
-    /// Whether the node takes more content.
+    /// Whether the node accepts more data.
     pub has_room: bool,
-    /// Bytes for which every node known to this one has space.
+    /// Usable free space of the cluster, limited by its fullest node.
     pub cluster_available_bytes: u64,
 }
 
-/// The parts of a node that have counters of their own.
+/// The components of a node that have counters of their own.
 #[derive(Clone, Copy)]
 pub struct Sources<'a> {
     /// The consensus of the node.
     pub consensus: &'a Consensus,
-    /// The content store.
+    /// The chunk store.
     pub content: &'a ContentStore,
-    /// Knows the free space of the nodes.
+    /// Tracks the free space of the nodes.
     pub space: &'a SpaceMonitor,
-    /// Knows the placement of chunks.
+    /// Tracks the placement of chunks.
     pub placement: &'a Placement,
     /// The links to the other nodes.
     pub peers: &'a PeerChunks,
@@ -410,7 +409,7 @@ pub(super) fn calls(metrics: &Metrics) -> (Vec<OperationRow>, Vec<HttpRow>) {
 }
 
 impl OperationRow {
-    /// Whether it counts one of these kinds.
+    /// Whether the row counts one of these kinds.
     pub fn is_of(&self, kinds: &[OperationKind]) -> bool {
         kinds.iter().any(|kind| kind.name() == self.kind)
     }

@@ -1,4 +1,4 @@
-//! A periodic line in the log, if something happened: the difference of two readings.
+//! Logs a periodic summary of activity, computed as the difference between two metrics reports.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tracing::info;
 use super::kinds::{Endpoint, OperationKind};
 use super::report::{HttpRow, MetricsReport, NOT_ON_FILES, OperationRow, WRITING};
 
-/// Logs a line each `interval` in which something happened; never returns. A node that is starting has no reading.
+/// Logs one line for each `interval` with activity. Never returns. `read` returns `None` while the node is starting.
 pub async fn run(interval: Duration, read: impl Fn() -> Option<MetricsReport>) {
     let mut before = [0; 7];
     loop {
@@ -49,7 +49,7 @@ pub async fn run(interval: Duration, read: impl Fn() -> Option<MetricsReport>) {
     }
 }
 
-/// Returns the counts of a line, in its order. Keep-alives and requests for status come even if nothing happens.
+/// Returns the totals in the order of the log line. Keep-alives and status requests are excluded, because they also occur when idle.
 fn totals(operations: &[OperationRow], http: &[HttpRow], chunks: u64) -> [u64; 7] {
     let on_files = || operations.iter().filter(|row| !row.is_of(&NOT_ON_FILES));
     let bytes = |kinds| {

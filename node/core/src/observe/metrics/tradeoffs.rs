@@ -1,17 +1,13 @@
-//! `GET /metrics/tradeoffs`: the benefits and costs of the present setting and of others, and what to change for more
-//! of one or the other.
+//! `GET /metrics/tradeoffs`: compares the current replication setting with alternatives, and suggests changes.
 //!
-//! A pure function of the measurements: [`analyse`]. Every figure states whether it was measured, estimated or is known
-//! by construction, and its basis. The estimates:
+//! [`analyse`] is a pure function of the measurements. Every number states its basis, and whether it was measured, estimated or known
+//! by construction. The estimates work as follows:
 //!
-//! - **Time to a quorum of other clusters.** Nodes are assumed to be independent and as fast as those measured: the
-//!   time by which `quorum` of `copies` have a chunk on disk follows from the distributions of the copies made on this
-//!   node and on others ([`quorum_time`]). More nodes on the same network and machines are slower than that; slower
-//!   nodes are not considered.
-//! - **Commits of other clusters** change in proportion to the time to a quorum.
-//! - **Without flushes** a write is faster by the duration of a flush.
-//!
-//! This module does not know how values are measured or shown.
+//! - **Time to a quorum.** Nodes are assumed to be independent and as fast as the measured ones. The time until a quorum has a chunk
+//!   on disk then follows from the distributions of local and remote replica writes ([`quorum_time`]). This ignores slower nodes, and
+//!   contention between nodes that share machines or a network.
+//! - **Commit latency** scales with the time to a quorum.
+//! - **Without flushes**, a write is faster by the duration of one flush.
 
 mod advice;
 
@@ -21,12 +17,12 @@ use utoipa::ToSchema;
 
 use self::advice::{advice, notes};
 
-/// With fewer values than this no conclusion is drawn.
+/// Minimum number of samples for an estimate.
 const SAMPLES_MIN: u64 = 20;
 /// Size of the small file whose write is estimated, in bytes.
 const SMALL_FILE_BYTES: u32 = 16 << 10;
 const NANOS_PER_MICRO: u64 = 1_000;
-/// Steps of the search for a quantile: to a millionth of the largest time.
+/// Number of bisection steps for a quantile, which gives a precision of one millionth of the longest time.
 const SEARCH_STEPS: u32 = 20;
 
 /// The measurements; times in nanoseconds.
@@ -34,15 +30,15 @@ const SEARCH_STEPS: u32 = 20;
 pub struct Inputs {
     /// Number of voters.
     pub nodes: usize,
-    /// Number of nodes that should hold each chunk, if there are as many.
+    /// The configured number of replicas.
     pub replicas: u8,
-    /// Largest content inside a command, in bytes.
+    /// Maximum size of inline data in a command, in bytes.
     pub inline_bytes_max: u32,
     /// Time from a command's proposal to its result.
     pub commits: HistogramSnapshot,
     /// Durations of flushes of the log.
     pub log_flushes: HistogramSnapshot,
-    /// Durations of flushes of the content store.
+    /// Durations of flushes of the chunk store.
     pub content_flushes: HistogramSnapshot,
     /// Time until a chunk was on a quorum.
     pub to_quorum: HistogramSnapshot,
@@ -50,26 +46,26 @@ pub struct Inputs {
     pub own_replicas: HistogramSnapshot,
     /// Time until a chunk was on another node's disk.
     pub peer_replicas: HistogramSnapshot,
-    /// Durations of look-ups and other metadata queries.
+    /// Durations of lookups and other metadata queries.
     pub metadata_reads: HistogramSnapshot,
     /// Durations of reads of ranges of chunks.
     pub content_reads: HistogramSnapshot,
     /// Bytes of chunks that clients sent.
     pub brought_bytes: u64,
-    /// Bytes of the copies made of them.
+    /// Bytes of the replicas written for those chunks.
     pub copied_bytes: u64,
-    /// Bytes of content for which every node has space.
+    /// Usable free space of the cluster, in bytes.
     pub available_bytes: u64,
 }
 
-/// The analysis of the present and other settings.
+/// The analysis of the current and other settings.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
 pub struct Tradeoffs {
-    /// The present setting.
+    /// The current setting.
     pub present: Setting,
-    /// Other settings, each different from the present one in one respect.
+    /// Other settings, each different from the current one in one respect.
     pub alternatives: Vec<Setting>,
-    /// What to change for more of one thing, and its cost.
+    /// Suggested changes, with their benefits and costs.
     pub advice: Vec<Advice>,
     /// How the estimates are made and what they ignore.
     pub notes: Vec<String>,
@@ -88,42 +84,42 @@ pub struct Setting {
     pub quorum: usize,
     /// Whether a write is flushed to stable storage before it is acknowledged.
     pub flush: bool,
-    /// Largest content inside a command, in bytes.
+    /// Maximum size of inline data in a command, in bytes.
     pub inline_bytes_max: u32,
     /// How to get this setting, or why it is not offered.
     pub how: String,
-    /// Failures that it tolerates.
+    /// Failures that the setting tolerates.
     pub tolerates: Tolerance,
     /// Time from `close` of a new file of 16 KiB to its acknowledgement, at the leader.
     pub small_write: LatencyMeasurement,
-    /// Time for one chunk of a large file and the command that names it, at the leader.
+    /// Time for one chunk of a large file and the command that references it, at the leader.
     pub chunk_write: LatencyMeasurement,
     /// Time of a query for names or attributes, at the leader.
     pub metadata_read: LatencyMeasurement,
     /// Time to read a range of a chunk, at the node that is asked.
     pub content_read: LatencyMeasurement,
-    /// Bytes on all disks for each byte of content.
+    /// Bytes on all disks for each byte of data.
     pub space_factor: Measurement,
-    /// Bytes written to all disks for each byte of a file of 16 KiB (the log, then the content store).
+    /// Bytes written to all disks for each byte of a file of 16 KiB (the log, then the chunk store).
     pub small_write_factor: Measurement,
-    /// Bytes of content that still fit.
+    /// Bytes of data that still fit.
     pub available: Measurement,
 }
 
-/// Failures that do no harm.
+/// The failures that a setting tolerates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Tolerance {
     /// Nodes that may be down while writes continue.
     pub down_for_writes: usize,
     /// Nodes that may be down while reads continue.
     pub down_for_reads: usize,
-    /// Nodes that may be lost for ever without the loss of an acknowledged write.
+    /// Number of nodes that can be lost permanently without losing an acknowledged write.
     pub lost_for_ever: usize,
-    /// Whether acknowledged writes survive a loss of power on all nodes at once.
+    /// Whether acknowledged writes survive a simultaneous power loss on all nodes.
     pub power_loss_everywhere: bool,
 }
 
-/// The source of a figure.
+/// How a number was obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
@@ -168,17 +164,17 @@ pub struct LatencyMeasurement {
 /// A possible gain and its cost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Advice {
-    /// What to improve.
+    /// The goal.
     pub wish: String,
-    /// What to change.
+    /// The suggested change.
     pub change: String,
-    /// What improves, and by how much.
+    /// The expected benefit.
     pub gain: String,
-    /// What it costs.
+    /// The cost of the change.
     pub cost: String,
 }
 
-/// A setting before its figures are estimated.
+/// The parameters of a setting to evaluate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Choice {
     nodes: usize,
@@ -189,7 +185,7 @@ struct Choice {
 }
 
 impl Choice {
-    /// Returns for how many nodes' disks of content the cluster has space.
+    /// Returns the cluster's usable capacity as a multiple of one node's disk.
     fn spread(self) -> f64 {
         self.nodes as f64 / self.copies as f64
     }
@@ -199,12 +195,12 @@ fn majority(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
-/// Returns the number of copies, as [`crate::replication::placement::Layout`] does.
+/// Returns the number of replicas, as [`crate::replication::placement::Layout`] does.
 fn replicas_among(nodes: usize, replicas: u8) -> usize {
     usize::from(replicas).max(majority(nodes)).min(nodes)
 }
 
-/// Analyses the present setting and others, given `inputs`.
+/// Analyses the current setting and others, given `inputs`.
 pub fn analyse(inputs: &Inputs) -> Tradeoffs {
     let now = Choice {
         nodes: inputs.nodes,
@@ -367,7 +363,7 @@ impl LatencyMeasurement {
         }
     }
 
-    /// Adds a step that comes before. The sum of two 99th percentiles is at least the 99th percentile of the sum.
+    /// Adds the latency of a preceding step. Summing the 99th percentiles gives a conservative estimate.
     fn plus(&self, next: &LatencyMeasurement) -> LatencyMeasurement {
         let sum = |a: Option<u64>, b: Option<u64>| Some(a? + b?);
         let source = match (self.source, next.source) {
@@ -417,7 +413,7 @@ fn changed(
     }
     LatencyMeasurement {
         p50_us,
-        // Each quantile is changed separately; their order is kept.
+        // The quantiles are transformed separately, so ensure that p99 stays at or above p50.
         p99_us: p99_us.max(p50_us),
         source: Source::Estimated,
         basis: format!("{}; {basis}", figure.basis),
@@ -473,8 +469,8 @@ fn without_flush(
     })
 }
 
-/// Returns the time in nanoseconds by which, with probability `quantile`, at least `quorum` of `copies` nodes have a
-/// chunk on disk, if one is this node and the others are like those measured; `None` if too few copies were measured.
+/// Returns the time in nanoseconds by which, with probability `quantile`, at least `quorum` of `copies` nodes have a chunk on disk,
+/// if one is this node and the others are like those measured; `None` if too few replicas were measured.
 pub fn quorum_time(inputs: &Inputs, copies: usize, quorum: usize, quantile: f64) -> Option<u64> {
     let (own, peer) = (&inputs.own_replicas, &inputs.peer_replicas);
     if own.count() < SAMPLES_MIN || (copies > 1 && peer.count() < SAMPLES_MIN) {

@@ -1,4 +1,4 @@
-//! Present rates: differences between samples of counters that only grow.
+//! Computes current rates from periodic samples of monotonic counters.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use quorumfs_measure::{CallCounter, HistogramSnapshot};
 
 /// Length of the window.
 const WINDOW_MS: u64 = 10_000;
-/// Number of samples kept: those of the window at one a second, with a margin for uneven steps.
+/// Maximum number of samples: one per second of the window, plus a margin for uneven intervals.
 const SAMPLES_MAX: usize = 16;
 
 /// Counters of one kind at one moment.
@@ -51,7 +51,7 @@ impl<Sample> Default for Window<Sample> {
 }
 
 impl<Sample> Window<Sample> {
-    /// Adds a sample; samples with which no window begins any more are removed.
+    /// Adds a sample, and drops those that have left the window.
     pub fn add(&mut self, at: Instant, sample: Sample) {
         self.samples.push_back((at, sample));
         let window = Duration::from_millis(WINDOW_MS);

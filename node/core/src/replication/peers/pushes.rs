@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - A chunk is in flight to a peer at most once: a repeated push joins the running transfer.
-//! - The queue to a peer holds what its link carries in [`QUEUE_TIME`]. A push beyond that fails at once ([`PushError::QueueFull`]), so
-//!   that a slow peer delays nobody who can do without it; the peer then gets the chunk by recovery.
+//! - The queue to a peer holds what its link carries in [`QUEUE_TIME`]. A push beyond that fails immediately
+//!   ([`PushError::QueueFull`]), so that a slow peer does not delay writes that can reach a quorum without it; the peer then gets the
+//!   chunk by recovery.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,13 +25,13 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use super::PeerChunks;
 use crate::replication::outbox::Outbox;
 
-/// The silence after which a peer on a fast link is considered stalled, so that its chunks take another way.
+/// A peer on a fast link counts as stalled after this much silence, and its chunks are rerouted.
 pub const STALL_TIME: Duration = Duration::from_millis(500);
-/// The time that the queue to a peer should need, and the bounds of its size.
+/// The target time to drain a peer's queue, and the bounds on the queue's size.
 const QUEUE_TIME: Duration = Duration::from_secs(2);
 const QUEUE_BYTES_MIN: usize = 8 << 20;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The throughput below which a second copy of a chunk delays the first by more than a relay would: about 100 Mbit/s.
+/// The throughput below which a second replica of a chunk delays the first by more than a relay would: about 100 Mbit/s.
 const SLOW_LINK_BYTES_PER_S: u64 = 12 << 20;
 /// The minimum cost of a push, so that the queue also bounds their number.
 const COST_BYTES_MIN: usize = 8 << 10;
@@ -56,12 +57,12 @@ pub enum PushError {
     Refused {
         /// The peer that was called.
         peer: NodeId,
-        /// The status of the answer.
+        /// The status of the response.
         status: ChunkStatus,
         /// The reason that the peer gave.
         detail: String,
     },
-    /// The peer did not answer; it may have stored the chunk.
+    /// The peer did not respond; it may have stored the chunk.
     #[error("cannot reach node {peer}: {reason}")]
     Unreachable {
         /// The peer that was called.
@@ -96,7 +97,7 @@ struct Queue {
     turns: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The bytes of one push, until it is answered or its stream ends.
+/// A guard that counts a push's bytes in the queue until its response arrives or its stream ends.
 struct Queued(Arc<Queue>, usize);
 
 impl Drop for Queued {
@@ -116,7 +117,7 @@ impl Drop for InFlight {
 }
 
 impl Pushes {
-    /// Creates the streams. Questions use the `control` connection, so that they do not queue behind chunks. Every answer and
+    /// Creates the streams. Queries use the `control` connection, so that they do not queue behind chunks. Every response and
     /// progress report for a push advances `progress`.
     pub(super) fn new(
         bulk: Peer,
@@ -194,8 +195,8 @@ impl PeerChunks {
         Ok(pushing)
     }
 
-    /// Returns when the queue to `to` takes a push of `chunk`. Bulk chunks that wait do so in order, so that none of them starves: the
-    /// next one is not admitted before the returned turn is dropped.
+    /// Waits until the queue to `to` has space for `chunk`. Bulk chunks wait in FIFO order, so that none starves: the next one is not
+    /// admitted until the returned guard is dropped.
     pub async fn wait_for_space(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
         let pushes = self.pushes(to).ok()?;
         let turn = match chunk.payload().len() >= BULK_BYTES_MIN {
@@ -211,10 +212,11 @@ impl PeerChunks {
         }
     }
 
-    /// Asks `at` whether it has the chunk `id` on disk; with `wait`, it waits a short time for the chunk. `None` if it has not arrived.
+    /// Asks `at` whether it has the chunk `id` on disk; with `wait`, it waits a short time for the chunk. `None` if it has not
+    /// arrived.
     ///
     /// # Errors
-    /// A [`PushError`] if `at` does not answer, or could not store the chunk.
+    /// A [`PushError`] if `at` does not respond, or could not store the chunk.
     pub async fn ask_for_receipt(
         &self,
         at: &Member,
@@ -250,7 +252,7 @@ impl PeerChunks {
         })
     }
 
-    /// Returns the meter of the fastest recent pushes, which says most about the link of this node.
+    /// Returns the meter of the fastest peer, which is the best estimate of this node's own link.
     fn fastest_link(&self) -> Option<LinkMeter> {
         let all = self.streams.lock();
         let meters = all.values().map(|streams| &streams.pushes.meter);
@@ -259,23 +261,23 @@ impl PeerChunks {
         fastest.map(|(_, meter)| meter.clone())
     }
 
-    /// Returns how long to wait for a small answer from any peer, if `patience` is the limit on a fast link. It is longer if even the
-    /// fastest measured link is slow, because the answers of all peers then wait in the queues of this node's own link. Before a push
-    /// has been measured, the speed at which chunks arrive here is the only evidence.
+    /// Returns how long to wait for a small response from any peer, if `patience` is the limit on a fast link. It is longer if even
+    /// the fastest measured link is slow, because the responses of all peers then wait in the queues of this node's own link. Before
+    /// a push has been measured, the speed at which chunks arrive here is the only evidence.
     pub fn patience(&self, patience: Duration) -> Duration {
         let fastest = self.fastest_link();
         fastest.as_ref().unwrap_or(&self.inbound).patience(patience)
     }
 
-    /// Returns how long to wait for a small answer that passes the link to `node`, if `patience` is the limit on a fast link.
+    /// Returns how long to wait for a small response that passes the link to `node`, if `patience` is the limit on a fast link.
     pub fn patience_with(&self, node: NodeId, patience: Duration) -> Duration {
         let all = self.streams.lock();
         all.get(&node)
             .map_or(patience, |streams| streams.pushes.meter.patience(patience))
     }
 
-    /// Whether even the fastest recent pushes were slow, so that the link of this node is probably the limit. Without any, the next chunk
-    /// goes directly to all peers, which measures each link.
+    /// Whether even the fastest recent pushes were slow, so that the link of this node is probably the limit. Without measurements,
+    /// the next chunk goes directly to all peers, which measures each link.
     pub fn is_own_link_slow(&self) -> bool {
         let bytes_per_s = self.fastest_link().and_then(|meter| meter.reading().bytes_per_s);
         bytes_per_s.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)

@@ -2,9 +2,9 @@
 //! have arrived.
 //!
 //! Invariants:
-//! - A relay never waits to forward. If the queue to the next node is full it skips the forward and says so in its answer, so chains
-//!   that cross each other cannot deadlock.
-//! - A chunk that the head is waiting for is on its way, so recovery does not fetch it.
+//! - A relay never waits to forward. If the queue to the next node is full it skips the forward and says so in its response, so
+//!   chains that cross each other cannot deadlock.
+//! - A chunk that the head is waiting for is in transit, so recovery does not fetch it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use tokio::sync::watch;
 use super::Recovery;
 use crate::replication::messages::{put_response, put_status};
 
-/// The maximum time for which an answer waits for a chunk. The head asks again for as long as it expects the chunk.
+/// Maximum time that one request waits for a chunk. The head repeats the request while it expects the chunk.
 const WAIT_TIME: Duration = Duration::from_secs(2);
-/// The time after a question during which the chunk counts as on its way: the wait, and a second for the next question.
+/// Time after a request during which the chunk counts as in transit: the wait, plus one second for the next request to arrive.
 const EXPECTED_TIME: Duration = Duration::from_secs(3);
 
-/// The chunks that are on their way to this node.
+/// The chunks that are in transit to this node.
 #[derive(Default)]
 pub(super) struct Arrivals(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The time of the latest question about each chunk, and where the result of storing it goes.
+    /// For each chunk, the time of the latest request and the channel for the result of storing it.
     expected: HashMap<ChunkId, (Instant, watch::Sender<Option<PutChunkResponse>>)>,
     pruned_at: Option<Instant>,
 }
@@ -91,9 +91,9 @@ impl Recovery {
         response
     }
 
-    /// Answers whether the chunk `id` is on disk here. With `wait` the answer waits a short time for it.
+    /// Reports whether chunk `id` is on this node's disk. With `wait`, waits briefly for it to arrive.
     pub async fn answer_await(&self, id: ChunkId, wait: bool) -> PutChunkResponse {
-        // Registered before the look at the disk, so that an arrival in between is not missed.
+        // Register before checking the store, so that an arrival in between is not missed.
         let result = wait.then(|| self.arrivals.expect(id));
         if self.content.holds(id) {
             return PutChunkResponse {

@@ -1,6 +1,6 @@
-//! Surplus copies: chunks that this node holds although the placement assigns them to other nodes. They were stored in
-//! place of a node that did not answer, came inside commands, or were reassigned. A surplus copy is deleted when every
-//! holder of the chunk confirms that it has the chunk on disk under the same placement.
+//! Deletes excess replicas: chunks that this node holds although the placement assigns them to other nodes. They were stored in place
+//! of a node that did not respond, came inside commands, or were reassigned. An excess replica is deleted when every holder of the
+//! chunk confirms that it has the chunk on disk under the same placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::replication::peers::HELD_IDS_MAX;
 use crate::replication::placement::{Layout, PlacementSnapshot};
 use quorumfs_metadata::Failure;
 
-/// Most surplus chunks that are remembered; a walk finds the others after these are deleted.
+/// Maximum number of excess chunks that are tracked; a walk finds the others after these are deleted.
 const EXCESS_CHUNKS_MAX: usize = 256 << 10;
 /// Chunks deleted in one step, during which queries of held chunks wait.
 const BATCH_CHUNKS: usize = 256;
 const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
-/// Time for which surplus chunks are collected, because a new chunk takes a moment to reach its holders.
+/// Time for which excess chunks are collected, because a new chunk takes a moment to reach its holders.
 const GATHER_MS: u64 = 1_000;
 /// Delay after a round in which a holder did not have all of its chunks.
 const RETRY_MS: u64 = 5_000;
 
-/// The known surplus chunks.
+/// The known excess chunks.
 #[derive(Default)]
 pub(super) struct ExcessReplicas {
     // Locked only for one chunk or a batch of chunks.
@@ -55,12 +55,12 @@ impl ExcessReplicas {
         self.added.notify_one();
     }
 
-    /// Returns the number of known surplus chunks.
+    /// Returns the number of known excess chunks.
     pub(super) fn count(&self) -> u64 {
         self.state.lock().chunks.len() as u64
     }
 
-    /// Returns at most `max` surplus chunks after `after`.
+    /// Returns at most `max` excess chunks after `after`.
     fn after(&self, after: Option<ChunkId>, max: usize) -> Vec<ChunkId> {
         use std::ops::Bound::{Excluded, Unbounded};
         let state = self.state.lock();
@@ -68,7 +68,7 @@ impl ExcessReplicas {
         state.chunks.range((from, Unbounded)).take(max).copied().collect()
     }
 
-    /// Removes chunks that are no longer surplus.
+    /// Removes chunks that are no longer excess.
     fn remove(&self, ids: impl IntoIterator<Item = ChunkId>) {
         let mut state = self.state.lock();
         for id in ids {
@@ -76,7 +76,7 @@ impl ExcessReplicas {
         }
     }
 
-    /// Returns whether some chunks were not remembered, once all remembered ones are gone; resets it.
+    /// Takes the overflow flag, but only once all tracked chunks have been handled.
     fn take_overflowed(&self) -> bool {
         let mut state = self.state.lock();
         state.chunks.is_empty() && std::mem::take(&mut state.overflowed)
@@ -84,7 +84,7 @@ impl ExcessReplicas {
 }
 
 impl Recovery {
-    /// Deletes surplus copies; never returns.
+    /// Deletes excess replicas; never returns.
     pub(super) async fn run_excess_removal(self: Arc<Self>) {
         loop {
             if self.surplus.count() == 0 {
@@ -108,7 +108,7 @@ impl Recovery {
         }
     }
 
-    /// Tries to delete each surplus chunk once; returns the number of deleted chunks.
+    /// Tries to delete each excess chunk once; returns the number of deleted chunks.
     async fn drop_excess(self: &Arc<Self>) -> Result<u64, String> {
         let (mut after, mut freed) = (None, 0);
         loop {
@@ -121,7 +121,7 @@ impl Recovery {
             let surplus = self
                 .still_excess(batch, &snapshot)
                 .map_err(|error| error.to_string())?;
-            // While voters change, and on a node that is not a voter, all copies are kept.
+            // While voters change, and on a node that is not a voter, all replicas are kept.
             let own = self.consensus.id();
             let Some(layout) = snapshot.stable().filter(|layout| layout.voters().contains(&own)) else {
                 return Err("the voters are changing".to_string());
@@ -149,8 +149,8 @@ impl Recovery {
         }
     }
 
-    /// Returns those of `batch` that are still surplus: held, referenced and assigned to other nodes. Removes the
-    /// others. Unreferenced chunks are left to the sweeper.
+    /// Returns those of `batch` that are still excess: held, referenced and assigned to other nodes. Removes the others. Unreferenced
+    /// chunks are left to the sweeper.
     fn still_excess(
         &self,
         batch: Vec<ChunkId>,

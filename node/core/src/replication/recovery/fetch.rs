@@ -1,10 +1,10 @@
-//! Fetching of missing chunks, several concurrently, bounded in number, bytes and bytes per second.
+//! Fetches missing chunks concurrently, with limits on their number, bytes in flight and rate.
 //!
-//! A fetched chunk is verified against the length and SHA-256 of the metadata before it is stored. The order of the
-//! nodes rotates; nodes that did not answer recently are asked last.
+//! A fetched chunk is verified against the length and SHA-256 of the metadata before it is stored. The order of the nodes rotates;
+//! nodes that did not respond recently are asked last.
 //!
-//! Recovery yields to clients: while this node or its source transfers bulk data for them, it fetches one MiB at a time and then rests
-//! three times as long as that took.
+//! Recovery yields to clients: while this node or its source transfers bulk data for them, it fetches one MiB at a time and then
+//! pauses three times as long as that took.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,23 +19,23 @@ use super::Recovery;
 use crate::replication::FetchError;
 use quorumfs_content::ContentError;
 
-/// Most concurrent fetches; small chunks share a flush.
+/// Maximum number of concurrent fetches; small chunks share a flush.
 const FETCHES_MAX: usize = 32;
 /// The bounds of the window of concurrent fetches.
 const FETCH_BYTES_MIN: usize = 2 << 20;
 const FETCH_BYTES_MAX: usize = 16 << 20;
-/// The bytes that are fetched between two rests while clients are busy.
+/// Bytes fetched between pauses while clients are busy.
 const YIELDING_BATCH_BYTES: usize = 1 << 20;
-/// The length of such a rest as a multiple of the time of the fetches, and its maximum.
+/// The length of such a pause as a multiple of the fetch time, and its maximum.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(15);
-/// Time after which a chunk that is on its way from another node is looked at again.
+/// Delay before a chunk in transit is checked again.
 const EXPECTED_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which chunks in transit are checked.
 const ARRIVAL_TICK_MS: u64 = 100;
-/// Most chunks checked each time.
+/// Maximum number of chunks checked each time.
 const ARRIVALS_CHECKED_MAX: usize = 1024;
-/// Delay after a fetch for which no node answered.
+/// Delay after a fetch for which no node responded.
 const FAILURE_PAUSE_MS: u64 = 500;
 
 /// The outcome of a fetch.
@@ -44,11 +44,11 @@ enum FetchOutcome {
     Stored,
     /// No file refers to the chunk any more, or it is assigned to other nodes.
     NotNeeded,
-    /// All nodes answered, and none has a good copy.
+    /// All nodes responded, and none has an intact replica.
     Lost,
-    /// Some nodes did not answer.
+    /// Some nodes did not respond.
     Undetermined,
-    /// No node answered, or this node cannot store the chunk now.
+    /// No node responded, or this node cannot store the chunk now.
     Failed,
 }
 
@@ -99,7 +99,7 @@ pub(super) async fn run(recovery: Arc<Recovery>) {
             recovery.finish(id, &outcome);
             recovery.fetches_in_flight.fetch_sub(1, Ordering::AcqRel);
             if matches!(outcome, FetchOutcome::Failed) {
-                // The slot is kept, so that unreachable nodes are not called by all fetches at once.
+                // Keep the permit during the pause, to limit the rate of calls to unreachable nodes.
                 tokio::time::sleep(Duration::from_millis(FAILURE_PAUSE_MS)).await;
             }
             if matches!(outcome, FetchOutcome::Stored) {
@@ -139,7 +139,7 @@ impl Recovery {
         }
     }
 
-    /// Fetches one chunk if it is still named and missing.
+    /// Fetches one chunk if it is still referenced and missing.
     async fn fetch(&self, id: ChunkId, length: u32) -> FetchOutcome {
         if self.content.contains(id) {
             return FetchOutcome::Stored;
@@ -202,7 +202,7 @@ impl Recovery {
                 FetchOutcome::Stored
             }
             Err(ContentError::NoSpace) => {
-                // A damaged copy that was set aside may take the space.
+                // A quarantined replica of this chunk may be occupying the space.
                 let content = self.content.clone();
                 if let Ok(Err(error)) = quorumfs_runtime::blocking(move || content.forget_aside(&[id])).await
                 {

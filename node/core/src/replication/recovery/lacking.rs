@@ -1,4 +1,4 @@
-//! Chunks that this node lacks, answered from the recovery ledger without a walk of the metadata.
+//! Lists the chunks that this node lacks, using the recovery ledger instead of a metadata scan.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use super::Recovery;
 use crate::replication::placement::Layout;
 
 impl Recovery {
-    /// Returns at most `max` chunks that were referenced up to log index `through_index`, that `layout` assigns to
-    /// this node, and that it does not have. Chunks in memory that are not on disk yet count as present. So do chunks
-    /// that no node has: waiting cannot bring them, and would keep all other data on too few nodes.
+    /// Returns at most `max` chunks that were referenced up to log index `through_index`, that `layout` assigns to this node, and
+    /// that it does not have. Chunks in memory that are not on disk yet count as present. So do chunks that no node has: waiting
+    /// cannot bring them, and would keep all other data on too few nodes.
     ///
-    /// `None` if the ledger cannot answer: a complete comparison must have taken place since this node prepares for
-    /// `layout`, and everything applied since must have been processed. Otherwise a walk is due or in progress.
+    /// Returns `None` unless a full pass has run since this node began preparing for `layout`, and all entries applied since then
+    /// have been processed.
     pub fn lacking(&self, layout: &Layout, through_index: u64, max: usize) -> Option<BTreeSet<ChunkId>> {
         self.note_members();
-        // Compared by identity: the placement did not change in between.
+        // Pointer equality shows that the placement has not changed since the last full pass.
         let snapshot = self.placement.snapshot();
         let compared_under = self.compared_under.lock().clone()?;
         if !Arc::ptr_eq(&snapshot, &compared_under) || !snapshot.includes(layout) {

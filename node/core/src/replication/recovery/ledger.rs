@@ -1,10 +1,9 @@
-//! The recovery ledger: how many chunks are referenced, which are missing, and which is fetched next. Pure: the time
-//! is an argument, and nothing is read.
+//! The recovery ledger: how many chunks are referenced, which are missing, and which is fetched next. Does no I/O.
 //!
 //! Invariants:
-//! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond
-//!   [`MISSING_CHUNKS_MAX`] are counted in `overflow`, come after its cursor, and are found by the next walk. Chunks that are
-//!   nowhere do not count against that limit, because they would keep all others from being fetched.
+//! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond [`MISSING_CHUNKS_MAX`]
+//!   are counted in `overflow`, come after its cursor, and are found by the next walk. Chunks that no node has do not count against
+//!   that limit, because they would keep all others from being fetched.
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,15 +14,15 @@ use quorumfs_proto::ChunkId;
 
 use quorumfs_metadata::NamedChange;
 
-/// Most missing chunks that are remembered, 40 bytes each; a walk finds the others later.
+/// Maximum number of missing chunks that are tracked, 40 bytes each; a walk finds the others later.
 pub const MISSING_CHUNKS_MAX: usize = 256 << 10;
 /// Delay after a failed fetch; doubled with each failure.
 const RETRY_MS_MIN: u64 = 1_000;
-/// Longest delay if a node that may have the chunk did not answer, because it may return at any moment.
+/// Maximum delay if a node that may have the chunk did not respond, because it may return at any moment.
 const RETRY_MS_MAX: u64 = 4_000;
-/// Longest delay if all nodes answered.
+/// Maximum delay if all nodes responded.
 const LOST_RETRY_MS_MAX: u64 = 30_000;
-/// Most lost chunks that are remembered.
+/// Maximum number of lost chunks that are tracked.
 const LOST_CHUNKS_MAX: usize = 4096;
 
 /// A number of chunks and their bytes.
@@ -54,13 +53,13 @@ impl Totals {
 pub enum WalkReason {
     /// The node has started.
     Start,
-    /// The metadata was replaced by a snapshot.
+    /// The metadata was replaced by a Raft snapshot.
     SnapshotInstalled,
     /// The queue of effects to recovery was full.
     EffectsDropped,
-    /// The content store lost chunks that are not known by id.
+    /// The chunk store lost chunks that are not known by ID.
     ContentLost,
-    /// More chunks were missing or surplus than are remembered.
+    /// There were too many missing or excess chunks to track.
     MoreMissing,
     /// The placement assigns other chunks to this node than before.
     PlacementChanged,
@@ -99,9 +98,9 @@ struct Missing {
     /// Number of failed fetches.
     failures: u32,
     fetching: bool,
-    /// Whether it was queued as urgent since the last attempt.
+    /// Whether the chunk was queued as urgent since the last attempt.
     is_urgent: bool,
-    /// Whether all nodes answered the last attempt without a copy, and nothing has changed since that makes a copy likely.
+    /// Whether every node reported in the last attempt that it has no replica, and nothing has changed since.
     is_nowhere: bool,
 }
 
@@ -110,18 +109,18 @@ struct Missing {
 pub struct Ledger {
     missing: BTreeMap<ChunkId, Missing>,
     missing_totals: Totals,
-    /// The number of missing chunks that are nowhere.
+    /// The number of missing chunks that no node has.
     nowhere_count: usize,
-    /// The first missing chunk that was not remembered, and the totals from there on.
+    /// The first missing chunk that was not tracked, and the totals from there on.
     overflow: Option<(ChunkId, Totals)>,
     ready: VecDeque<ChunkId>,
-    /// By the time before which they are not fetched.
+    /// Ordered by the earliest time at which each chunk may be fetched.
     delayed: BTreeSet<(Instant, ChunkId)>,
     walk_requested: Option<WalkReason>,
     /// Referenced chunks at the last walk, and [`NamedChange`] at that time.
     last_walk: Option<(Totals, NamedChange)>,
     effects_dropped: u64,
-    /// Chunks that no node has, although all answered.
+    /// Chunks that no node has, as confirmed by all nodes.
     lost: BTreeSet<ChunkId>,
 }
 
@@ -165,7 +164,7 @@ impl Ledger {
         }
     }
 
-    /// Whether all missing chunks are probably still in transit, as some are during any long copy.
+    /// Whether all missing chunks are probably still in transit, which is normal during any long write.
     pub fn misses_only_new(&self, now: Instant) -> bool {
         self.ready.is_empty()
             && self.delayed.first().is_none_or(|(due, _)| *due > now)
@@ -189,7 +188,7 @@ impl Ledger {
         self.missing.len() - self.nowhere_count
     }
 
-    /// Requests a walk if there is room for chunks that were not remembered.
+    /// Requests a walk if there is space for chunks that were not tracked.
     fn walk_if_there_is_space(&mut self) {
         if self.overflow.is_some() && self.obtainable_count() <= MISSING_CHUNKS_MAX / 2 {
             self.request_walk(WalkReason::MoreMissing);
@@ -218,8 +217,7 @@ impl Ledger {
         Err(self.delayed.first().map(|(due, _)| *due))
     }
 
-    /// Schedules another fetch of `id` after a failure. `all_answered` means that all nodes answered, so the chunk is
-    /// lost.
+    /// Schedules another fetch of `id` after a failure. `all_answered` means that all nodes responded, so the chunk is lost.
     pub fn postpone(&mut self, id: ChunkId, now: Instant, all_answered: bool) {
         let Some(missing) = self.missing.get_mut(&id) else {
             return;
@@ -243,7 +241,7 @@ impl Ledger {
         self.walk_if_there_is_space();
     }
 
-    /// Puts `id` back until `due`, because it is on its way to this node.
+    /// Puts `id` back until `due`, because it is in transit to this node.
     pub fn defer(&mut self, id: ChunkId, due: Instant) {
         if let Some(missing) = self.missing.get_mut(&id) {
             missing.fetching = false;
@@ -273,7 +271,7 @@ impl Ledger {
         self.walk_requested = self.walk_requested.max(Some(reason));
     }
 
-    /// Notes the total number of dropped effects; an increase requests a walk.
+    /// Records the total number of dropped effects; an increase requests a walk.
     pub fn note_dropped_effects(&mut self, dropped: u64) {
         if dropped > self.effects_dropped {
             self.effects_dropped = dropped;
@@ -281,12 +279,12 @@ impl Ledger {
         }
     }
 
-    /// Returns the reason of the requested walk, if any.
+    /// Returns the reason for the requested walk, if any.
     pub fn walk_requested(&self) -> Option<WalkReason> {
         self.walk_requested
     }
 
-    /// Begins the requested walk and returns its reason. What is missed from now on requests another.
+    /// Starts the requested walk and returns its reason. Anything missed from now on triggers another walk.
     pub fn begin_walk(&mut self) -> Option<WalkReason> {
         self.overflow = None;
         self.walk_requested.take()
@@ -335,8 +333,8 @@ impl Ledger {
         self.missing.keys().take(max).copied().collect()
     }
 
-    /// Returns the first `max` missing chunks that another node may have, and for which `predicate` holds. If not all missing
-    /// chunks are remembered, returns the first `max` of all, because the others may match.
+    /// Returns the first `max` missing chunks that another node may have, and for which `predicate` holds. If not all missing chunks
+    /// are tracked, returns the first `max` of all, because the others may match.
     pub fn obtainable_where(&self, predicate: impl Fn(ChunkId) -> bool, max: usize) -> BTreeSet<ChunkId> {
         let matching = self
             .missing
@@ -348,7 +346,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the chunks that no node has, although all answered.
+    /// Returns the chunks that no node has, as confirmed by all nodes.
     pub fn lost(&self) -> &BTreeSet<ChunkId> {
         &self.lost
     }

@@ -1,9 +1,9 @@
-//! Release of content that only the log holds. Inline content of a command that did not fit on the full disk of this
-//! node exists only in its log, which then cannot be purged and would grow until the node accepts nothing any more.
+//! Releases inline data that exists only in this node's log. If the disk is full when a command is applied, its inline data cannot be
+//! stored. The log then cannot be purged, and would grow until the node accepts nothing.
 //!
-//! With its log the node counts as one of the f + 1 voters that hold such a chunk. It may release the chunk only when
-//! f + 1 other voters have it on disk (a majority of each active configuration without this node), and then no longer
-//! reports it as held: the chunk is missing here, and is fetched when there is space.
+//! Because of its log, the node counts as one of the f + 1 holders of such a chunk. It may release the chunk only once a majority of
+//! each active configuration, not counting this node, has it on disk. The chunk then counts as missing here, and is fetched when
+//! there is space.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,19 +17,19 @@ use super::Recovery;
 use super::ledger::WalkReason;
 use crate::replication::peers::HELD_IDS_MAX;
 
-/// Interval at which other nodes are asked while content is held by the log.
+/// Interval at which other nodes are asked while data is held by the log.
 const ASK_INTERVAL_MS: u64 = 1_000;
 /// Chunks in one query.
 const BATCH_CHUNKS: usize = 4096;
 const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
 
 impl Recovery {
-    /// Releases content from the log when enough other nodes hold it; never returns.
+    /// Releases data from the log when enough other nodes hold it; never returns.
     pub(super) async fn run_log_release(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_millis(ASK_INTERVAL_MS)).await;
             if self.consensus.take_stored_late() {
-                // They came after their entries, so nobody has seen which of them belong on other nodes.
+                // These chunks were stored after their entries were applied, so they have not been checked for excess replicas.
                 self.request_comparison(WalkReason::MoreMissing);
             }
             let mut after = None;

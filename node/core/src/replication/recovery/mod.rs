@@ -1,16 +1,14 @@
-//! Recovery: fetches the chunks that files refer to and this node lacks, and deletes copies that other nodes should
-//! hold.
+//! Recovery: fetches the chunks that files refer to and this node lacks, and deletes replicas that other nodes should hold.
 //!
 //! Missing chunks are known without a walk of the metadata: applied entries report newly referenced chunks
-//! ([`Recovery::on_applied`]), reads and the scrub report bad copies ([`Recovery::request_fetch`]). A pass checks the
-//! missing chunks every 30 s. A pass walks all referenced chunks only if something may have been missed (the node has
-//! started, a snapshot was installed, the queue of effects was full, content was lost), or if an administrator
-//! requests it.
+//! ([`Recovery::on_applied`]), reads and the scrub report corrupt replicas ([`Recovery::request_fetch`]). A pass checks the missing
+//! chunks every 30 s. A pass walks all referenced chunks only if something may have been missed (the node has started, a Raft
+//! snapshot was installed, the queue of effects was full, data was lost), or if an administrator requests it.
 //!
 //! No state is kept across restarts: fetched chunks are held, and the walk at the start finds the others.
 //!
-//! [`ledger`] records the missing chunks, `fetch` fetches them, `surplus` deletes surplus copies. `log_release`
-//! releases inline content that did not fit on the disk from the log. `arrivals` receives the chunks that other nodes push.
+//! [`ledger`] records the missing chunks, `fetch` fetches them, `excess` deletes excess replicas. `log_release` releases inline data
+//! that did not fit on the disk from the log. `arrivals` receives the chunks that other nodes push.
 
 mod arrivals;
 mod excess;
@@ -57,7 +55,7 @@ const PAGE_CHUNKS: usize = 4096;
 /// Time for which a status waits for applied effects to be processed.
 const CATCH_UP_MS_MAX: u64 = 5_000;
 
-/// The recovery of a node; see the module documentation.
+/// Fetches missing chunks and deletes excess replicas.
 pub struct Recovery {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
@@ -70,7 +68,7 @@ pub struct Recovery {
     arrivals: Arrivals,
     pace: Mutex<Pacer>,
     rate: Mutex<RateMeter>,
-    /// Nodes that did not answer; they are asked last for a while.
+    /// Nodes that did not respond; they are asked last for a while.
     unresponsive: Suspects,
     fetch_wakeup: Notify,
     pass_wakeup: Notify,
@@ -85,7 +83,7 @@ pub struct Recovery {
     last_complete_pass: Mutex<Option<PassReport>>,
     complete_passes: AtomicU64,
     names: FileNameCache,
-    /// The members at the last look; see [`Recovery::note_members`].
+    /// The members at the last call of [`Recovery::note_members`].
     members: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -145,8 +143,8 @@ impl Recovery {
         }
     }
 
-    /// Processes applied entries: newly referenced chunks that do not arrive soon are fetched, dead ones no longer
-    /// are.
+    /// Processes applied entries: schedules fetches for newly referenced chunks in case they do not arrive, and cancels those of dead
+    /// chunks.
     pub fn on_applied(&self, effects: &AppliedEffects) {
         match effects {
             AppliedEffects::Entries { named, dead, .. } => {
@@ -182,10 +180,7 @@ impl Recovery {
         self.effects_handled.fetch_add(1, Ordering::Release);
     }
 
-    /// Stores the copy of a new chunk that the head of its chain gives to this node, which may be the head itself.
-    ///
-    /// # Errors
-    /// Those of the content store.
+    /// Stores a replica of a new chunk from the head of its chain, which may be this node.
     pub async fn take_copy(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
         self.peers.note_foreground_work(chunk.payload().len());
@@ -194,8 +189,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// A copy that replaces another node's and arrives after the entry that refers to it is surplus, which
-    /// [`Recovery::on_applied`] could not know.
+    /// Detects a substitute replica that arrives after its chunk was referenced, too late for [`Recovery::on_applied`] to mark it as
+    /// excess.
     async fn note_if_excess(self: &Arc<Self>, id: ChunkId) {
         if self.placement.should_hold(id) {
             return;
@@ -243,7 +238,7 @@ impl Recovery {
         }
     }
 
-    /// Returns the chunks that no node has, although all answered.
+    /// Returns the chunks that no node has, as confirmed by all nodes.
     pub fn lost(&self) -> BTreeSet<ChunkId> {
         self.ledger.lock().lost().clone()
     }
@@ -358,7 +353,7 @@ impl Recovery {
 
     /// Compares all referenced chunks with the held ones; returns the number of referenced chunks.
     fn walk(&self) -> Result<u64, Failure> {
-        // Read before the view: chunks referenced later are judged by this placement or a later one.
+        // Read the placement before the view, so that chunks referenced later are checked against this placement or a newer one.
         let began_with = self.placement.snapshot();
         let mut is_unchanged = true;
         let view = self.metadata.view()?;

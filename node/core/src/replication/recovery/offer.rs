@@ -1,4 +1,4 @@
-//! Copies that are uploaded instead of fetched.
+//! Stores replicas that are uploaded over HTTP instead of fetched, after checking them against the metadata.
 
 use bytes::Bytes;
 use quorumfs_proto::{Chunk, ChunkId, Sha256};
@@ -15,16 +15,16 @@ pub enum OfferOutcome {
     AlreadyHeld,
 }
 
-/// Why a copy was refused.
+/// Why a replica was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OfferError {
-    /// No file refers to the chunk; new content is put through the leader.
+    /// No file refers to the chunk; new data is put through the leader.
     #[error("no file refers to this chunk")]
     NotNamed,
-    /// The content does not have the SHA-256 in the request.
+    /// The data does not have the SHA-256 in the request.
     #[error("the content does not have the SHA-256 in the request")]
     WrongDigest,
-    /// The content differs from the metadata.
+    /// The data differs from the metadata.
     #[error("the content differs from that of the chunk in the metadata")]
     OtherContent,
     /// The disk is full.
@@ -36,10 +36,7 @@ pub enum OfferError {
 }
 
 impl Recovery {
-    /// Stores a copy of a chunk that files refer to, if it is missing here; it is on disk when this returns.
-    ///
-    /// # Errors
-    /// An [`OfferError`].
+    /// Stores a replica of a chunk that files refer to, if it is missing here; it is on disk when this returns.
     pub async fn offer(
         &self,
         id: ChunkId,

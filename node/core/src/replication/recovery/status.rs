@@ -10,12 +10,12 @@ use super::ledger::WalkReason;
 use super::{CATCH_UP_MS_MAX, Recovery};
 use crate::replication::names::CHUNKS_MAX;
 
-/// Most file names in a status.
+/// Maximum number of file names in a status.
 const FILES_NAMED_MAX: usize = 10;
 /// Interval at which the processing of applied effects is checked.
 const CATCH_UP_TICK_MS: u64 = 2;
 
-/// The extent of a pass.
+/// The scope of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PassKind {
@@ -28,17 +28,17 @@ pub enum PassKind {
 /// A completed pass.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct PassReport {
-    /// The extent of the pass.
+    /// The scope of the pass.
     pub kind: PassKind,
-    /// The reason of a complete pass; null otherwise.
+    /// The reason for a complete pass; null otherwise.
     pub reason: Option<WalkReason>,
-    /// The time of its start, in milliseconds since 1970.
+    /// When the pass started, in milliseconds since 1970.
     pub began_unix_ms: u64,
-    /// Its duration, in milliseconds.
+    /// The duration of the pass, in milliseconds.
     pub duration_ms: u64,
-    /// The number of chunks that it examined.
+    /// The number of chunks checked.
     pub chunks_looked_at: u64,
-    /// The number of missing chunks at its end.
+    /// The number of chunks missing at the end of the pass.
     pub chunks_missing: u64,
 }
 
@@ -49,7 +49,7 @@ pub struct SyncReport {
     pub started: bool,
     /// Whether a complete pass was running or about to start; this request then has no effect.
     pub already_running: bool,
-    /// The extent of the pass.
+    /// The scope of the pass.
     pub began: PassKind,
     /// The time of the request, in milliseconds since 1970.
     pub asked_unix_ms: u64,
@@ -64,7 +64,7 @@ pub struct RecoveryStatus {
     pub counted: bool,
     /// Number of files, directories and other inodes, without the root.
     pub total_files: u64,
-    /// Number of inodes without missing content on this node; null if the files of the missing chunks are not known.
+    /// Number of inodes without missing data on this node; null if the files of the missing chunks are not known.
     pub local_files: Option<u64>,
     /// Chunks that files refer to.
     pub named_chunks: u64,
@@ -74,7 +74,7 @@ pub struct RecoveryStatus {
     pub held_chunks: u64,
     /// Sum of their lengths, in bytes.
     pub held_bytes: u64,
-    /// Number of copies of each chunk.
+    /// Number of replicas of each chunk.
     pub copies: usize,
     /// Chunks held here but assigned to other nodes; they are deleted when those nodes hold them (at most 262144 are
     /// counted).
@@ -83,9 +83,9 @@ pub struct RecoveryStatus {
     pub missing_chunks: u64,
     /// Sum of their lengths, in bytes.
     pub missing_bytes: u64,
-    /// Missing chunks that no node has, although all answered (at most 4096 are counted).
+    /// Missing chunks that no node has, as confirmed by all nodes (at most 4096 are counted).
     pub lost_chunks: u64,
-    /// Some of the files with missing content on this node, as far as a bounded search finds them.
+    /// Some of the files with missing data on this node, as far as a bounded search finds them.
     pub missing_files: Vec<String>,
     /// Chunks fetched since the node started.
     pub fetched_chunks: u64,
@@ -95,9 +95,9 @@ pub struct RecoveryStatus {
     pub bytes_per_s: u64,
     /// Remaining seconds at this rate; null if nothing is being fetched.
     pub seconds_to_go: Option<u64>,
-    /// The last completed pass.
+    /// The most recent pass of either kind.
     pub last_pass: Option<PassReport>,
-    /// The last complete pass.
+    /// The most recent pass over all referenced chunks.
     pub last_complete_pass: Option<PassReport>,
     /// Number of complete passes since the node started.
     pub complete_passes: u64,
@@ -106,7 +106,7 @@ pub struct RecoveryStatus {
 }
 
 impl Recovery {
-    /// Whether all that this node lacks was written a moment ago, and is on its way.
+    /// Whether all missing chunks were just written and are still in transit.
     pub fn misses_only_new(&self) -> bool {
         self.ledger.lock().misses_only_new(Instant::now())
     }

@@ -1,4 +1,4 @@
-//! Decides from the reports of the nodes whether a quorum has free space. Pure.
+//! Decides from the reports of the nodes whether a quorum has free space. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use quorumfs_proto::NodeId;
 pub(super) enum QuorumSpace {
     /// A quorum has space.
     Available,
-    /// A quorum answers, and too few of its nodes have space.
+    /// A quorum is reachable, and too few of its nodes have space.
     Full,
-    /// Too few nodes answer.
+    /// Too few nodes are reachable.
     Unknown,
 }
 

@@ -1,4 +1,4 @@
-//! Pushes, fetches and queries with a peer in the test process.
+//! Tests pushes, fetches and queries against a peer in the test process.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Chunks for other nodes: stored, read, asked for and verified in the content store of this node.
+//! Handles peers' requests to store, read, look up and verify chunks in this node's chunk store.
 
 use quorumfs_flow::Activity;
 use quorumfs_proto::{Chunk, ChunkId};
@@ -13,11 +13,11 @@ use quorumfs_node_core::replication::ReplicaCheck;
 use quorumfs_node_core::replication::messages::{get_error, get_response, put_status, requested_range};
 use quorumfs_node_core::replication::peers::VERIFY_IDS_MAX;
 
-/// Most concurrent chunks of one stream.
+/// Maximum number of concurrent chunks of one stream.
 const CHUNKS_PER_STREAM_MAX: usize = 64;
-/// Maximum number of concurrent questions of one stream: more than the pushes that a head can have in flight.
+/// Maximum number of concurrent `AwaitChunks` requests per stream: more than the pushes that a chain head can have in flight.
 const AWAITS_PER_STREAM_MAX: usize = 16 << 10;
-/// Most chunk ids accepted in one query of held chunks.
+/// Maximum number of chunk IDs accepted in one query of held chunks.
 const HELD_IDS_MAX: usize = 100_000;
 
 /// Stores the chunks of a stream, and forwards them along their chains.
@@ -46,7 +46,7 @@ pub(super) fn store(
     ))
 }
 
-/// Answers the questions about chunks that are on their way to this node.
+/// Reports whether chunks in transit have arrived at this node.
 pub(super) fn await_arrival(
     parts: &Components,
     requests: Streaming<wire::AwaitChunkRequest>,
@@ -67,7 +67,7 @@ pub(super) fn await_arrival(
     Box::pin(answer_calls(requests, AWAITS_PER_STREAM_MAX, (), answer))
 }
 
-/// Reads the ranges that `requests` name.
+/// Reads the requested chunk ranges.
 pub(super) fn read(
     parts: &Components,
     requests: Streaming<wire::GetChunkRequest>,
@@ -87,7 +87,7 @@ pub(super) fn read(
             if let Err(bad) = &range
                 && bad.is_bad_copy()
             {
-                // The caller asks another node; this copy must be repaired.
+                // The caller asks another node; this replica must be repaired.
                 let reason = bad.to_string();
                 quorumfs_runtime::spawn(async move { repair.found_bad(id, reason).await });
             }
@@ -112,7 +112,7 @@ pub(super) async fn held(
             "the query has more than {HELD_IDS_MAX} chunks"
         )));
     }
-    // Blocks while copies are deleted, which may wait for the disk: not on a runtime thread.
+    // This blocks while excess replicas are deleted, which can wait for the disk, so it must not run on a runtime thread.
     let answered = quorumfs_runtime::blocking(move || {
         let holds = |id: &wire::ChunkId| content.holds(ChunkId::from(*id));
         placement.with_epoch(|| chunks.iter().map(holds).collect())
@@ -126,7 +126,7 @@ pub(super) async fn held(
     })
 }
 
-/// Reads the copies of the chunks in full and tells which are healthy.
+/// Reads the local replicas of the chunks in full, and reports which are intact.
 pub(super) async fn verify(
     parts: &Components,
     request: wire::VerifyChunksRequest,

@@ -1,4 +1,4 @@
-//! The advice of the analysis: what to change for more of one thing, its cost, and what the estimates ignore.
+//! Generates the suggestions and caveats of the trade-off analysis.
 
 use super::{Advice, Inputs, LatencyMeasurement, NANOS_PER_MICRO, SAMPLES_MIN, Setting};
 
@@ -25,7 +25,7 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
             ),
         });
     }
-    // First fewer copies, which cost no failure tolerance, then fewer nodes.
+    // Suggest fewer replicas first, which does not reduce fault tolerance, and otherwise fewer nodes.
     let fewer_replicas = alternatives
         .iter()
         .filter(|s| s.nodes == present.nodes && s.copies < present.copies)

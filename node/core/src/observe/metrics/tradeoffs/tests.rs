@@ -1,4 +1,4 @@
-//! The analysis of made-up measurements with known results.
+//! Tests the analysis on synthetic measurements with known results.
 
 use super::*;
 use quorumfs_measure::Distribution;
