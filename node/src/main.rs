@@ -81,7 +81,7 @@ fn main() -> ExitCode {
             // Re-execute in the same process, so that no service manager is needed. The exec closes all open files.
             let mut command = std::process::Command::new("/proc/self/exe");
             let failed = command.args(std::env::args_os().skip(1)).exec();
-            error!(%failed, "cannot start again");
+            error!(%failed, "cannot restart");
             ExitCode::FAILURE
         }
         Err(failed) => {
@@ -185,7 +185,7 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
                 _ = terminate.recv() => break,
                 _ = interrupt.recv() => break,
                 // SIGHUP arrives when a terminal closes, or when an administrator expects a configuration reload.
-                _ = hangup.recv() => info!("SIGHUP is ignored; settings are read at the start"),
+                _ = hangup.recv() => info!("SIGHUP is ignored; restart the node to apply new settings"),
             }
         }
         tell_service_manager(NotifyState::Stopping);
@@ -198,7 +198,7 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
 /// Notifies systemd, if it started this process (sd_notify(3)).
 fn tell_service_manager(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        warn!(%error, "cannot tell the service manager");
+        warn!(%error, "cannot notify the service manager");
     }
 }
 

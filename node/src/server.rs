@@ -86,10 +86,10 @@ pub enum StartAgain {
     #[error(transparent)]
     AsNew(#[from] StateDiscarded),
     /// The node restarts unchanged: either its disk is intact, or it cannot be rebuilt because other nodes have failed too.
-    #[error("{0}; the node starts again unchanged")]
+    #[error("{0}; the node restarts unchanged")]
     AsItWas(String),
     /// Chunk files disappeared while the node was running. The node keeps its identity and fetches the missing chunks.
-    #[error("{0}; the node starts again with the content that is left")]
+    #[error("{0}; the node restarts with its remaining data")]
     WithLessContent(Stopped),
 }
 
@@ -301,7 +301,7 @@ async fn run_parts(
         Err(error) if error.costs_incarnation() && has_others(config) => {
             return Err(StartAgain::AsNew(StateDiscarded::Log(error)).into());
         }
-        Err(error) => return Err(error).context("cannot start the consensus"),
+        Err(error) => return Err(error).context("cannot start Raft"),
     };
     let is_new = consensus.is_empty();
     // Only the initial members bootstrap the cluster. On a node that joined later, this list is empty.
@@ -409,7 +409,7 @@ async fn run_parts(
         Duration::from_secs(config.audit_interval_s),
         move |index| {
             if let Err(failed) = contradicted.folder().note_contradicted(index) {
-                warn!(%failed, "cannot record that a majority has other metadata");
+                warn!(%failed, "cannot record that the metadata differs from the majority's");
             }
         },
     );
@@ -526,7 +526,7 @@ async fn run_parts(
     node.begin(parts);
     // It asks this node too, which responds from now on.
     tasks.supervise("survey", survey, Survey::run);
-    info!("the node takes part in its cluster");
+    info!("the node is participating in its cluster");
     // A failed flush is never retried, because the state of the disk is unknown.
     let (reason, storage_failed) = tokio::select! {
         reason = consensus_fault.fatal() => {
@@ -548,8 +548,8 @@ async fn run_parts(
         return Err(StartAgain::WithLessContent(stopped).into());
     }
     let advice = match storage_failed {
-        true => "its storage failed: check the disk of its data folder, then start it again",
-        false => "start it again; if this recurs, it is a defect of the program",
+        true => "its storage failed: check the disk of its data directory, then start it again",
+        false => "start it again; if this recurs, report it as a bug",
     };
     anyhow::bail!("the node stops: {reason}; {advice}")
 }

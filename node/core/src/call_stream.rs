@@ -150,7 +150,7 @@ impl CallStream {
             Some(key) if self.shows(session, &key) => self.proven.store(session.0, Ordering::Relaxed),
             Some(_) => {
                 return Ok(SessionAuth::Refused(Refusal::Invalid {
-                    reason: format!("session {session} is another client's"),
+                    reason: format!("session {session} belongs to another client"),
                 }));
             }
             // Not cached, because the session may get a key later.

@@ -382,9 +382,9 @@ impl Settings {
         ] {
             if !address.ip().is_loopback() && !protected && !plaintext_allowed {
                 let reason = format!(
-                    "{address} can be reached from other machines but is not protected by TLS. Make the certificates:\n  \
-                     quorumfs tls init\n  quorumfs tls node HOST\n  quorumfs-node … --tls-ca ca.pem --tls-cert HOST.pem --tls-key \
-                     HOST-key.pem\nOr listen on 127.0.0.1, or say --insecure-plaintext to serve it unprotected"
+                    "{address} can be reached from other machines but is not protected by TLS. Create the certificates:\n  \
+                     quorumfs tls init\n  quorumfs tls node HOST\n  quorumfs-node … --tls-ca ca.pem --tls-cert HOST.pem \
+                     --tls-key HOST-key.pem\nOr listen on 127.0.0.1, or pass --insecure-plaintext to serve it unprotected"
                 );
                 return Err(invalid(field, reason));
             }
@@ -392,8 +392,8 @@ impl Settings {
         let open = self.open.unwrap_or(false);
         if open && !listen_http.ip().is_loopback() && !plaintext_allowed {
             let reason = format!(
-                "{listen_http} can be reached from other machines; without tokens everybody there could read and change every file. \
-                 If that is meant, say --insecure-plaintext, too"
+                "{listen_http} can be reached from other machines; without tokens anyone there could read and modify every \
+                 file. If that is intended, also pass --insecure-plaintext"
             );
             return Err(invalid("open", reason));
         }
@@ -457,7 +457,7 @@ fn founding(members: Vec<String>, slot: u16) -> Result<(Vec<String>, String), Co
     }
     let own = usize::from(slot).checked_sub(1).and_then(|at| members.get(at));
     let Some(own) = own.cloned() else {
-        let reason = format!("{slot} is not a place in --members; give a number from 1 to {count}");
+        let reason = format!("{slot} is not a position in --members; give a number from 1 to {count}");
         return invalid("slot", reason);
     };
     Ok((members, own))
@@ -561,7 +561,7 @@ fn listen_address(field: &'static str, address: &str) -> Result<SocketAddr, Conf
         .map_err(|e| fail(format!("{address}: {e}")))?;
     let first = found
         .next()
-        .ok_or_else(|| fail(format!("{address} names no address")))?;
+        .ok_or_else(|| fail(format!("{address} does not resolve to an address")))?;
     // A name such as `localhost` may stand for ::1 and 127.0.0.1; IPv4 is preferred because it is more likely to work between
     // members.
     Ok(found

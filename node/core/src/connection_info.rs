@@ -75,9 +75,9 @@ pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<
         .map_err(|error| anyhow::anyhow!("cannot use the TLS file {file}: {error}"))?;
     ensure!(
         role_of(&certificate) == Role::Node,
-        "{file} is not the certificate of a node: it has no URI {NODE_URI}, which the other nodes ask for. Make another with \
-         `quorumfs tls node HOST`, also with an authority of your own: put its ca.pem and ca-key.pem into the folder quorumfs-tls. \
-         Nothing was changed in {}",
+        "{file} is not the certificate of a node: it has no URI {NODE_URI}, which the other nodes require. Create a new \
+         one with `quorumfs tls node HOST`. To use your own CA, first put its ca.pem and ca-key.pem into the directory \
+         quorumfs-tls. Nothing was changed in {}",
         data.display()
     );
     Ok(())
@@ -152,7 +152,7 @@ pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     match shown.is_some_and(|shown| role_of(shown) == Role::Node) {
         true => Ok(request),
         false => Err(Status::permission_denied(format!(
-            "the certificate is not a node's: a node's has the URI {NODE_URI} among its subject alternative names"
+            "this is not a node certificate: it must have the URI {NODE_URI} among its subject alternative names"
         ))),
     }
 }

@@ -15,7 +15,7 @@ const THREADS_MAX: usize = 8;
 
 /// The read panicked, or the runtime shut down before it finished.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("a read from the disk did not end")]
+#[error("a disk read was aborted")]
 pub struct Unfinished;
 
 /// A bounded pool of reader threads.

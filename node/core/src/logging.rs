@@ -99,12 +99,12 @@ mod tests {
     fn the_same_is_said_once_a_minute_and_not_too_much_else() {
         let mut recent = RecentMessages::default();
         let start = Instant::now();
-        assert!(recent.is_new_at("node 2 does not answer", start));
-        assert!(recent.is_new_at("node 3 does not answer", start));
-        assert!(!recent.is_new_at("node 2 does not answer", start + SILENCE / 2));
+        assert!(recent.is_new_at("node 2 does not respond", start));
+        assert!(recent.is_new_at("node 3 does not respond", start));
+        assert!(!recent.is_new_at("node 2 does not respond", start + SILENCE / 2));
         let others = (0..100).filter(|number| recent.is_new_at(&format!("{number}"), start));
         assert_eq!(others.count(), DIFFERENT_MAX - 2);
-        assert!(recent.is_new_at("node 2 does not answer", start + SILENCE));
+        assert!(recent.is_new_at("node 2 does not respond", start + SILENCE));
     }
 
     #[test]

@@ -39,8 +39,8 @@ use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::{Certificates, ending};
 
 /// The warning for a cluster that [requires no tokens yet](Node::is_open_until_token).
-pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster is older than tokens: \
-    everybody who reaches the port can read and change every file; the first `quorumfs token create` ends that";
+pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster predates tokens: anyone who can reach the port can read \
+ and modify every file; run `quorumfs token create` to require tokens";
 
 /// The state of a node that its gRPC and HTTP services share.
 pub struct Node {

@@ -45,7 +45,7 @@ pub fn make_private(folder: &Path) {
     if let Some((path, error)) = failures.first {
         warn!(
             path, %error, failures = failures.count,
-            "cannot change permissions in the data folder: other users of this machine may be able to read the files of this cluster"
+            "cannot change permissions in the data directory: other users of this machine may be able to read the files of this cluster"
         );
     }
 }

@@ -106,7 +106,7 @@ pub async fn serve_http(
     };
     let mut router = files::router(state);
     if !config.open {
-        let own = OwnToken::load_or_make(&config.data).context("cannot make the token of this node")?;
+        let own = OwnToken::load_or_make(&config.data).context("cannot create this node's admin token")?;
         router = authorization::protected(router, Authorizer::new(node.clone(), own, tls.is_some()));
     }
     let router = with_request_metrics(until_stopping(router, stopping), &node);

@@ -49,7 +49,7 @@ impl LogOnly<'_> {
         let metadata = quorumfs_runtime::blocking(move || {
             remove(&path)?;
             MetadataStore::open(&path, MetadataOptions::default())
-                .context("cannot create metadata that stand in for the lost ones")
+                .context("cannot create a placeholder for the lost metadata")
         });
         let metadata = metadata
             .await

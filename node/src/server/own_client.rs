@@ -88,6 +88,6 @@ pub async fn close_session(folder: &Path, client: &watch::Receiver<ClientHandle>
     let limit = Duration::from_millis(CLOSE_TIMEOUT_MS);
     match tokio::time::timeout(limit, filesystem.cluster().close()).await {
         Ok(()) => credential::forget(folder),
-        Err(_) => info!("no leader could be told that the session of this node is over; it lapses"),
+        Err(_) => info!("cannot reach a leader to close this node's session; it will expire"),
     }
 }

@@ -31,7 +31,7 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     let opened = quorumfs_runtime::blocking(move || {
         log_only::tidy(&data)?;
         let (content, report) = ContentStore::open(&data.join(CONTENT_DIRECTORY), content_options)
-            .context("cannot open the content store")?;
+            .context("cannot open the chunk store")?;
         info!(
             segments = report.segments,
             scanned_segments = report.scanned_segments,
@@ -40,13 +40,13 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
             rewritten_records = report.rewritten_records,
             torn_records = report.torn_records,
             elapsed_ms = report.elapsed.as_millis() as u64,
-            "content store opened"
+            "chunk store opened"
         );
         let metadata = MetadataStore::open(&data.join(METADATA_FILE), MetadataOptions::default())
             .context("cannot open the metadata");
         anyhow::Ok((metadata.map(Arc::new), Arc::new(content)))
     });
-    opened.await.context("cannot open the data folder")?
+    opened.await.context("cannot open the data directory")?
 }
 
 /// Returns this node's Raft options. The log is sized in proportion to the disk, which it shares with the chunk store.

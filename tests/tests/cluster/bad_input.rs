@@ -65,7 +65,7 @@ fn node_flags_that_cannot_be_are_named() {
         .arg(sandbox.path("data"));
     assert_says(
         &fails(&sandbox, "slot 4 of 3", command),
-        &["--slot", "4 is not a place"],
+        &["--slot", "4 is not a position"],
     );
     let file = sandbox.path("file");
     fs::write(&file, "not a folder").expect("write");

@@ -19,7 +19,7 @@ type Change = fn(&Path);
 
 /// What the refusal says of each format, and how a folder gets the later version of it.
 const FORMATS: [(&str, Change); 8] = [
-    ("folder version 99", |data| {
+    ("directory version 99", |data| {
         fs::write(
             data.join("identity.toml"),
             "version = 99\nwho = 'says it in other words'\n",

@@ -98,7 +98,7 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
     );
     mount.unmount();
     for slot in bad {
-        cluster.wait_log(slot, "a copy failed its check", HANG);
+        cluster.wait_log(slot, "a replica failed its check", HANG);
     }
     // Repaired: the two can serve it without the one that was always good.
     wait_for("the bad copies are replaced", Duration::from_secs(90), || {

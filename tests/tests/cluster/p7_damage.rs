@@ -93,7 +93,7 @@ fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
     cluster.terminate(2);
     let (done, said) = recover(&cluster, 2, &[]);
     assert!(
-        done && said.contains("Nothing was changed") && said.contains("may be missing"),
+        done && said.contains("Nothing was changed") && said.contains("Recovery loses"),
         "{said}"
     );
     let (done, said) = recover(&cluster, 2, &["--accept-loss"]);

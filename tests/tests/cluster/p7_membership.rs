@@ -145,7 +145,7 @@ fn p7_nodes_with_new_addresses_find_each_other() {
     });
     let status = moved.http(1).get("/status").text();
     assert!(
-        status.contains("set it so"),
+        status.contains("update the setting"),
         "it says that its settings are outdated: {status}"
     );
     // It is needed for a majority now, and the leader has sent to its old address before.

@@ -88,7 +88,7 @@ fn upgrade_all_at_once(release: &str, name: &str, end: fn(&Cluster<'_>)) {
     assert_eq!(fs::read(old.path("after")).expect("read"), b"the new one");
     let (_, shown) = cluster.wait_status(1, &old.directory().display().to_string());
     // No earlier mount may defer changes, so each is reported as slow.
-    assert!(shown.contains("unmount, and mount again"), "{shown}");
+    assert!(shown.contains("unmount and mount again"), "{shown}");
     assert!(
         !shown
             .lines()
@@ -410,7 +410,7 @@ fn a_node_that_answers_and_cannot_follow_is_not_counted() {
     for _ in 0..8 {
         let (code, shown) = cluster.wait_status(1, "3 of 3 nodes answer; ");
         assert!(
-            code == 1 && shown.contains("none may fail now") && shown.contains("node 3 stands aside"),
+            code == 1 && shown.contains("none may fail now") && shown.contains("node 3 is not participating"),
             "{shown}"
         );
         std::thread::sleep(std::time::Duration::from_millis(500));

@@ -33,9 +33,9 @@ fn errors_name_the_field_and_what_would_be_right() {
         args[at] = value;
         resolve(&args).unwrap_err()
     };
-    assert!(with(1, "4").contains("--slot: 4 is not a place"));
+    assert!(with(1, "4").contains("--slot: 4 is not a position"));
     for (at, value, words) in [
-        (1, "0", ["--slot: 0 is not a place", "from 1 to 3"]),
+        (1, "0", ["--slot: 0 is not a position", "from 1 to 3"]),
         (1, "one", ["--slot", "one"]),
         (3, "127.0.0.1", ["--members", "\"127.0.0.1\" is not HOST:PORT"]),
         (3, "127.0.0.1:99999", ["--members", "99999"]),

@@ -60,10 +60,10 @@ pub enum DeleteError {
     #[error("the chunk is not held here")]
     NotHeld,
     /// Files refer to the chunk.
-    #[error("files refer to this chunk, so its content is kept")]
+    #[error("files refer to this chunk, so it cannot be deleted")]
     Referenced,
     /// The client that stored the chunk is alive and may still reference it.
-    #[error("no file refers to this chunk yet, but the client that put it still may")]
+    #[error("no file refers to this chunk yet, but the client that stored it may still add a reference")]
     MayBeNamed,
     /// The chunk's state cannot be determined, or the disk failed.
     #[error("{0}")]
@@ -195,11 +195,11 @@ impl Sweeper {
             let (content, batch) = (self.content.clone(), batch.to_vec());
             match quorumfs_runtime::blocking(move || content.discard(&batch)).await {
                 Ok(Ok(bytes)) => {
-                    debug!(bytes, "dead content was freed");
+                    debug!(bytes, "unreferenced data was freed");
                     continue;
                 }
-                Ok(Err(error)) => warn!(%error, "cannot free dead content; the next pass tries again"),
-                Err(panic) => warn!(%panic, "cannot free dead content; the next pass tries again"),
+                Ok(Err(error)) => warn!(%error, "cannot free unreferenced data; the next pass tries again"),
+                Err(panic) => warn!(%panic, "cannot free unreferenced data; the next pass tries again"),
             }
             self.missed.fetch_add(1, Ordering::Relaxed);
         }

@@ -137,7 +137,7 @@ impl LeaderCalls {
         let named = ShownInodes::by_refusal(command);
         let holding = self.holding(&self.view()?, request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
-        debug!(target: "requests", "proposed: no other session holds back what it needs");
+        debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
         let mut work = leases.begin_work(session);
         let reply = self.rewriter.mutate(mutation).await;
         work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
@@ -159,7 +159,7 @@ impl LeaderCalls {
         if !(admission == Admission::First && shown.are_among(&deferred)) {
             leases.settle(session, &shown, as_of).await;
         }
-        debug!(target: "requests", "answered: no other session knows the state before it");
+        debug!(target: "requests", "answered: no other session caches the previous state");
         let wanted = wanted.filter(|_| work.has_succeeded);
         let offer = wanted.and_then(|wanted| self.offer(session, &wanted, Some(as_of), holding));
         Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))

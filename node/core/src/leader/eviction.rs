@@ -92,7 +92,7 @@ impl Evictor {
                 %session,
                 description,
                 silent_s = silence.as_secs(),
-                "evicted a mount that did not return its write leases; other mounts go on without its deferred changes"
+                "evicted a mount that did not return its write leases; other mounts continue without its deferred changes"
             );
         }
         Ok(())

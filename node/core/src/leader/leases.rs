@@ -231,7 +231,7 @@ impl Leases {
         if mounts > 0 {
             warn!(
                 mounts,
-                "a snapshot is made without the last writes of mounts that did not commit them in time"
+                "taking a snapshot without the latest writes of mounts that did not commit them in time"
             );
         }
     }

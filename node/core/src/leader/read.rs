@@ -147,7 +147,7 @@ impl ReadPath {
             bad if bad.is_bad_copy() => self.repair.found_bad(id, reason.to_string()).await,
             // The replica is not known to be corrupt, so keep it and read from a peer.
             ContentError::Io { .. } => {
-                warn!(chunk = %id, %reason, "cannot read a copy; another node serves the chunk")
+                warn!(chunk = %id, %reason, "cannot read the local replica; fetching the chunk from a peer")
             }
             _ => return Err(reason),
         }

@@ -146,14 +146,14 @@ impl Rewriter {
         let unavailable = |crowded: TooFragmented, why: &str| {
             let inode = crowded.inode;
             Refusal::unavailable(format!(
-                "the extents of inode {inode} must be combined first{why}"
+                "the extents of inode {inode} must be compacted first{why}"
             ))
             .into()
         };
         let deadline = Instant::now() + Duration::from_millis(COMBINE_MS_MAX);
         while Instant::now() < deadline {
             if let Err(reason) = self.combine_extents(crowded, deadline).await {
-                warn!(inode = %crowded.inode, reason, "cannot combine the extents in the way of a write");
+                warn!(inode = %crowded.inode, reason, "cannot compact the extents that block a write");
                 return unavailable(crowded, &format!(": {reason}"));
             }
             match self.write_path.mutate(mutation.clone()).await {
@@ -194,7 +194,7 @@ impl Rewriter {
                 None => break,
             }
         }
-        info!(%inode, from, to, extents, "extents in the way of a write were combined");
+        info!(%inode, from, to, extents, "compacted the extents that blocked a write");
         Ok(())
     }
 
@@ -286,7 +286,7 @@ impl Rewriter {
                 Some(_) if turn_bytes >= TURN_BYTES_MAX => return Ok(DEFER_MS_MIN),
                 Some(next) => at = next,
                 None if rewritten > 0 || !found.runs.is_empty() => {
-                    debug!(%inode, extents = rewritten, "small extents were combined");
+                    debug!(%inode, extents = rewritten, "small extents were compacted");
                     return Ok(DEFER_MS_MIN);
                 }
                 None if has_recent => return Ok(DEFER_RECENT_MS),
@@ -362,7 +362,7 @@ impl Rewriter {
                 bytes.map(|bytes| (extent, bytes))
             });
             let parts: Option<Vec<(Extent, bytes::Bytes)>> = parts.collect();
-            parts.ok_or_else(|| (chunk, "the copy is too short".to_string()))
+            parts.ok_or_else(|| (chunk, "the replica is too short".to_string()))
         };
         let parts = futures::stream::iter(read_ranges(&run.extents))
             .map(read)
@@ -459,7 +459,7 @@ impl Rewriter {
         ] {
             // If this is not committed, the next leader ends the session after its timeout.
             if let Err(error) = self.write_path.housekeep(body).await {
-                debug!(%error, "cannot end a session of this node; it lapses");
+                debug!(%error, "cannot end a session of this node; it will expire");
             }
         }
     }

@@ -119,12 +119,12 @@ impl SnapshotKeeper {
         let view = self.metadata.view().ok()?;
         view.schedule().ok()?.filter(|schedule| schedule.count() > 0)?;
         let reason = match view.snapshots().count() {
-            SNAPSHOTS_MAX.. => "there are as many as there can be",
+            SNAPSHOTS_MAX.. => "the maximum number of snapshots has been reached",
             _ if self.is_short_of_space() => "less than 5 % of the space is free",
             _ => return None,
         };
         Some(format!(
-            "no automatic snapshots are made: {reason}; `quorumfs snapshot list` shows what can be deleted"
+            "automatic snapshots are paused: {reason}; `quorumfs snapshot list` shows what can be deleted"
         ))
     }
 
@@ -192,7 +192,7 @@ impl SnapshotKeeper {
                 match self.follow_schedule(now_s).await {
                     Ok(()) => done_minute = Some(now_s / 60),
                     Err(error) => {
-                        debug!(%error, "cannot follow the schedule of snapshots now; it is tried again")
+                        debug!(%error, "cannot run the snapshot schedule now; will retry")
                     }
                 }
             }
@@ -228,7 +228,7 @@ impl SnapshotKeeper {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Err(error) = self.free(&mut pruned_for, &mut rests_until).await {
-                debug!(%error, "cannot free what snapshots keep now; it is tried again");
+                debug!(%error, "cannot free the data of deleted snapshots now; will retry");
             }
         }
     }
@@ -257,7 +257,7 @@ impl SnapshotKeeper {
                 break;
             };
             self.change(SnapshotAction::Delete(name.clone())).await?;
-            warn!(snapshot = %name, "a snapshot was deleted before its time, because space is short");
+            warn!(snapshot = %name, "a snapshot was deleted early because space is low");
         }
         Ok(())
     }

@@ -69,7 +69,7 @@ pub struct WritePath {
 #[derive(Debug, thiserror::Error)]
 pub enum PutError {
     /// This node does not lead.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader(Option<Member>),
     /// Fewer than f + 1 voters have space.
     #[error("no space left on a quorum of nodes")]
@@ -318,8 +318,7 @@ impl WritePath {
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
         // Below this level the command has no effect.
         if self.placement.feature_level() < level::AUDITS {
-            return Refusal::unavailable("not all members are known to support the placement of content yet")
-                .into();
+            return Refusal::unavailable("not all members are known to support chunk placement yet").into();
         }
         self.propose(LogBody::SetReplicas { replicas }).await
     }

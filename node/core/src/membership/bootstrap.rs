@@ -62,7 +62,7 @@ pub async fn find_membership(
     if let Some(membership) = folder.membership() {
         return Ok(membership);
     }
-    info!(members = ?config.members, "data folder is new; looking for the other members");
+    info!(members = ?config.members, "data directory is new; looking for the other members");
     let mut recent = RecentMessages::default();
     loop {
         let answers = ask_all(&config.members, own, transport).await;
@@ -74,7 +74,7 @@ pub async fn find_membership(
         let decision = match decision {
             Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
                 Ok(membership) => Decision::Bind(membership),
-                Err(refusal) => Decision::Wait(format!("{reason}; it asks to be accepted: {refusal}")),
+                Err(refusal) => Decision::Wait(format!("{reason}; its request to join failed: {refusal}")),
             },
             decided => decided,
         };
@@ -124,7 +124,7 @@ pub async fn watch_members(
         let is_unknown = is_unknown_to_most(&answers, own, &relocations.members());
         // Require two consecutive rounds, because a node that has just joined is not yet known to all peers.
         let removed = (is_unknown && was_unknown).then(|| {
-            format!("this node was removed from its cluster {cluster}: stop it; its data folder is not needed any more")
+            format!("this node was removed from its cluster {cluster}: stop it; its data directory is no longer needed")
         });
         was_unknown = is_unknown;
         let strange = stranger(&answers, own, cluster).or(twin);
@@ -175,9 +175,10 @@ fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId)
     let first = strange.first().filter(|_| strange.len() > same)?;
     let other = first.cluster?;
     Some(format!(
-        "this node's data folder belongs to cluster {cluster}, but {} belongs to cluster {other}: give this node the \
-         folder it had in that cluster, or an empty one. If that cluster was made by `quorumfs-node recover`, keep this data directory, \
-         which may have the only copy of some content: stop this node and run `quorumfs-node recover --rejoin`",
+        "this node's data directory belongs to cluster {cluster}, but {} belongs to cluster {other}: give this node the \
+         directory it had in that cluster, or an empty one. If that cluster was made by `quorumfs-node recover`, keep this \
+         data directory, which may have the only replica of some data: stop this node and run `quorumfs-node recover \
+         --rejoin`",
         first.node.addresses.grpc
     ))
 }
@@ -217,7 +218,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                 .await
                 .map_err(|status| status.message().to_string())?
                 .into_inner();
-            let node = answer.node.ok_or("answered without saying who it is")?;
+            let node = answer.node.ok_or("the response has no node ID")?;
             Ok(Reply {
                 node: Member::try_from(node).map_err(|e| e.to_string())?,
                 cluster: ClusterId::from_bytes(&answer.cluster_id),
@@ -232,7 +233,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
         };
         tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), ask)
             .await
-            .unwrap_or_else(|_| Err("does not answer".to_string()))
+            .unwrap_or_else(|_| Err("does not respond".to_string()))
             .map_err(|reason| format!("{address}: {reason}"))
     });
     futures::future::join_all(asked).await
@@ -283,7 +284,7 @@ async fn join(
                 });
             }
             Ok(Err(refusal)) => refusals.push(format!("{address}: {refusal}")),
-            Err(_) => refusals.push(format!("{address}: no answer within {JOIN_TIMEOUT_MS} ms")),
+            Err(_) => refusals.push(format!("{address}: no response within {JOIN_TIMEOUT_MS} ms")),
         }
     }
     match refusals.is_empty() {
@@ -324,8 +325,8 @@ fn decide(
         let of_it = heard.iter().filter(|answer| answer.cluster == Some(cluster));
         let reason = match config.founds && directory_is_fresh {
             true => format!(
-                "this node's data folder is empty although its cluster {cluster} exists (node {} belongs to it); \
-                 it does not vote with what it may have forgotten",
+                "this node's data directory is empty although its cluster {cluster} exists (node {} belongs to it); it may \
+                 have lost its Raft state, so it must rejoin before it votes",
                 answer.node.addresses.grpc
             ),
             false => format!("this node does not belong to cluster {cluster} yet"),
@@ -340,13 +341,15 @@ fn decide(
         let silent = answers.iter().find_map(|answer| answer.as_ref().err());
         return Decision::Wait(match silent {
             Some(silent) => {
-                format!("this node joins a running cluster, and none of its nodes answers; {silent}")
+                format!("this node must join a running cluster, but none of its nodes is reachable; {silent}")
             }
-            None => "this node joins a running cluster, but no node that answers belongs to one".to_string(),
+            None => "this node must join a running cluster, but no reachable node belongs to one".to_string(),
         });
     }
     if let Some(silent) = answers.iter().find_map(|answer| answer.as_ref().err()) {
-        return Decision::Wait(format!("the cluster is made once all members answer; {silent}"));
+        return Decision::Wait(format!(
+            "the cluster is bootstrapped once all members are reachable; {silent}"
+        ));
     }
     for (at, answer) in heard.iter().enumerate() {
         if usize::from(answer.node.id.slot) != at + 1 {
@@ -437,7 +440,7 @@ mod tests {
             panic!("waits")
         };
         assert_eq!(made, same);
-        let silent = Err("127.0.0.1:3032: does not answer".to_string());
+        let silent = Err("127.0.0.1:3032: does not respond".to_string());
         assert!(
             matches!(decide(&[empty(1), empty(2), silent], &own, &config(), true), Decision::Wait(r) if r.contains("3032"))
         );
@@ -497,7 +500,7 @@ mod tests {
         // Of another version, starting, or removed before this node came.
         assert!(!is_unknown(&[
             of(1, None),
-            Err(String::from("does not answer")),
+            Err(String::from("does not respond")),
             of(5, Some(false))
         ]));
     }
@@ -519,7 +522,7 @@ mod tests {
         ));
         let wiped = decide(&answers, &member(1, 99), &config(), true);
         assert!(matches!(wiped, Decision::Join { reason, at, .. }
-            if reason.contains("does not vote") && at == ["127.0.0.1:3031"]));
+            if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]));
         // With content of an earlier incarnation a node creates no cluster, even if all others would.
         let all_empty = [empty(1), empty(2), empty(3)];
         assert!(matches!(

@@ -60,7 +60,7 @@ pub enum IfSilent {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// Another node leads.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader(Option<Member>),
     /// The change is not allowed.
     #[error("{0}")]
@@ -132,7 +132,7 @@ impl MembershipChanges {
             .feature_level();
         if knows < level {
             return Err(ChangeError::Refused(format!(
-                "the program of node {} knows feature level {knows}, and the cluster is at {level}: use a newer one",
+                "node {} supports feature level {knows}, but the cluster is at {level}: upgrade the node",
                 member.id.slot
             )));
         }
@@ -179,7 +179,8 @@ impl MembershipChanges {
         let found = self.who_is_at(address).await.map(|(found, _)| found.id);
         if found == Ok(known.id) {
             return Err(ChangeError::Refused(format!(
-                "slot {slot} is in use by the node at {address}, which answers; give the new node a slot of its own and an empty data folder"
+                "slot {slot} is in use by the node at {address}, which is running; give the new node a slot of its own and \
+                 an empty data directory"
             )));
         }
         // A new node at the member's own address is the same machine, with a new disk or with its old state quarantined.
@@ -190,8 +191,9 @@ impl MembershipChanges {
             return Ok(());
         }
         Err(ChangeError::Refused(format!(
-            "slot {slot} belongs to the node at {address}, which has not been seen silent for long and may be restarting; give the new node \
-             another slot and an empty data folder, or start it with --replace if that node is gone for good"
+            "slot {slot} belongs to the node at {address}, which has not been unreachable for long and may be restarting; \
+             give the new node another slot and an empty data directory, or start it with --replace if that node is \
+             permanently lost"
         )))
     }
 
@@ -199,7 +201,7 @@ impl MembershipChanges {
     pub async fn invite(&self, address: &str) -> Result<Member, ChangeError> {
         self.must_lead()?;
         let (found, knows) = self.who_is_at(address).await.map_err(|reason| {
-            ChangeError::NobodyThere(format!("no node could be asked at {address}: {reason}"))
+            ChangeError::NobodyThere(format!("no node is reachable at {address}: {reason}"))
         })?;
         if self.is_leaving(found.id.slot) {
             self.end_removal(&ChangeError::Refused(format!(
@@ -225,10 +227,10 @@ impl MembershipChanges {
         match tokio::time::timeout(Duration::from_millis(HELLO_TIMEOUT_MS), tell).await {
             Ok(Ok(_)) => Ok(found),
             Ok(Err(reason)) => Err(ChangeError::Unavailable(format!(
-                "{address} did not take the invitation: {reason}"
+                "{address} rejected the invitation: {reason}"
             ))),
             Err(_) => Err(ChangeError::Unavailable(format!(
-                "{address} did not answer the invitation"
+                "{address} did not respond to the invitation"
             ))),
         }
     }
@@ -298,7 +300,7 @@ impl MembershipChanges {
         for learner in near.into_iter().filter(|learner| aim.contains(&learner.id)) {
             match self.missing_on(learner, &aim).await {
                 Ok(0) => whole.push(learner.id),
-                Ok(missing) => debug!(node = %learner.id, missing, "a learner lacks content"),
+                Ok(missing) => debug!(node = %learner.id, missing, "a learner is missing chunks"),
                 Err(reason) => debug!(node = %learner.id, reason, "cannot ask a learner what it holds"),
             }
         }
@@ -322,7 +324,7 @@ impl MembershipChanges {
         };
         if holders.len() < self.holders_needed(&next) {
             return Err(ChangeError::Unavailable(format!(
-                "of the new voters only {} hold all that they should, and {} must",
+                "only {} of the new voters have all their data, but {} are needed",
                 holders.len(),
                 self.holders_needed(&next)
             )));
@@ -361,7 +363,7 @@ impl MembershipChanges {
         let asked = voters.iter().map(|voter| async {
             let missing = match members.iter().find(|member| member.id == *voter) {
                 Some(member) => self.missing_on(member, voters).await,
-                None => Err("it is no member".to_string()),
+                None => Err("it is not a member".to_string()),
             };
             (*voter, missing)
         });
@@ -391,7 +393,7 @@ impl MembershipChanges {
         };
         tokio::time::timeout(Duration::from_millis(COMPLETE_TIMEOUT_MS), ask)
             .await
-            .unwrap_or_else(|_| Err("no answer".to_string()))
+            .unwrap_or_else(|_| Err("no response".to_string()))
     }
 
     /// Returns the identity and the supported feature level of the node at `address`.
@@ -412,13 +414,13 @@ impl MembershipChanges {
             let wire::HelloResponse {
                 node, feature_level, ..
             } = answer.into_inner();
-            let node = node.ok_or("it does not say who it is")?;
+            let node = node.ok_or("the response has no node ID")?;
             let member = Member::try_from(node).map_err(|error| error.to_string())?;
             Ok((member, feature_level))
         };
         tokio::time::timeout(Duration::from_millis(HELLO_TIMEOUT_MS), ask)
             .await
-            .unwrap_or_else(|_| Err("no answer".to_string()))
+            .unwrap_or_else(|_| Err("no response".to_string()))
     }
 
     /// Returns a connection to `member`.

@@ -19,7 +19,7 @@ pub async fn keep(folder: &Path, client: Client) {
     match std::fs::read(file).ok().as_deref().map(codec::decode) {
         Some(Ok(predecessor)) => client.end_predecessor(predecessor).await,
         Some(Err(error)) => {
-            warn!(%error, file = %file.display(), "cannot read the last session of this node; it lapses")
+            warn!(%error, file = %file.display(), "cannot read the last session of this node; it will expire")
         }
         None => {}
     }
@@ -30,7 +30,7 @@ pub async fn keep(folder: &Path, client: Client) {
             match write_private(file, &codec::encode(&client.credential())) {
                 Ok(()) => kept = Some(generation),
                 Err(error) => {
-                    warn!(%error, file = %file.display(), "cannot store the session's secret; after a restart the session lapses")
+                    warn!(%error, file = %file.display(), "cannot store the session's secret; after a restart the session will be left to expire")
                 }
             }
         }

@@ -67,8 +67,8 @@ pub async fn run(
             body: LogBody::RaiseFeatureLevel { level },
         };
         match consensus.propose(command).await {
-            Ok(_) => info!(level, "the feature level was raised: all members know it"),
-            Err(error) => warn!(%error, level, "cannot raise the feature level; it is tried again"),
+            Ok(_) => info!(level, "the feature level was raised: all members support it"),
+            Err(error) => warn!(%error, level, "cannot raise the feature level; will retry"),
         }
     }
 }

@@ -38,10 +38,10 @@ pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
     check().map_err(|unknown| {
         let needed = match last_program(data).filter(|last| last != VERSION) {
             Some(last) => format!("quorumfs-node {last} or later"),
-            None => "a later quorumfs-node".to_string(),
+            None => "a newer quorumfs-node".to_string(),
         };
         anyhow!(
-            "data folder {} needs {needed}, and this is {VERSION}: {unknown}. Nothing was changed",
+            "data directory {} needs {needed}, and this is {VERSION}: {unknown}. Nothing was changed",
             data.display()
         )
     })
@@ -52,7 +52,7 @@ pub fn note_program(folder: &DataDirectory) {
     if last_program(folder.path()).is_none_or(|last| last != VERSION)
         && let Err(error) = std::fs::write(folder.path().join(PROGRAM_FILE), format!("{VERSION}\n"))
     {
-        warn!(%error, "cannot note the version of this program in the data folder");
+        warn!(%error, "cannot record the software version in the data directory");
     }
 }
 

@@ -38,10 +38,10 @@ pub enum IdentityError {
         error: std::io::Error,
     },
     /// Another process uses the directory.
-    #[error("data folder {} is in use by another process", .0.display())]
+    #[error("data directory {} is in use by another process", .0.display())]
     InUse(PathBuf),
     /// The directory belongs to another slot.
-    #[error("data folder {} belongs to slot {found}, but this node was started with --slot {wanted}; give it its own folder", path.display())]
+    #[error("data directory {} belongs to slot {found}, but this node was started with --slot {wanted}; give it its own directory", path.display())]
     OtherSlot {
         /// Path of the directory.
         path: PathBuf,
@@ -51,7 +51,7 @@ pub enum IdentityError {
         wanted: u16,
     },
     /// The directory is not empty but has no identity file.
-    #[error("data folder {} is not empty but holds no {IDENTITY_FILE}; it is not a QuorumFS data folder, or it is damaged", .0.display())]
+    #[error("data directory {} is not empty but holds no {IDENTITY_FILE}; it is not a QuorumFS data directory, or it is corrupt", .0.display())]
     NoIdentity(PathBuf),
     /// The identity cannot be read.
     #[error("{}: {reason}", path.display())]
@@ -147,7 +147,7 @@ pub struct DataDirectory {
 impl DataDirectory {
     /// Opens the directory; creates it and its identity if it does not exist or is empty.
     pub fn open(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
-        make_directory(path).map_err(io("create data folder", path))?;
+        make_directory(path).map_err(io("create data directory", path))?;
         let file_path = path.join(IDENTITY_FILE);
         // Check before writing anything, because the directory may belong to another application.
         if !file_path.exists() && has_other_files(path).map_err(io("list", path))? {
@@ -189,7 +189,7 @@ impl DataDirectory {
     pub fn look_at(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
         // A directory without a lock file, such as a restored backup, is not in use by any node.
         let lock = File::open(path.join(LOCK_FILE)).or_else(|_| File::open(path));
-        let lock = take_lock(lock.map_err(io("open data folder", path))?, path)?;
+        let lock = take_lock(lock.map_err(io("open data directory", path))?, path)?;
         let identity = read(path, slot)?;
         Ok(DataDirectory {
             path: path.to_path_buf(),
@@ -367,7 +367,7 @@ fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
         let from = folder.join(name);
         match std::fs::rename(&from, to.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(io("set aside", &from)(error));
+                return Err(io("quarantine", &from)(error));
             }
             _ => {}
         }
@@ -440,7 +440,7 @@ fn check_version(text: &str) -> Result<(), String> {
     match toml::from_str(text) {
         Ok(Versioned { version }) if !(DIRECTORY_VERSION_MIN..=DIRECTORY_VERSION).contains(&version) => {
             Err(format!(
-                "folder version {version} is not known; this program knows {DIRECTORY_VERSION_MIN} to {DIRECTORY_VERSION}"
+                "directory version {version} is not supported; this release supports {DIRECTORY_VERSION_MIN} to {DIRECTORY_VERSION}"
             ))
         }
         _ => Ok(()),

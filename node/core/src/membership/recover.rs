@@ -46,20 +46,20 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     require_known_formats(&config.data)?;
     let folder = DataDirectory::look_at(&config.data, config.slot)?;
     let membership = folder.membership().context(
-        "this data folder belongs to no cluster yet, so there is nothing to recover. Choose the node with the \
-         newest last entry",
+        "this data directory belongs to no cluster yet, so there is nothing to recover. Choose the node with the newest \
+         last entry",
     )?;
     let own = own_member(config, &folder);
     let path = config.data.join(METADATA_FILE);
     ensure!(
         path.exists(),
-        "the metadata are gone ({}): do not continue from this node",
+        "the metadata is missing ({}): do not recover from this node",
         path.display()
     );
-    let state = position_if_whole(&path).context("do not continue from this node")?;
+    let state = position_if_whole(&path).context("do not recover from this node")?;
     let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(LOG_DIRECTORY));
     options.had_log = folder.took_part();
-    let remains = Remains::read(options.clone(), state.clone()).context("do not continue from this node")?;
+    let remains = Remains::read(options.clone(), state.clone()).context("do not recover from this node")?;
 
     let mut report = String::new();
     let (term, index) = remains.last.unwrap_or_default();
@@ -71,8 +71,8 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     if let Some(index) = folder.contradicted_at() {
         writeln!(
             report,
-            "A majority found that its metadata at entry {index} differ from the agreed state: choose another node if one is \
-             left. If none is, what this one has counts from then on, right or wrong."
+            "An audit found that this node's metadata at entry {index} differs from the majority's: choose another node if \
+             one is left. Otherwise this node's metadata becomes authoritative, even if it is wrong."
         )?;
     }
     let transport = Transport::new(config.tls.as_ref().map(Certificates::read).transpose()?);
@@ -98,16 +98,16 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         let count = with_own.filter(|id| voters.contains(id)).count();
         if count > voters.len() / 2 {
             bail!(
-                "{report}{count} of {} voters are alive with this node, a majority: nothing is lost, start it as usual",
+                "{report}{count} of {} voters are alive including this node, which is a majority: nothing is lost, so start it as usual",
                 voters.len()
             );
         }
     }
     writeln!(
         report,
-        "What may be missing after this: every change that was acknowledged after entry {index}, by voters that are lost; \
-         and content that none of the nodes that join later has kept. Of the nodes that are left, the one with the \
-         highest term, and of these the one with the highest entry, has the most: ask each."
+        "Recovery loses any changes that were acknowledged after entry {index}, and any file data that no surviving node \
+         has. Run this command on each surviving node, and choose the one with the highest term; if terms are equal, choose \
+         the highest entry."
     )?;
     if consent == Consent::Look {
         writeln!(
@@ -117,17 +117,18 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         return Ok(report);
     }
     become_owner_of(&path).context("cannot act as the owner of the metadata; nothing was changed")?;
-    Remains::read(options, state)
-        .context("the log has another owner than the metadata: mend that with chown; nothing was changed")?;
+    Remains::read(options, state).context(
+        "the log and the metadata have different owners: fix that with chown; nothing was changed",
+    )?;
     let cluster = ClusterId(rand::random());
     // Change the cluster ID first. Otherwise a crash could leave this node as the only voter of the old cluster.
     folder.replace(cluster)?;
     remains.make_only_voter(&own).await?;
     writeln!(
         report,
-        "This node is cluster {cluster} now, and its only voter. Start it as usual. Nodes that wait to be rebuilt join \
-         by themselves. On each other remaining node run this command with --rejoin, then start it; keep its data directory, which may \
-         have the only copy of some content. Mounts wait for the old cluster: `umount -f` them, and mount again."
+        "This node is cluster {cluster} now, and its only voter. Start it as usual. Nodes that wait to be rebuilt join by \
+         themselves. On each other remaining node run this command with --rejoin, then start it; keep its data directory, \
+         which may have the only replica of some data. Mounts wait for the old cluster: `umount -f` them, and mount again."
     )?;
     Ok(report)
 }
@@ -138,8 +139,8 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
 /// # Errors
 /// Fails without changing anything unless a running node confirms that this node's state is not needed.
 pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
-    const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch from it what they lack. \
-                         If it is not to stay, use `quorumfs members remove`, which waits until they have it.\n";
+    const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch their missing data from \
+     it. To retire it, use `quorumfs members remove`, which waits until they have that data.\n";
     require_known_formats(&config.data)?;
     let folder = DataDirectory::look_at(&config.data, config.slot)?;
     let Some(membership) = folder.membership() else {
@@ -158,8 +159,9 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     };
     if let Err(refusal) = renouncing.ask().await {
         bail!(
-            "no node was found that continues cluster {} ({refusal}); nothing was changed. Start the node on which you ran \
-             --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when you start this node",
+            "no node was found that has recovered cluster {} ({refusal}); nothing was changed. Start the node on which you \
+             ran --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when \
+             you start this node",
             membership.cluster
         );
     }
@@ -167,7 +169,7 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
         .context("cannot act as the owner of the data directory; nothing was changed")?;
     folder.renounce(&[LOG_DIRECTORY, METADATA_FILE])?;
     Ok(format!(
-        "This node has left cluster {}, and keeps its content. {READY}",
+        "This node has left cluster {}, and keeps its file data. {READY}",
         membership.cluster
     ))
 }
@@ -202,11 +204,11 @@ async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Resu
             .map_err(|error| error.to_string())?;
         let answer = peer.hello(wire::HelloRequest::default()).await;
         let answer = answer
-            .map_err(|status| format!("does not answer ({})", status.message()))?
+            .map_err(|status| format!("does not respond ({})", status.message()))?
             .into_inner();
         let found = answer.node.and_then(|node| Member::try_from(node).ok());
         if found.map(|found| found.id) != Some(member.id) {
-            return Err("another incarnation is there: this one is lost".to_string());
+            return Err("is lost: another incarnation runs at its address".to_string());
         }
         if ClusterId::from_bytes(&answer.cluster_id) != Some(cluster) {
             return Err("it belongs to another cluster".to_string());
@@ -217,5 +219,5 @@ async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Resu
         }
     };
     let asked = tokio::time::timeout(REPLY_TIMEOUT, ask).await;
-    asked.unwrap_or_else(|_| Err("does not answer".to_string()))
+    asked.unwrap_or_else(|_| Err("does not respond".to_string()))
 }

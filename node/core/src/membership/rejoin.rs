@@ -32,13 +32,13 @@ const ASKED_MAX: usize = 16;
 #[derive(Debug, thiserror::Error)]
 pub enum StateDiscarded {
     /// The cluster lost its majority and was recovered from another node.
-    #[error("another node continues the cluster; the log and the metadata were set aside")]
+    #[error("the cluster was recovered from another node; the log and the metadata were quarantined")]
     Superseded,
     /// The log is corrupt or gone.
-    #[error("{0}; what is left was set aside, and the node takes part as a new one")]
+    #[error("{0}; the remaining files were quarantined, and the node rejoins as a new incarnation")]
     Log(ConsensusError),
     /// The metadata is corrupt.
-    #[error("{reason}; the metadata was set aside, and the node takes part as a new one")]
+    #[error("{reason}; the metadata was quarantined, and the node rejoins as a new incarnation")]
     Metadata {
         /// A description of the corruption.
         reason: String,
@@ -47,8 +47,8 @@ pub enum StateDiscarded {
     },
     /// The metadata differs from the majority's.
     #[error(
-        "the metadata at entry {index} differs from that of a majority; it was set aside, and the node takes part as a \
-         new one"
+        "the metadata at entry {index} differs from that of a majority; it was quarantined, and the node rejoins as a new \
+         incarnation"
     )]
     State {
         /// The log index of the audit.
@@ -60,7 +60,7 @@ impl StateDiscarded {
     /// Describes the corruption before the node has acted on it.
     pub fn trouble(&self) -> String {
         match self {
-            StateDiscarded::Superseded => "another node continues the cluster".to_string(),
+            StateDiscarded::Superseded => "the cluster was recovered from another node".to_string(),
             StateDiscarded::Log(error) => error.to_string(),
             StateDiscarded::Metadata { reason, .. } => reason.clone(),
             StateDiscarded::State { index } => {
@@ -99,9 +99,9 @@ impl Renouncing<'_> {
     /// Waits until the node may discard its state. `tell` is called with the reason for waiting.
     pub async fn wait(&self, tell: impl Fn(String)) -> Leave {
         let trouble = self.why.trouble();
-        error!("{trouble}; this node asks the others for permission to rebuild it");
+        error!("{trouble}; this node is asking its peers for permission to rebuild its state");
         tell(format!(
-            "{trouble}; this node asks the others for permission to rebuild it"
+            "{trouble}; this node is asking its peers for permission to rebuild its state"
         ));
         let mut part = self.consensus.as_ref();
         let mut told: Option<(String, tokio::time::Instant)> = None;
@@ -120,7 +120,7 @@ impl Renouncing<'_> {
                 (Err(refusal), _) => {
                     let waits = format!(
                         "{trouble}; this node keeps its state until a majority is intact without it: {refusal}. If a \
-                         majority is lost for good, see `quorumfs-node recover --help`"
+                         majority is permanently lost, see `quorumfs-node recover --help`"
                     );
                     let is_new = told
                         .as_ref()
@@ -204,7 +204,7 @@ impl Renouncing<'_> {
         };
         tokio::time::timeout(REPLY_TIMEOUT, ask)
             .await
-            .unwrap_or_else(|_| Err(format!("no answer within {} s", REPLY_TIMEOUT.as_secs())))
+            .unwrap_or_else(|_| Err(format!("no response within {} s", REPLY_TIMEOUT.as_secs())))
     }
 }
 

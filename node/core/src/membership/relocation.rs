@@ -185,8 +185,8 @@ fn twin(recorded: &[Member], found: &[Member]) -> Option<String> {
             Some((member, other))
         })?;
     Some(format!(
-        "node {} answers at {} and at {}: one of them was started with a copy of the other's data folder; \
-         stop it, and start it with an empty one",
+        "node {} responds at {} and at {}: one of them was started with a copy of the other's data directory; stop it, and \
+         start it with an empty one",
         here.id.slot, here.addresses.grpc, there.addresses.grpc
     ))
 }
@@ -204,16 +204,17 @@ fn outdated(configured: &[String], recorded: &[Member]) -> Option<String> {
     let list = is.values().copied().collect::<Vec<_>>().join(",");
     Some(match is.keys().copied().eq(1..=is.len() as u16) {
         true if is.len() < configured.len() => format!(
-            "--members names {}, but the cluster has {list}: start the others, or if they are gone for good, set it so",
+            "--members names {}, but the cluster has {list}: start the others, or if they are permanently lost, update the setting",
             configured.join(",")
         ),
         true => format!(
-            "--members names {}, but the cluster has {list}: set it so",
+            "--members names {}, but the cluster has {list}: update the setting",
             configured.join(",")
         ),
         // The slots have gaps, which `--members` cannot express because it numbers nodes by position.
         false => format!(
-            "--members names {}, but the cluster has {list}: replace it by --join with some of these, and --grpc with this node's own",
+            "--members names {}, but the cluster has {list}: replace it with --join and some of these addresses, and set \
+             --grpc to this node's address",
             configured.join(",")
         ),
     })
@@ -246,12 +247,12 @@ mod tests {
         assert_eq!(outdated(&configured, &[]), None);
         let moved = outdated(&configured, &recorded(&[(1, "a:1"), (2, "b:2"), (3, "c:1")])).unwrap();
         assert!(
-            moved.ends_with("but the cluster has a:1,b:2,c:1: set it so"),
+            moved.ends_with("but the cluster has a:1,b:2,c:1: update the setting"),
             "{moved}"
         );
         let replaced = outdated(&configured, &recorded(&[(3, "c:1"), (4, "d:1"), (5, "e:1")])).unwrap();
         assert!(
-            replaced.contains("c:1,d:1,e:1: replace it by --join"),
+            replaced.contains("c:1,d:1,e:1: replace it with --join"),
             "{replaced}"
         );
     }
@@ -274,7 +275,7 @@ mod tests {
         note(&mut moved, &recorded, &[member(1, 1), member(2, 9), strange]);
         assert_eq!(moved.keys().map(|id| id.slot).collect::<Vec<_>>(), [2]);
         note(&mut moved, &recorded, &[]);
-        assert_eq!(moved.len(), 1, "it stays known while it does not answer");
+        assert_eq!(moved.len(), 1, "it stays known while it does not respond");
         note(&mut moved, &[member(1, 1), member(2, 9)], &[]);
         assert!(moved.is_empty());
     }

@@ -157,9 +157,7 @@ impl Facts {
     fn reasons(&self) -> Vec<String> {
         let mut reasons = Vec::new();
         reasons.extend(self.obstacle.as_ref().map(|obstacle| match obstacle {
-            Obstacle::Removed => {
-                "a node that was removed can be stopped; its data folder is not needed any more".to_string()
-            }
+            Obstacle::Removed => "stop this node; its data directory is no longer needed".to_string(),
             Obstacle::Starting(why)
             | Obstacle::Damaged(why)
             | Obstacle::Undecided(why)
@@ -167,13 +165,13 @@ impl Facts {
         }));
         if self.lost_chunks > 0 {
             reasons.push(format!(
-                "no node has an intact copy of {}: restore the files from a backup",
+                "no node has an intact replica of {}: restore the files from a backup",
                 chunks(self.lost_chunks)
             ));
         }
         reasons.extend(self.warnings.iter().cloned());
         if self.voters.iter().count() == 1 && self.members.len() > 1 {
-            reasons.push("only one node votes: it takes three for one of them to fail".to_string());
+            reasons.push("only one node is a voter: three are needed to tolerate a failure".to_string());
         }
         // Without a leader no node participates, and the first reason already says so.
         let has_leader = !matches!(self.obstacle, Some(Obstacle::Undecided(_)));
@@ -188,18 +186,18 @@ impl Facts {
             reasons.extend(
                 problem
                     .iter()
-                    .map(|problem| format!("node {slot} does not answer: {problem}")),
+                    .map(|problem| format!("node {slot} is unreachable: {problem}")),
             );
             let Some(says) = says else { continue };
             if let Some(why) = says.aside.as_ref().filter(|_| *voter && has_leader) {
-                reasons.push(format!("node {slot} stands aside: {why}"));
+                reasons.push(format!("node {slot} is not participating: {why}"));
             }
             if says.is_healing() || (!voter && says.chunks_missing > 0) {
                 reasons.push(format!("node {slot} {}", healing(says)));
             }
             if !voter && self.voters.iter().any(|earlier| earlier.slot == *slot) {
                 reasons.push(format!(
-                    "node {slot} is being rebuilt, and counts when it has its content"
+                    "node {slot} is being rebuilt, and becomes a voter once it has fetched its data"
                 ));
             }
             reasons.extend(says.ending_certificates.iter().cloned());
@@ -218,7 +216,7 @@ impl Facts {
             let Some(says) = says else { continue };
             if self.voters.iter().all(|voter| voter.slot != *slot) {
                 notices.push(format!(
-                    "node {slot} is new; it votes when it has its content and the number of voters stays odd"
+                    "node {slot} is new; it becomes a voter once it has fetched its data, provided that the number of voters stays odd"
                 ));
             }
             notices.extend(says.slow_links.iter().cloned());

@@ -217,13 +217,13 @@ impl HealthMonitor {
         let timeout = Duration::from_millis(PROBE_TIMEOUT_MS);
         let answer = tokio::time::timeout(timeout, peer.probe(request))
             .await
-            .map_err(|_| format!("no answer in {PROBE_TIMEOUT_MS} ms"))?
+            .map_err(|_| format!("no response in {PROBE_TIMEOUT_MS} ms"))?
             .map_err(|status| described(&status))?
             .into_inner();
         match node_from_wire(answer.node.as_ref()) {
             Some(id) if id == member.id => Ok(answer),
-            Some(id) => Err(format!("{id} answers at its address")),
-            None => Err("its answer does not say who it is".to_string()),
+            Some(id) => Err(format!("a different node, {id}, responds at its address")),
+            None => Err("the response has no node ID".to_string()),
         }
     }
 
@@ -257,7 +257,7 @@ impl HealthMonitor {
         let leader = self.consensus.leader().ok_or("no leader is known")?;
         let slot = leader.id.slot;
         match self.ask(&leader, Leadership::Confirm).await {
-            Err(reason) => Err(format!("the leader, node {slot}, does not answer: {reason}")),
+            Err(reason) => Err(format!("the leader, node {slot}, is unreachable: {reason}")),
             Ok(answer) if answer.not_leading.is_empty() => Ok(()),
             Ok(_) => Err(format!("no majority follows the last leader, node {slot}")),
         }
@@ -267,7 +267,7 @@ impl HealthMonitor {
         let timeout = Duration::from_millis(CONFIRM_TIMEOUT_MS);
         match tokio::time::timeout(timeout, self.consensus.barrier()).await {
             Err(_) => Err(format!(
-                "no quorum confirmed in {CONFIRM_TIMEOUT_MS} ms that it leads"
+                "no quorum confirmed the leader within {CONFIRM_TIMEOUT_MS} ms"
             )),
             Ok(Err(error)) => Err(error.to_string()),
             Ok(Ok(())) => Ok(()),
@@ -415,10 +415,10 @@ impl HealthMonitor {
             match self.stamps.ahead() {
                 Some(ahead) => warn!(
                     ahead_ms = ahead.as_millis() as u64,
-                    "the clock of this node is ahead of the others': commands are not stamped with it"
+                    "the clock of this node is ahead of its peers' clocks, and is not used for timestamps"
                 ),
                 None => info!(
-                    "the clock of this node agrees with the others' again: commands are stamped with it"
+                    "the clock of this node agrees with its peers' clocks again, and is used for timestamps"
                 ),
             }
         }

@@ -149,7 +149,7 @@ impl History {
             Some(before) => changes(before, &now),
             None => vec![(
                 Severity::Info,
-                String::from("This node takes part in its cluster"),
+                String::from("This node started participating in the cluster"),
             )],
         };
         let has_news = !happened.is_empty();
@@ -190,7 +190,10 @@ fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
     let mut add = |severity, text: String| happened.push((severity, text));
     match now.leader {
         Some(leader) if (now.leader, now.term) != (before.leader, before.term) => {
-            add(Info, format!("Node {leader} leads since term {}", now.term));
+            add(
+                Info,
+                format!("Node {leader} became the leader in term {}", now.term),
+            );
         }
         None if before.leader.is_some() => add(Warning, String::from("No leader is known")),
         _ => {}
@@ -198,9 +201,12 @@ fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
     for (slot, votes) in &now.voters {
         match before.voters.get(slot) {
             None if *votes => add(Info, format!("Node {slot} joined")),
-            None => add(Info, format!("Node {slot} joined, and fetches its content")),
-            Some(false) if *votes => add(Info, format!("Node {slot} has its content, and votes now")),
-            Some(true) if !votes => add(Warning, format!("Node {slot} does not vote any more")),
+            None => add(Info, format!("Node {slot} joined and is fetching its data")),
+            Some(false) if *votes => add(
+                Info,
+                format!("Node {slot} has fetched its data and is now a voter"),
+            ),
+            Some(true) if !votes => add(Warning, format!("Node {slot} is no longer a voter")),
             Some(_) => {}
         }
     }
@@ -208,35 +214,35 @@ fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
     left.for_each(|slot| add(Warning, format!("Node {slot} was removed")));
     let is_member = |slot: &&u16| now.voters.contains_key(slot);
     let fell_silent = now.away.difference(&before.away);
-    fell_silent.for_each(|slot| add(Warning, format!("Node {slot} does not answer")));
+    fell_silent.for_each(|slot| add(Warning, format!("Node {slot} is unreachable")));
     let came_back = before.away.difference(&now.away).filter(is_member);
-    came_back.for_each(|slot| add(Info, format!("Node {slot} answers again")));
+    came_back.for_each(|slot| add(Info, format!("Node {slot} is reachable again")));
     for (slot, missing) in &now.missing_chunks {
         if !before.missing_chunks.contains_key(slot) {
             add(
                 Warning,
-                format!("Node {slot} lacks {missing} chunks, and fetches them"),
+                format!("Node {slot} lacks {missing} chunks and is fetching them"),
             );
         }
     }
     // An unreachable node reports no missing chunks, but may still lack some.
     let is_whole = |slot: &&u16| !now.missing_chunks.contains_key(slot) && !now.away.contains(slot);
     for slot in before.missing_chunks.keys().filter(is_member).filter(is_whole) {
-        add(Info, format!("Node {slot} has all its content"));
+        add(Info, format!("Node {slot} has all its data"));
     }
     if now.lost_chunks > before.lost_chunks {
-        add(Error, format!("No node has a copy of {} chunks", now.lost_chunks));
+        add(
+            Error,
+            format!("No node has a replica of {} chunks", now.lost_chunks),
+        );
     }
     if now.corrupt_copies > before.corrupt_copies {
         let found = now.corrupt_copies - before.corrupt_copies;
-        add(
-            Warning,
-            format!("This node found {found} damaged copies of chunks"),
-        );
+        add(Warning, format!("This node found {found} corrupt replicas"));
     }
     if now.repaired_copies > before.repaired_copies {
         let repaired = now.repaired_copies - before.repaired_copies;
-        add(Info, format!("{repaired} damaged copies were replaced"));
+        add(Info, format!("{repaired} corrupt replicas were replaced"));
     }
     match (before.writable, now.writable) {
         (true, false) => add(Error, String::from("Writes are not possible")),
@@ -274,7 +280,7 @@ mod tests {
         };
         assert_eq!(
             texts(&calm(), &failed),
-            ["Node 2 leads since term 5", "Node 1 does not answer"]
+            ["Node 2 became the leader in term 5", "Node 1 does not respond"]
         );
         let healing = Situation {
             away: BTreeSet::new(),
@@ -283,13 +289,16 @@ mod tests {
         };
         assert_eq!(
             texts(&failed, &healing),
-            ["Node 1 answers again", "Node 1 lacks 70 chunks, and fetches them"]
+            [
+                "Node 1 is reachable again",
+                "Node 1 lacks 70 chunks and is fetching them"
+            ]
         );
         let whole = Situation {
             missing_chunks: BTreeMap::new(),
             ..healing.clone()
         };
-        assert_eq!(texts(&healing, &whole), ["Node 1 has all its content"]);
+        assert_eq!(texts(&healing, &whole), ["Node 1 has all its data"]);
         assert_eq!(texts(&whole, &whole), [""; 0]);
     }
 
@@ -324,7 +333,7 @@ mod tests {
             (SAMPLES_MAX, EVENTS_MAX)
         );
         assert_eq!(report.samples[0].unix_ms, SAMPLES_MAX as u64);
-        assert_eq!(report.events[0].text, "Node 1 leads since term 399");
+        assert_eq!(report.events[0].text, "Node 1 became the leader in term 399");
 
         let recent = Sample {
             unix_ms: unix_ms(),

@@ -33,7 +33,7 @@ const HEALING_AFTER: Duration = Duration::from_secs(5);
 const REPLAY_DOUBT: Duration = Duration::from_secs(3);
 
 /// The `problem` of a member that joined after the last round.
-const NOT_ASKED: &str = "it was not asked yet";
+const NOT_ASKED: &str = "it has not been polled yet";
 
 /// A member and its report.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
@@ -344,14 +344,14 @@ impl Survey {
                 .poll(member.id, peer, wire::NodeStatusRequest { brief: false }),
         )
         .await
-        .map_err(|_| format!("no answer in {} s", REPLY_TIMEOUT.as_secs()))?
+        .map_err(|_| format!("no response in {} s", REPLY_TIMEOUT.as_secs()))?
         .map_err(|status| described(&status))?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let aside = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
-            None => index_due
-                .is_none_or(|due| status.applied_index < due)
-                .then(|| "its program is older, and is not seen to follow the log; upgrade it".to_string()),
+            None => index_due.is_none_or(|due| status.applied_index < due).then(|| {
+                "it runs an older version and does not appear to follow the log; upgrade it".to_string()
+            }),
         };
         Ok(NodeSummary {
             capacity_bytes: status.capacity_bytes,

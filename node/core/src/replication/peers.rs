@@ -72,7 +72,7 @@ pub enum FetchError {
         peer: NodeId,
     },
     /// The replica is corrupt, was corrupted in transit, or differs from the metadata.
-    #[error("the copy of node {peer} is damaged: {what}")]
+    #[error("the replica on node {peer} is corrupt: {what}")]
     Corrupt {
         /// The peer that was called.
         peer: NodeId,
@@ -101,7 +101,7 @@ pub enum FetchError {
 
 /// A query of held chunks or a verification failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("node {peer} did not answer: {reason}")]
+#[error("node {peer} did not respond: {reason}")]
 pub struct HeldError {
     /// The peer that was called.
     pub peer: NodeId,
@@ -233,7 +233,7 @@ impl PeerChunks {
                 })?;
                 match range.exactly(offset, length) {
                     Some(_) => Ok(range),
-                    None => Err(corrupt("the answer does not cover the requested range")),
+                    None => Err(corrupt("the response does not cover the requested range")),
                 }
             }
             ChunkStatus::NotFound => Err(FetchError::NotFound { peer }),
@@ -301,11 +301,13 @@ impl PeerChunks {
         request.set_timeout(Duration::from_millis(HELD_TIMEOUT_MS));
         let answer = tokio::time::timeout(Duration::from_millis(HELD_TIMEOUT_MS), peer.held_chunks(request))
             .await
-            .map_err(|_| failed(format!("no answer in {HELD_TIMEOUT_MS} ms")))?
+            .map_err(|_| failed(format!("no response in {HELD_TIMEOUT_MS} ms")))?
             .map_err(|status| failed(format!("{}: {}", status.code(), status.message())))?
             .into_inner();
         if answer.held.len() != ids.len() {
-            return Err(failed("the answer has a different number of chunks".to_string()));
+            return Err(failed(
+                "the response has a different number of chunks".to_string(),
+            ));
         }
         Ok((answer.placement_epoch, answer.held))
     }
@@ -323,11 +325,13 @@ impl PeerChunks {
         let call = peer.verify_chunks(request);
         let answer = tokio::time::timeout(Duration::from_millis(VERIFY_TIMEOUT_MS), call)
             .await
-            .map_err(|_| failed(format!("no answer in {VERIFY_TIMEOUT_MS} ms")))?
+            .map_err(|_| failed(format!("no response in {VERIFY_TIMEOUT_MS} ms")))?
             .map_err(|status| failed(format!("{}: {}", status.code(), status.message())))?
             .into_inner();
         if answer.verdicts.len() != ids.len() {
-            return Err(failed("the answer has a different number of chunks".to_string()));
+            return Err(failed(
+                "the response has a different number of chunks".to_string(),
+            ));
         }
         let verdict = |answer: quorumfs_wire::ChunkVerdict| match answer.status() {
             ChunkStatus::Ok => ReplicaCheck::Healthy,

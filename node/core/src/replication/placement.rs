@@ -271,7 +271,7 @@ impl Placement {
 fn applied(own: NodeId, position: &Position, replicas: Replicas) -> PlacementSnapshot {
     let (since, sets) = voters_at(position).unwrap_or_else(|error| {
         // A node without a layout holds everything and deletes nothing.
-        error!(%error, "cannot decode the membership; this node keeps all content");
+        error!(%error, "cannot decode the membership; this node keeps all chunks");
         (0, Vec::new())
     });
     let layout = |voters: BTreeSet<NodeId>| Layout::new(voters, replicas.count);

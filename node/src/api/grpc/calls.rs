@@ -148,7 +148,7 @@ async fn execute_measured(
 
 /// Appended to the description of a mount that is not allowed to defer changes because it predates recorded write leases.
 const OUTDATED_MOUNT: &str =
-    ": slow, because its program is older than the nodes; install the new one, unmount, and mount again";
+    ": slow, because its version is older than the nodes'; upgrade it, then unmount and mount again";
 
 /// Returns whether a session belongs to a mount or a node; reads the metadata once for each session.
 pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
@@ -259,7 +259,7 @@ async fn execute(
         } => {
             check_session(parts, stream, session).await?;
             if held.len() > 2 * UNLINKED_ASKED_MAX {
-                let reason = String::from("the answer has more inodes than the question");
+                let reason = String::from("the reply lists more inodes than were queried");
                 return Err(Refusal::Invalid { reason });
             }
             let answer = UnlinkedReply {

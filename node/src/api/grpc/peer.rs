@@ -99,9 +99,9 @@ fn other_leader(response: ClientResponse) -> Result<Option<String>, Status> {
         ClientResponse::Refused(Refusal::NotLeader { leader }) => Ok(Some(leader.unwrap_or_default())),
         ClientResponse::Refused(Refusal::Unavailable { reason }) => Err(Status::unavailable(reason)),
         ClientResponse::Refused(_) => Err(Status::internal("the command was refused")),
-        ClientResponse::Outcome(Err(FsError::NoSpace)) => {
-            Err(Status::failed_precondition("there are too many of them already"))
-        }
+        ClientResponse::Outcome(Err(FsError::NoSpace)) => Err(Status::failed_precondition(
+            "the cluster has the maximum number of tokens; revoke one first",
+        )),
         ClientResponse::Outcome(_) | ClientResponse::Session(_) | ClientResponse::Reply(_) => Ok(None),
     }
 }
@@ -201,7 +201,7 @@ impl Peer for PeerService {
         let parts = self
             .node
             .parts()
-            .ok_or_else(|| Status::unavailable("the node does not take part in the consensus"))?;
+            .ok_or_else(|| Status::unavailable("the node is not participating in consensus"))?;
         let request = request.into_inner();
         let of = ClusterId::from_bytes(&request.cluster_id);
         // The caller belongs to the cluster that this node replaced in a manual recovery, so its state is no longer needed. Only this

@@ -254,10 +254,10 @@ fn a_leader_whose_clock_leaps_ahead_does_not_stamp_with_it() {
         let problems = texts(&health(cluster, leader)["clock_problems"]);
         problems
             .into_iter()
-            .find(|problem| problem.contains("does not stamp"))
+            .find(|problem| problem.contains("does not use its clock"))
     });
     println!("{problem}");
-    cluster.wait_log(leader, "commands are not stamped with it", HANG);
+    cluster.wait_log(leader, "is not used for timestamps", HANG);
     let other = cluster.slots().find(|slot| *slot != leader).expect("three nodes");
     wait_for("the others name it too", HANG, || {
         let begins = [3599, 3600].map(|ahead_s| format!("the clock of node {leader} is {ahead_s}."));

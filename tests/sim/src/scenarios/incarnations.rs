@@ -40,7 +40,11 @@ fn damage_row(database: &Path, table: &str, is_it: impl Fn(&[u8]) -> bool) -> bo
 
 /// The node in `slot` finds out while `meanwhile` goes on, and is a voter again under a new incarnation.
 fn assert_made_anew(cluster: &Cluster, slot: usize, before: Option<String>) {
-    cluster.wait_log(slot, "set aside, and the node takes part as a new one", LIMIT);
+    cluster.wait_log(
+        slot,
+        "quarantined, and the node rejoins as a new incarnation",
+        LIMIT,
+    );
     wait_for("it takes part as a new incarnation", LIMIT, || {
         cluster.incarnation(slot) != before
     });

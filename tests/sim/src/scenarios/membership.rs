@@ -113,7 +113,7 @@ fn p7_a_node_takes_the_place_of_another() {
         refused
             .expect(&[409])
             .text()
-            .contains("start another node with --join")
+            .contains("start a replacement node with --join")
     );
     cluster.start_node(4);
     wait_for("node 4 is a learner", CHANGE_LIMIT, || {
@@ -297,7 +297,7 @@ fn changes_that_cannot_be_are_refused_in_words() {
         "/membership/add",
         &format!(r#"{{"grpc_address": "{nobody}"}}"#),
         422,
-        "no node could be asked",
+        "no node is reachable",
     );
     // A member that lives is no news.
     let own = cluster.grpc_address(2).to_string();
@@ -322,7 +322,7 @@ fn p7_a_wiped_node_never_votes_while_the_majority_is_lost_and_says_so() {
     cluster.start_node(wiped);
     wait_for("it answers", HANG, || cluster.status(wiped).is_ok());
     // The wiped node and the one that is left are no quorum: what the third acknowledged could be forgotten.
-    let why = "it does not vote with what it may have forgotten";
+    let why = "it must rejoin before it votes";
     cluster.wait_log(wiped, why, Duration::from_secs(30));
     let status = |slot| cluster.status(slot).expect("a node that runs answers");
     wait_for(
@@ -373,7 +373,7 @@ fn a_data_folder_of_another_cluster_is_refused() {
     ours.start_node(3);
     let line = ours.wait_log(
         3,
-        "this node's data folder belongs to cluster",
+        "this node's data directory belongs to cluster",
         Duration::from_secs(30),
     );
     eprintln!("said: {line}");

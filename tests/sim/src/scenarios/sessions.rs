@@ -114,7 +114,7 @@ fn a_mount_of_a_version_before_leases_is_named_with_what_to_do() {
     let outdated: Vec<&str> = mounts
         .iter()
         .filter_map(|mount| mount.as_str())
-        .filter(|mount| mount.contains("unmount, and mount again"))
+        .filter(|mount| mount.contains("unmount and mount again"))
         .collect();
     assert!(
         matches!(outdated[..], [one] if one.starts_with("whole-cluster test")),

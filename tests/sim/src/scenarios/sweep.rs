@@ -80,7 +80,7 @@ fn what_a_slow_writer_has_put_stays_until_its_session_has_ended() {
         std::thread::sleep(Duration::from_millis(200));
     }
     let refused = delete(2, &chunks[0]).expect(&[409]);
-    assert!(refused.text().contains("still may"), "{}", refused.text());
+    assert!(refused.text().contains("may still add"), "{}", refused.text());
     name_it(&client, &chunks[0], "late", 1, 0);
     for slot in cluster.slots() {
         let reply = cluster.http(slot).get("/upload/late").expect(&[200]);

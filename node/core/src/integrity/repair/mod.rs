@@ -156,7 +156,7 @@ impl Repair {
         let repair = Arc::clone(self);
         let handled = quorumfs_runtime::blocking(move || repair.found_bad_blocking(id, &reason)).await;
         if let Err(panic) = handled {
-            warn!(chunk = %id, %panic, "cannot set a bad copy aside");
+            warn!(chunk = %id, %panic, "cannot quarantine a corrupt replica");
         }
     }
 
@@ -164,9 +164,11 @@ impl Repair {
         let named = self.named(id).map(|record| record.sha256);
         match self.parts.content.quarantine(id, named) {
             Ok(Quarantined::Quarantine) => self.count_bad(id, reason),
-            Ok(Quarantined::Healthy) => debug!(chunk = %id, reason, "a copy reported as bad is good"),
+            Ok(Quarantined::Healthy) => {
+                debug!(chunk = %id, reason, "a replica reported as corrupt is intact")
+            }
             Ok(Quarantined::NotHeld) => {}
-            Err(error) => warn!(chunk = %id, %error, "cannot set a bad copy aside"),
+            Err(error) => warn!(chunk = %id, %error, "cannot quarantine a corrupt replica"),
         }
     }
 
@@ -178,7 +180,7 @@ impl Repair {
     }
 
     fn count_bad(&self, id: ChunkId, reason: &str) {
-        error!(chunk = %id, reason, "a copy failed its check; it is set aside and replaced");
+        error!(chunk = %id, reason, "a replica failed its check; it is quarantined and will be replaced");
         let fits = {
             let mut state = self.state.lock();
             state.found_corrupt += 1;
@@ -315,7 +317,8 @@ impl Repair {
                     // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is
                     // right.
                     return CopyCheck::Bad(
-                        "it is whole, but its SHA-256 differs from that in the metadata".to_string(),
+                        "its checksums are valid, but its SHA-256 differs from that in the metadata"
+                            .to_string(),
                     );
                 }
                 self.verified_chunks.fetch_add(1, Ordering::Relaxed);
@@ -366,7 +369,7 @@ impl Repair {
             }
             let repair = Arc::clone(&self);
             if let Err(panic) = quorumfs_runtime::blocking(move || repair.settle()).await {
-                warn!(%panic, "cannot count the repaired copies");
+                warn!(%panic, "cannot count the repaired replicas");
             }
             tokio::time::sleep(Duration::from_millis(SETTLE_TICK_MS)).await;
         }
@@ -391,7 +394,7 @@ impl Repair {
         }
         for ids in [&repaired, &obsolete] {
             if let Err(error) = self.parts.content.forget_aside(ids) {
-                debug!(%error, "cannot free the space of bad copies");
+                debug!(%error, "cannot free the space of corrupt replicas");
             }
         }
         let mut state = self.state.lock();
@@ -402,7 +405,7 @@ impl Repair {
         state.obsolete += obsolete.len() as u64;
         drop(state);
         for id in repaired {
-            info!(chunk = %id, "a bad copy was replaced by a good one");
+            info!(chunk = %id, "a corrupt replica was replaced by an intact one");
         }
     }
 }

@@ -258,7 +258,7 @@ impl Repair {
                 match self.parts.peers.held(member, &open).await {
                     Ok(held) => held,
                     Err(error) => {
-                        debug!(%error, "cannot ask a node whether it has repaired its copies");
+                        debug!(%error, "cannot ask a node whether it has repaired its replicas");
                         return repaired;
                     }
                 }

@@ -34,12 +34,12 @@ impl MembershipChanges {
             && self.consensus.voter_sets().contains(&before)
         {
             return Err(unavailable(format!(
-                "node {before} is being rebuilt, and only one node may be at a time"
+                "node {before} is being rebuilt, and only one node can be rebuilt at a time"
             )));
         }
         self.consensus.quorum_without(node).await.map_err(unavailable)?;
         *let_go = Some((node, Instant::now()));
-        info!(%node, "a majority is intact without this node: it may give up its state");
+        info!(%node, "a majority is intact without this node: it may discard its state");
         Ok(())
     }
 }

@@ -74,7 +74,7 @@ impl MembershipChanges {
             && gone == Gone::Refuse
         {
             return Err(ChangeError::Refused(format!(
-                "there is no member in slot {unknown}: it has left, or never was one"
+                "there is no member in slot {unknown}: it was removed or never joined"
             )));
         }
         let ids = members.iter().map(|member| member.id);
@@ -144,7 +144,7 @@ impl MembershipChanges {
                 Err(ChangeError::NotLeader(_)) if self.consensus.claims_to_lead() => continue,
                 Err(error) => {
                     if let ChangeError::Refused(reason) = &error {
-                        warn!(reason, "the removal of nodes was given up");
+                        warn!(reason, "the removal of nodes was cancelled");
                     }
                     Stage::Ended(error)
                 }
@@ -217,8 +217,8 @@ impl MembershipChanges {
                 .min();
             let Some(successor) = successor else {
                 return Err(ChangeError::Refused(format!(
-                    "that would leave {} voters: choose the slots so that 1, 3, 5 or 7 voters remain, or start another node with --join first, \
-                     to take the place",
+                    "that would leave {} voters: choose the slots so that 1, 3, 5 or 7 voters remain, or start a \
+                     replacement node with --join first",
                     remaining.len()
                 )));
             };
@@ -241,7 +241,10 @@ impl MembershipChanges {
             self.must_be_whole(&members, &remaining).await?;
             let lacking = self.lacking(&members, &remaining).await;
             if let Some(id) = remaining.difference(&voters).find(|id| lacking.contains_key(id)) {
-                let reason = format!("node {} takes the place when it holds everything", id.slot);
+                let reason = format!(
+                    "node {} becomes the replacement once it has all its data",
+                    id.slot
+                );
                 return Err(ChangeError::Unavailable(reason));
             }
             // Nodes delete no replicas while they prepare for a change, so the check is still valid after waiting for the lock.
@@ -314,7 +317,7 @@ impl MembershipChanges {
         nearest.sort_by_key(|id| self.consensus.lag_of(*id).unwrap_or(u64::MAX));
         match self.consensus.hand_on(nearest).await {
             Ok(_) => ChangeError::Unavailable(
-                "the leader is one of them; it hands leadership to another node".to_string(),
+                "the leader is being removed and is transferring leadership first".to_string(),
             ),
             Err(error) => ChangeError::Unavailable(error.to_string()),
         }
@@ -332,11 +335,11 @@ impl MembershipChanges {
             .into_iter()
             .map(|(id, lacks)| match lacks {
                 Ok(missing) => format!("node {} lacks at least {missing} chunks", id.slot),
-                Err(reason) => format!("node {} cannot say what it holds: {reason}", id.slot),
+                Err(reason) => format!("node {} could not be checked: {reason}", id.slot),
             })
             .collect();
         Err(ChangeError::Unavailable(format!(
-            "of the remaining nodes {whole} hold everything they must hold, and {needed} are needed; {}",
+            "{whole} of the remaining nodes have all their data, but {needed} are needed; {}",
             lacking.join("; ")
         )))
     }

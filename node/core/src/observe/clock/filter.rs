@@ -124,7 +124,7 @@ impl ClockFilter {
             true => (ClockState::Off, None),
             false => (
                 ClockState::Unsynchronized,
-                Some("no NTP server has been asked yet".to_string()),
+                Some("no NTP server has been queried yet".to_string()),
             ),
         };
         ClockFilter {

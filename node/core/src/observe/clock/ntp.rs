@@ -140,7 +140,7 @@ impl NtpServers {
         let now = Instant::now();
         let estimates = self.servers.iter().filter_map(|server| server.estimate(now));
         let best = best_estimate(estimates.collect()).filter(|_| is_new);
-        best.ok_or_else(|| format!("no NTP server answers: {}", reasons.join("; ")))
+        best.ok_or_else(|| format!("no NTP server responds: {}", reasons.join("; ")))
     }
 
     /// Resolves the names that have no server yet. Returns the errors.
@@ -220,7 +220,7 @@ async fn sample(address: SocketAddr) -> Result<Sample, NoSample> {
     let socket = UdpSocketWrapper::new(socket);
     let question = get_time(address, &socket, NtpContext::new(SteadyClock::anchored()));
     match tokio::time::timeout(Duration::from_millis(SAMPLE_TIMEOUT_MS), question).await {
-        Err(_) => Err(NoSample::Failed(format!("no answer in {SAMPLE_TIMEOUT_MS} ms"))),
+        Err(_) => Err(NoSample::Failed(format!("no response in {SAMPLE_TIMEOUT_MS} ms"))),
         Ok(Err(refused)) => Err(no_sample(refused)),
         Ok(Ok(answer)) => Ok(evaluated(&answer, Instant::now())),
     }
@@ -252,7 +252,7 @@ fn no_sample(refused: sntpc::Error) -> NoSample {
         sntpc::Error::IncorrectStratumHeaders => "it is not synchronized itself (stratum 16)".to_string(),
         sntpc::Error::ExcessiveRootDistance => "it is too far from a reference clock".to_string(),
         sntpc::Error::Network => "it cannot be reached, or its port is closed".to_string(),
-        other => format!("its answer is not valid ({other:?})"),
+        other => format!("its response is not valid ({other:?})"),
     };
     NoSample::Failed(words)
 }

@@ -138,7 +138,7 @@ impl Merged {
                         if let Some(between) = self.reaches_both(*a, *b) {
                             named.push(format!(
                                 "node {} and node {} do not reach each other, though node {} reaches both: the network \
-                                 between them is parted",
+                                 between them is partitioned",
                                 a.slot, b.slot, between.slot
                             ));
                         }
@@ -177,7 +177,8 @@ impl Merged {
             .copied()
             .collect();
         if lost.len() == others.len() && lost.len() > 1 {
-            let all = "this node reaches none of the others: it is cut off from them, or they are all down";
+            let all =
+                "this node reaches none of the others: it is partitioned from them, or they are all down";
             return vec![all.to_string()];
         }
         let describe = |node: &&NodeId| {
@@ -188,7 +189,7 @@ impl Merged {
                 .and_then(|belief| belief.last_error.as_deref())
                 .map_or(String::new(), |error| format!(" ({error})"));
             format!(
-                "node {} is unhealthy: no node reaches it, so it is down or cut off{why}",
+                "node {} is unhealthy: no node reaches it, so it is down or partitioned{why}",
                 node.slot
             )
         };

@@ -225,7 +225,7 @@ impl HealthMonitor {
         problems.extend(clocks_apart(&clocks.into_iter().collect::<Vec<_>>()));
         if let Some(ahead) = self.stamps.ahead() {
             problems.push(format!(
-                "node {} does not stamp commands with its clock, which is {} ahead of the others'",
+                "node {} does not use its clock for timestamps, because it is {} ahead of the other nodes",
                 self.own.slot,
                 seconds(ahead)
             ));
@@ -282,7 +282,7 @@ fn clock_problem(slot: u16, clock: &ClockBelief) -> Option<String> {
             let reason = clock
                 .reason
                 .as_deref()
-                .unwrap_or("no NTP server has answered lately");
+                .unwrap_or("no NTP server has responded recently");
             Some(format!("the clock of node {slot} is unsynchronized: {reason}"))
         }
         ClockState::Skewed => {
@@ -375,9 +375,9 @@ mod tests {
         assert_eq!(problem(ClockBelief::default()), None);
         let silent = ClockBelief {
             state: ClockState::Unsynchronized,
-            reason: Some("no answer".to_string()),
+            reason: Some("no response".to_string()),
             ..ClockBelief::default()
         };
-        assert!(problem(silent).unwrap().ends_with("unsynchronized: no answer"));
+        assert!(problem(silent).unwrap().ends_with("unsynchronized: no response"));
     }
 }

@@ -74,13 +74,13 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     let entries = histogram(&[], &report.raft.flush_entries, &BOUNDS_ENTRIES, 1.0);
     table! { families.add_counter:
         "quorumfs_task_failures_total" "Failures of a background task, each followed by a restart." failures.collect(),
-        "quorumfs_refusals_total" "Calls that were not decided on this node." refusals.collect(),
+        "quorumfs_refusals_total" "Calls that this node refused without executing them." refusals.collect(),
     }
     table! { families.add_durations:
         "quorumfs_raft_commit_duration_seconds" "Time from a command's proposal to its result." &report.raft.commit_latency,
         "quorumfs_raft_flush_duration_seconds" "Durations of the flushes of the log." &report.raft.flush_latency,
         "quorumfs_raft_apply_duration_seconds" "Time to apply a batch of entries." &report.raft.apply_latency,
-        "quorumfs_content_flush_duration_seconds" "Durations of the flushes of the content store." &report.content.flush_latency,
+        "quorumfs_content_flush_duration_seconds" "Durations of the flushes of the chunk store." &report.content.flush_latency,
     }
     table! { families.add_histogram:
         "quorumfs_raft_flush_entries" "Entries made durable by one flush of the log." vec![entries],
@@ -96,29 +96,29 @@ impl ClusterIndicators {
     fn add_to(self, families: &mut Families) {
         table! { families.add_gauge:
             "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(self.state != ClusterState::Stopped),
-            "quorumfs_well" "1 if nothing needs attention, else 0." f64::from(self.state == ClusterState::Well),
-            "quorumfs_nodes_may_fail" "Further nodes that may fail now." self.may_fail as f64,
-            "quorumfs_peers_away" "Other members that do not answer." self.peers_away as f64,
+            "quorumfs_well" "1 if the cluster is healthy, else 0." f64::from(self.state == ClusterState::Well),
+            "quorumfs_nodes_may_fail" "Additional nodes that the cluster can lose." self.may_fail as f64,
+            "quorumfs_peers_away" "Members that are unreachable from this node." self.peers_away as f64,
             "quorumfs_missing_chunks" "Chunks that this node should hold and does not." self.missing_chunks as f64,
             "quorumfs_missing_bytes" "Bytes of the missing chunks." self.missing_bytes as f64,
-            "quorumfs_lost_chunks" "Missing chunks that no node has, although all answered." self.lost_chunks as f64,
+            "quorumfs_lost_chunks" "Missing chunks that no node has, as confirmed by all nodes." self.lost_chunks as f64,
             "quorumfs_recovered_incidents" "Entries of /quorumfs-recovered, whose files await an administrator." self.recovered_incidents as f64,
             "quorumfs_sessions" "Mounts, and nodes that serve REST." self.sessions as f64,
-            "quorumfs_locked_files" "Files with locks that the cluster knows." self.locked_files as f64,
+            "quorumfs_locked_files" "Files with locks recorded in the cluster." self.locked_files as f64,
             "quorumfs_leases" "Leases that this node has granted, as the leader." self.leases as f64,
         }
         if let Some(offset) = self.clock_offset_s {
             table! { families.add_gauge:
-                "quorumfs_clock_offset_seconds" "Distance of this node's clock from the time of its NTP servers." offset,
+                "quorumfs_clock_offset_seconds" "Offset of this node's clock from its NTP servers." offset,
             }
         }
         table! { families.add_count:
-            "quorumfs_lease_recalls_total" "Recalls of leases, because another session changes or needs something." self.recalls,
-            "quorumfs_corrupt_copies_total" "Copies on this node that were found to be bad." self.corrupt_copies,
-            "quorumfs_repaired_copies_total" "Bad copies that were replaced." self.repaired_copies,
+            "quorumfs_lease_recalls_total" "Leases recalled because of a conflicting call from another session." self.recalls,
+            "quorumfs_corrupt_copies_total" "Corrupt replicas found on this node." self.corrupt_copies,
+            "quorumfs_repaired_copies_total" "Corrupt replicas that were replaced." self.repaired_copies,
         }
         let build = gauge(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
-        let help = "The version of this node's program.";
+        let help = "This node's software version.";
         families.add(MetricType::GAUGE, "quorumfs_build_info", help, vec![build]);
     }
 }
@@ -218,8 +218,8 @@ fn operations(families: &mut Families, rows: &[OperationRow]) {
     let durations = rows.iter().map(|row| duration(&labels(row), &row.latency));
     table! { families.add_counter:
         "quorumfs_operations_total" "Operations on files, by kind and origin." each(|row| row.count),
-        "quorumfs_operation_failures_total" "Operations that were answered with an error." each(|row| row.failures),
-        "quorumfs_operation_bytes_total" "Bytes of content that operations moved." each(|row| row.bytes),
+        "quorumfs_operation_failures_total" "Operations that returned an error." each(|row| row.failures),
+        "quorumfs_operation_bytes_total" "Bytes of file data transferred by operations." each(|row| row.bytes),
     }
     table! { families.add_histogram:
         "quorumfs_operation_duration_seconds" "Durations of operations on this node." durations.collect(),
@@ -256,11 +256,11 @@ fn replication(families: &mut Families, report: &ReplicationReport) {
         "quorumfs_replication_chunks_total" "Chunks that clients sent to this node." report.chunks,
         "quorumfs_replication_chunk_failures_total" "Chunks that did not reach a quorum." report.failures,
         "quorumfs_replication_bytes_total" "Bytes of chunks that reached a quorum, each counted once." report.bytes,
-        "quorumfs_replication_inline_bytes_total" "Bytes of content that came inside commands." report.inline_bytes,
+        "quorumfs_replication_inline_bytes_total" "Bytes of file data sent inline in commands." report.inline_bytes,
     }
     table! { families.add_counter:
-        "quorumfs_replication_copied_bytes_total" "Bytes of copies made, by place." by_place(report.own_copied_bytes, report.copied_bytes),
-        "quorumfs_replication_copy_failures_total" "Copies that could not be made, by place." by_place(report.own_failed_copies, report.failed_copies),
+        "quorumfs_replication_copied_bytes_total" "Bytes of replicas written, by location." by_place(report.own_copied_bytes, report.copied_bytes),
+        "quorumfs_replication_copy_failures_total" "Failed replica writes, by location." by_place(report.own_failed_copies, report.failed_copies),
     }
     table! { families.add_histogram:
         "quorumfs_replication_copy_duration_seconds" "Time until one node had a chunk on disk, by place." durations,
@@ -286,7 +286,7 @@ fn links(families: &mut Families, rows: &[LinkRow]) {
         delays.push(gauge(labels, pushes.queueing_delay_us as f64 / 1e6));
     }
     table! { families.add_counter:
-        "quorumfs_link_pushed_bytes_total" "Bytes of chunks that another node has taken from this one." bytes,
+        "quorumfs_link_pushed_bytes_total" "Bytes of chunks pushed to each peer." bytes,
     }
     table! { families.add_gauges:
         "quorumfs_link_throughput_bytes_per_second" "Throughput of recent pushes to another node while the link was busy." throughputs,
@@ -303,32 +303,32 @@ fn node(families: &mut Families, report: &MetricsReport) {
         "quorumfs_uptime_seconds" "Time since this node started." report.uptime_s as f64,
         "quorumfs_raft_is_leader" "1 if this node leads, else 0." f64::from(u8::from(report.is_leader)),
         "quorumfs_raft_term" "The node's term." raft.term as f64,
-        "quorumfs_raft_voters" "Voters in the present configuration." raft.voters as f64,
+        "quorumfs_raft_voters" "Voters in the current configuration." raft.voters as f64,
         "quorumfs_raft_last_index" "Index of the last entry in the log." last,
         "quorumfs_raft_committed_index" "Index up to which entries are known to be committed." committed,
         "quorumfs_raft_applied_index" "Index up to which entries are applied on this node." applied,
         "quorumfs_raft_log_bytes" "Bytes of the log's files." raft.log_bytes as f64,
         "quorumfs_content_chunks" "Chunks held." content.chunks as f64,
         "quorumfs_content_bytes" "Bytes of the chunks held." content.bytes as f64,
-        "quorumfs_memory_resident_bytes" "Memory of this process, the program included." memory.resident_bytes as f64,
+        "quorumfs_memory_resident_bytes" "Resident memory of this process, including the binary." memory.resident_bytes as f64,
         "quorumfs_threads" "Threads of this process; the allocator keeps some memory for each." memory.threads as f64,
         "quorumfs_raft_log_memory_bytes" "Memory of the newest entries of the log, and of its index." memory.log_bytes as f64,
         "quorumfs_metadata_cache_bytes" "Memory of the pages of the metadata database." memory.metadata_cache_bytes as f64,
-        "quorumfs_content_index_bytes" "Memory of the index of the content store." memory.content_index_bytes as f64,
+        "quorumfs_content_index_bytes" "Memory of the index of the chunk store." memory.content_index_bytes as f64,
         "quorumfs_metadata_overlay_bytes" "Bytes of metadata that are not in the database yet."
             report.caches.overlay_bytes as f64,
         "quorumfs_space_capacity_bytes" "Bytes of this node's filesystem." space.capacity_bytes as f64,
-        "quorumfs_space_available_bytes" "Bytes that are free for content." space.available_bytes as f64,
+        "quorumfs_space_available_bytes" "Bytes available for file data." space.available_bytes as f64,
         "quorumfs_mounts" "Mounts that this node heard from recently." report.mounts.len() as f64,
         "quorumfs_mount_cache_bytes" "Bytes in the caches of these mounts." report.caches.mount_bytes as f64,
     }
     table! { families.add_count:
-        "quorumfs_raft_commit_failures_total" "Commands that were not decided on this node." raft.commit_failures,
+        "quorumfs_raft_commit_failures_total" "Commands that this node proposed without seeing them committed." raft.commit_failures,
         "quorumfs_raft_flushes_total" "Flushes of the log." raft.flushes,
         "quorumfs_raft_entries_flushed_total" "Entries made durable." raft.entries_flushed,
         "quorumfs_raft_entries_applied_total" "Entries applied since the node started." raft.entries_applied,
         "quorumfs_content_puts_total" "Chunks acknowledged as durable on this node." content.puts,
-        "quorumfs_content_flushes_total" "Flushes of the content store." content.flushes,
+        "quorumfs_content_flushes_total" "Flushes of the chunk store." content.flushes,
     }
 }
 

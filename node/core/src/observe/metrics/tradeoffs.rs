@@ -209,7 +209,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         flush: true,
         inline_bytes_max: inputs.inline_bytes_max,
     };
-    let present = reckon(inputs, now, now, "as it is", "this is how the cluster runs");
+    let present = reckon(inputs, now, now, "as it is", "the current configuration");
     let mut alternatives = Vec::new();
     for nodes in [1, 3, 5, 7].into_iter().filter(|nodes| *nodes != now.nodes) {
         let choice = Choice {
@@ -218,7 +218,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
             quorum: majority(nodes),
             ..now
         };
-        let how = "change the members of the cluster; the list in --members founds it";
+        let how = "add or remove members; --members sets only the initial ones";
         let name = match nodes {
             1 => "1 node".to_string(),
             _ => format!("{nodes} nodes"),
@@ -243,11 +243,11 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         let how = "not offered: one node that is down would stop all writes";
         alternatives.push(reckon(inputs, now, all, "acknowledged by all nodes", how));
         let one = Choice { quorum: 1, ..now };
-        let how = "not offered: the loss of one node would lose acknowledged writes (P1)";
+        let how = "not offered: the loss of one node would lose acknowledged writes";
         alternatives.push(reckon(inputs, now, one, "acknowledged by one node", how));
     }
     let unflushed = Choice { flush: false, ..now };
-    let how = "not offered for the cluster (P1); the mount option durability=fsync spares programs the wait until fsync";
+    let how = "not offered: a power loss would lose acknowledged writes; with the mount option durability=fsync, applications wait only in fsync";
     alternatives.push(reckon(inputs, now, unflushed, "without flushes", how));
     for inline_bytes_max in [0, 4 << 10, 128 << 10] {
         let choice = Choice {
@@ -255,7 +255,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
             ..now
         };
         let name = format!("content of up to {} KiB inside commands", inline_bytes_max >> 10);
-        let how = "a constant of the program (INLINE_BYTES_MAX), to be changed on all nodes and mounts";
+        let how = "a compile-time constant (INLINE_BYTES_MAX) that must be changed on all nodes and mounts";
         alternatives.push(reckon(inputs, now, choice, &name, how));
     }
     Tradeoffs {
@@ -283,7 +283,10 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
             true => measured,
             false => LatencyMeasurement {
                 source: Source::Estimated,
-                basis: format!("as measured now ({}): one node answers", measured.basis),
+                basis: format!(
+                    "as measured now ({}): a single node serves each read",
+                    measured.basis
+                ),
                 ..measured
             },
         }
@@ -305,7 +308,7 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
         },
         small_write: if is_inline { commit } else { with_chunk.clone() },
         chunk_write: with_chunk,
-        metadata_read: is_measured(&inputs.metadata_reads, "questions about names and attributes"),
+        metadata_read: is_measured(&inputs.metadata_reads, "metadata queries"),
         content_read: is_measured(&inputs.content_reads, "ranges of chunks"),
         space_factor: space_factor(inputs, now, choice),
         small_write_factor: Measurement {
@@ -313,8 +316,10 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
             unit: "factor",
             source: Source::Known,
             basis: match is_inline {
-                true => format!("{nodes} nodes write it to their log, and {copies} keep it in their content"),
-                false => format!("{copies} nodes write it to their content"),
+                true => {
+                    format!("{nodes} nodes write it to their log, and {copies} keep it in their chunk store")
+                }
+                false => format!("{copies} nodes write it to their chunk store"),
             },
         },
         available: Measurement {
@@ -326,7 +331,7 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
                 Source::Estimated
             },
             basis: format!(
-                "the node with the least space decides, since each holds {copies} parts of {nodes}; nodes of the same size"
+                "limited by the fullest node, because each holds {copies}/{nodes} of the data; assumes nodes of equal size"
             ),
         },
     }
@@ -340,7 +345,7 @@ fn space_factor(inputs: &Inputs, now: Choice, choice: Choice) -> Measurement {
             unit: "factor",
             source: Source::Measured,
             basis: format!(
-                "{} bytes copied for {} bytes received; a copy that failed is made later by recovery",
+                "{} bytes copied for {} bytes received; recovery replaces failed replicas later",
                 inputs.copied_bytes, inputs.brought_bytes
             ),
         };
@@ -374,7 +379,7 @@ impl LatencyMeasurement {
             p50_us: sum(self.p50_us, next.p50_us),
             p99_us: sum(self.p99_us, next.p99_us),
             source,
-            basis: format!("{}, and before it {}", self.basis, next.basis),
+            basis: format!("{}, preceded by {}", self.basis, next.basis),
         }
     }
 }
@@ -408,7 +413,7 @@ fn changed(
     let (p50_us, p99_us) = (apply(0.50, figure.p50_us), apply(0.99, figure.p99_us));
     if p50_us.is_none() || p99_us.is_none() {
         return LatencyMeasurement::unknown(format!(
-            "{basis}: fewer than {SAMPLES_MIN} copies of chunks were measured on other nodes"
+            "{basis}: fewer than {SAMPLES_MIN} replica writes were measured on other nodes"
         ));
     }
     LatencyMeasurement {
@@ -426,7 +431,7 @@ fn commit_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyMeasur
         figure
     } else {
         let basis = format!(
-            "changed as the time to {} of {} is to that of {} of {}",
+            "scaled by the time to reach {} of {} nodes, relative to {} of {}",
             choice.quorum, choice.nodes, now.quorum, now.nodes
         );
         changed(figure, &basis, |quantile, ns| {
@@ -444,14 +449,14 @@ fn quorum_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyMeasur
         figure
     } else {
         let basis = format!(
-            "from the copies measured, when {} of {} are done",
+            "the time until {} of {} replicas are written, derived from measured writes",
             choice.quorum, choice.copies
         );
         changed(figure, &basis, |quantile, _| {
             quorum_time(inputs, choice.copies, choice.quorum, quantile)
         })
     };
-    without_flush(figure, choice, &inputs.content_flushes, "the content store")
+    without_flush(figure, choice, &inputs.content_flushes, "the chunk store")
 }
 
 fn without_flush(
@@ -463,7 +468,7 @@ fn without_flush(
     if choice.flush || flushes.count() < SAMPLES_MIN {
         return figure;
     }
-    let basis = format!("less the duration of a flush of {whose}");
+    let basis = format!("minus the duration of a flush of {whose}");
     changed(figure, &basis, |quantile, ns| {
         Some(ns.saturating_sub(flushes.quantile(quantile)))
     })

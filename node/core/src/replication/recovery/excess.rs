@@ -95,9 +95,9 @@ impl Recovery {
                 Ok(0) => {}
                 Ok(chunks) => info!(
                     chunks,
-                    "surplus copies were deleted; the assigned nodes hold them"
+                    "excess replicas were deleted; the assigned nodes hold them"
                 ),
-                Err(reason) => debug!(%reason, "surplus copies are kept until the next attempt"),
+                Err(reason) => debug!(%reason, "excess replicas are kept until the next attempt"),
             }
             if self.surplus.take_overflowed() {
                 self.request_comparison(WalkReason::MoreMissing);
@@ -139,7 +139,7 @@ impl Recovery {
                         count
                     }
                     Some(Err(error)) => {
-                        warn!(%error, "cannot delete surplus copies; trying again");
+                        warn!(%error, "cannot delete excess replicas; trying again");
                         0
                     }
                     None => 0,

@@ -195,7 +195,7 @@ impl Recovery {
         let (id, bytes) = (chunk.id(), chunk.payload().len() as u64);
         match self.content.put(chunk).await {
             Ok(()) => {
-                debug!(target: "chunks", chunk = %id, "the missing copy was fetched");
+                debug!(target: "chunks", chunk = %id, "the missing replica was fetched");
                 self.fetched_chunks.fetch_add(1, Ordering::Relaxed);
                 self.fetched_bytes.fetch_add(bytes, Ordering::Relaxed);
                 self.rate.lock().add(Instant::now(), bytes);
@@ -206,7 +206,7 @@ impl Recovery {
                 let content = self.content.clone();
                 if let Ok(Err(error)) = quorumfs_runtime::blocking(move || content.forget_aside(&[id])).await
                 {
-                    warn!(chunk = %id, %error, "cannot free the space of a damaged copy");
+                    warn!(chunk = %id, %error, "cannot free the space of a corrupt replica");
                 }
                 FetchOutcome::Failed
             }

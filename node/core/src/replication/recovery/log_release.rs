@@ -46,7 +46,7 @@ impl Recovery {
             if released > 0 {
                 info!(
                     chunks = released,
-                    "the disk is full; content that other nodes hold was released from the log"
+                    "the disk is full; inline data that other nodes hold was released from the log"
                 );
             }
         }

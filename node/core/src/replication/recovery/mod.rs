@@ -284,10 +284,10 @@ impl Recovery {
             match quorumfs_runtime::blocking(move || recovery.pass()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(fault)) => {
-                    warn!(%fault, "cannot compare content with metadata; the next pass tries again")
+                    warn!(%fault, "cannot compare the stored chunks with the metadata; the next pass tries again")
                 }
                 Err(panic) => {
-                    warn!(%panic, "cannot compare content with metadata; the next pass tries again")
+                    warn!(%panic, "cannot compare the stored chunks with the metadata; the next pass tries again")
                 }
             }
             tokio::select! {
@@ -301,7 +301,7 @@ impl Recovery {
     fn pass(&self) -> Result<(), Failure> {
         let (began, began_unix_ms) = (Instant::now(), unix_ms());
         if let Err(error) = self.content.check_files() {
-            warn!(%error, "the check of the content files failed");
+            warn!(%error, "the check of the chunk files failed");
         }
         let dropped = self.consensus.effects_sent_and_dropped().1;
         let reason = {
@@ -328,7 +328,7 @@ impl Recovery {
                 named = examined,
                 chunks,
                 bytes,
-                "content is missing on this node; fetching it"
+                "chunks are missing on this node; fetching them"
             );
         }
         let report = PassReport {

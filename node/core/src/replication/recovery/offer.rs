@@ -22,13 +22,13 @@ pub enum OfferError {
     #[error("no file refers to this chunk")]
     NotNamed,
     /// The data does not have the SHA-256 in the request.
-    #[error("the content does not have the SHA-256 in the request")]
+    #[error("the data does not have the SHA-256 in the request")]
     WrongDigest,
     /// The data differs from the metadata.
-    #[error("the content differs from that of the chunk in the metadata")]
+    #[error("the data does not match the chunk's length and SHA-256 in the metadata")]
     OtherContent,
     /// The disk is full.
-    #[error("no space left for content")]
+    #[error("no space left for file data")]
     NoSpace,
     /// The disk or the metadata failed; with the reason.
     #[error("{0}")]

@@ -14,11 +14,11 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
             wish: "more failures tolerated".to_string(),
             change: format!("{} nodes instead of {}", more.nodes, present.nodes),
             gain: format!(
-                "{} instead of {} nodes may be down or lost for ever",
+                "{} instead of {} nodes may be down or permanently lost",
                 more.tolerates.down_for_writes, present.tolerates.down_for_writes
             ),
             cost: format!(
-                "machines, {} copies of each chunk instead of {}; {}",
+                "more machines, and {} replicas of each chunk instead of {}; {}",
                 more.copies,
                 present.copies,
                 from_to("small writes", &present.small_write, &more.small_write)
@@ -40,9 +40,9 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
             },
             gain: format!("{} times the disk instead of {}", fewer.copies, present.copies),
             cost: match fewer.nodes == present.nodes {
-                true => "a chunk is read from fewer nodes at once".to_string(),
+                true => "a chunk is read from fewer nodes in parallel".to_string(),
                 false => format!(
-                    "only {} instead of {} nodes may be down or lost for ever",
+                    "only {} instead of {} nodes may be down or permanently lost",
                     fewer.tolerates.down_for_writes, present.tolerates.down_for_writes
                 ),
             },
@@ -55,30 +55,30 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
         advice.push(match percent {
             40.. => Advice {
                 wish: "faster small writes".to_string(),
-                change: "disks that flush faster (with protection against loss of power), for the data folders"
+                change: "disks that flush faster (with protection against loss of power), for the data directories"
                     .to_string(),
                 gain: format!("up to {percent} % of a commit: a flush of the log takes {flush_us} µs (measured)"),
-                cost: "hardware; nothing is given up".to_string(),
+                cost: "hardware only; no guarantee is weakened".to_string(),
             },
             _ => Advice {
                 wish: "faster small writes".to_string(),
-                change: "a faster network between the nodes, or faster processors".to_string(),
-                gain: format!("the flush of the log is only {percent} % of a commit ({flush_us} µs, measured): the rest is network and work"),
-                cost: "hardware; nothing is given up".to_string(),
+                change: "a faster network between the nodes, or faster CPUs".to_string(),
+                gain: format!("the flush of the log is only {percent} % of a commit ({flush_us} µs, measured): the rest is network and CPU time"),
+                cost: "hardware only; no guarantee is weakened".to_string(),
             },
         });
     }
     advice.push(Advice {
-        wish: "programs that wait less for writes".to_string(),
-        change: "durability=fsync, where mounts still have close: `quorumfs durability fsync`, and mount again".to_string(),
+        wish: "applications that wait less for writes".to_string(),
+        change: "durability=fsync instead of durability=close: run `quorumfs durability fsync`, then mount again".to_string(),
         gain: "close and namespace calls return once they are ordered; fsync still waits until a quorum has flushed"
             .to_string(),
-        cost: "a crash of the mounting machine can take the last second of what was not fsynced, as with a local filesystem".to_string(),
+        cost: "a client crash can lose the last second of changes that were not fsynced, as with a local filesystem".to_string(),
     });
     advice.push(Advice {
-        wish: "more reads at once".to_string(),
+        wish: "more concurrent reads".to_string(),
         change: "more nodes, or more memory for the mounts' caches".to_string(),
-        gain: "every node serves content; what a mount has cached it reads without any".to_string(),
+        gain: "every node serves file data, and cached data needs no node at all".to_string(),
         cost: "disk for each node; names and attributes still come from the leader".to_string(),
     });
     advice
@@ -86,15 +86,15 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
 
 pub(super) fn notes(inputs: &Inputs) -> Vec<String> {
     let mut notes = vec![
-        "Latencies are of the node that answers, without the client's network.".to_string(),
-        "Estimates for other numbers of nodes assume that nodes are independent and as fast as those measured; a leader that \
-         sends to more nodes also works more, which they leave out."
+        "Latencies are measured on this node and exclude the client's network.".to_string(),
+        "Estimates for other numbers of nodes assume that nodes are independent and as fast as those measured; they ignore \
+         the leader's extra work for more nodes."
             .to_string(),
         "Sums of 99th percentiles are upper bounds.".to_string(),
     ];
     if inputs.commits.count() < SAMPLES_MIN || inputs.to_quorum.count() < SAMPLES_MIN {
         notes.push(
-            "Little was written through this node since it started; ask the leader, or after some work."
+            "Little was written through this node since it started; ask the leader, or try again after more writes."
                 .to_string(),
         );
     }
