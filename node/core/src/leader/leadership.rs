@@ -174,14 +174,14 @@ impl Leadership {
     async fn transfer_on_request(&self, slot: Option<u16>) -> Result<Transfer, ChangeError> {
         let _turn = self.transferring.lock().await;
         let own = self.consensus.id().slot;
-        self.require_leadership()?;
+        self.changes.must_lead()?;
         if slot == Some(own) {
             self.policy.lock().pin(Instant::now(), self.consensus.term());
             info!("this node was chosen as leader by an administrator; automatic transfers are suspended");
             return Ok(Transfer::Done(own));
         }
         self.survey.ask_all().await;
-        self.require_leadership()?;
+        self.changes.must_lead()?;
         if let Some(reason) = self.why_not_now() {
             return Err(ChangeError::Unavailable(reason.to_string()));
         }
@@ -196,16 +196,8 @@ impl Leadership {
                 Err(reason) => refusals.push(format!("node {} cannot lead: {reason}", candidate.id.slot)),
             }
         }
-        self.require_leadership()?;
+        self.changes.must_lead()?;
         Err(ChangeError::Refused(refusals.join("; ")))
-    }
-
-    fn require_leadership(&self) -> Result<(), ChangeError> {
-        if self.consensus.is_leader() {
-            Ok(())
-        } else {
-            Err(ChangeError::NotLeader(self.consensus.leader()))
-        }
     }
 
     /// Returns why this leader must not start a transfer now.

@@ -28,6 +28,7 @@ use super::identity::{DataDirectory, IdentityError, Membership};
 use super::relocation::Relocations;
 use crate::config::Config;
 use crate::logging::RecentMessages;
+use crate::replication::rpc;
 use quorumfs_metadata::level;
 use quorumfs_transport::{Purpose, Transport};
 
@@ -38,11 +39,11 @@ const STRANGER_INTERVAL_MS: u64 = 5_000;
 /// Maximum number of these intervals between two rounds while all members have responded as expected and nothing changes.
 const CALM_INTERVALS_MAX: u32 = 6;
 /// Timeout of a join request, for which the leader must commit a log entry.
-const JOIN_TIMEOUT_MS: u64 = 10_000;
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of nodes that get a join request in one round, including redirects to the leader.
 const JOIN_ASKED_MAX: usize = 16;
 /// Maximum time for a member to respond.
-const REPLY_TIMEOUT_MS: u64 = 1_000;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why this node is waiting, shown in `/status`.
 pub type WaitReason = Arc<Mutex<Option<String>>>;
@@ -206,18 +207,15 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
             });
         }
         let ask = async {
-            let mut peer = transport
-                .peer_at(address, Purpose::Control)
-                .map_err(|e| e.to_string())?;
+            let peer = transport.peer_at(address, Purpose::Control);
             let request = wire::HelloRequest {
                 from: Some(own.clone().into()),
                 cluster_id: bytes::Bytes::new(),
             };
-            let answer = peer
-                .hello(request)
-                .await
-                .map_err(|status| status.message().to_string())?
-                .into_inner();
+            let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
+                peer.hello(request).await
+            })
+            .await?;
             let node = answer.node.ok_or("the response has no node ID")?;
             Ok(Reply {
                 node: Member::try_from(node).map_err(|e| e.to_string())?,
@@ -231,10 +229,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                 knows_us: answer.asker_is_member,
             })
         };
-        tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), ask)
-            .await
-            .unwrap_or_else(|_| Err("does not respond".to_string()))
-            .map_err(|reason| format!("{address}: {reason}"))
+        ask.await.map_err(|reason: String| format!("{address}: {reason}"))
     });
     futures::future::join_all(asked).await
 }
@@ -254,37 +249,32 @@ async fn join(
         if asked.len() > JOIN_ASKED_MAX || !asked.insert(address.clone()) {
             continue;
         }
-        let ask = async {
-            let mut peer = transport
-                .peer_at(&address, Purpose::Control)
-                .map_err(|error| error.to_string())?;
-            let request = wire::JoinRequest {
-                node: Some(own.clone().into()),
-                cluster_id: bytes::Bytes::copy_from_slice(&cluster.0),
-                feature_level: level::NEWEST,
-                replace: config.replace,
-            };
-            let answer = peer.join(request).await;
-            answer
-                .map(tonic::Response::into_inner)
-                .map_err(|status| status.message().to_string())
+        let request = wire::JoinRequest {
+            node: Some(own.clone().into()),
+            cluster_id: bytes::Bytes::copy_from_slice(&cluster.0),
+            feature_level: level::NEWEST,
+            replace: config.replace,
         };
-        let limit = Duration::from_millis(JOIN_TIMEOUT_MS);
-        match tokio::time::timeout(limit, ask).await {
-            Ok(Ok(answer)) if answer.not_leader => {
+        let peer = transport.peer_at(&address, Purpose::Control);
+        let joined = rpc::call(
+            peer,
+            JOIN_TIMEOUT,
+            |mut peer| async move { peer.join(request).await },
+        );
+        match joined.await {
+            Ok(answer) if answer.not_leader => {
                 if !answer.leader.is_empty() {
                     to_ask.push_front(answer.leader);
                 }
             }
-            Ok(Ok(_)) => {
+            Ok(_) => {
                 // Leave the list empty, so that this node is never mistaken for an initial member.
                 return Ok(Membership {
                     cluster,
                     founders: Vec::new(),
                 });
             }
-            Ok(Err(refusal)) => refusals.push(format!("{address}: {refusal}")),
-            Err(_) => refusals.push(format!("{address}: no response within {JOIN_TIMEOUT_MS} ms")),
+            Err(refusal) => refusals.push(format!("{address}: {refusal}")),
         }
     }
     match refusals.is_empty() {

@@ -27,6 +27,7 @@ use tracing::{debug, info, warn};
 use self::removal::Aim;
 use crate::observe::health::HealthMonitor;
 use crate::replication::placement::{Layout, Placement};
+use crate::replication::rpc;
 use quorumfs_consensus::{Consensus, MembershipError};
 use quorumfs_metadata::MetadataStore;
 use quorumfs_runtime::Tasks;
@@ -39,9 +40,9 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// A learner that lags by more log entries than this is not considered for promotion.
 const LAG_ENTRIES_MAX: u64 = 1_024;
 /// Timeout of `Hello` and `Invite` requests.
-const HELLO_TIMEOUT_MS: u64 = 1_500;
+const HELLO_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout of a completeness check, which may examine all of a node's chunks.
-const COMPLETE_TIMEOUT_MS: u64 = 60_000;
+const COMPLETE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of members, learners included.
 const MEMBERS_MAX: usize = 9;
 /// An unreachable member keeps its slot for this long, which is enough for a reboot.
@@ -215,24 +216,13 @@ impl MembershipChanges {
             cluster_id: bytes::Bytes::copy_from_slice(&self.consensus.cluster().0),
             members: members.into_iter().map(Into::into).collect(),
         };
-        let tell = async {
-            let mut peer = self
-                .transport
-                .peer_at(address, Purpose::Control)
-                .map_err(|e| e.to_string())?;
-            peer.invite(invitation)
-                .await
-                .map_err(|status| status.message().to_string())
-        };
-        match tokio::time::timeout(Duration::from_millis(HELLO_TIMEOUT_MS), tell).await {
-            Ok(Ok(_)) => Ok(found),
-            Ok(Err(reason)) => Err(ChangeError::Unavailable(format!(
-                "{address} rejected the invitation: {reason}"
-            ))),
-            Err(_) => Err(ChangeError::Unavailable(format!(
-                "{address} did not respond to the invitation"
-            ))),
-        }
+        let peer = self.transport.peer_at(address, Purpose::Control);
+        rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
+            peer.invite(invitation).await
+        })
+        .await
+        .map_err(|reason| ChangeError::Unavailable(format!("cannot invite {address}: {reason}")))?;
+        Ok(found)
     }
 
     /// Starts the tasks that promote learners and carry out removals while this node leads.
@@ -334,7 +324,7 @@ impl MembershipChanges {
         Ok(())
     }
 
-    fn must_lead(&self) -> Result<(), ChangeError> {
+    pub(crate) fn must_lead(&self) -> Result<(), ChangeError> {
         match self.consensus.is_leader() {
             true => Ok(()),
             false => Err(ChangeError::NotLeader(self.consensus.leader())),
@@ -383,44 +373,24 @@ impl MembershipChanges {
             // A node can tell which chunks it lacks only after it has applied the entries that reference them.
             through_index: self.consensus.status().committed.unwrap_or(0),
         };
-        let ask = async {
-            let mut peer = self.peer_of(member, Purpose::Control)?;
-            let answer = peer.content_complete(request).await;
-            let answer = answer
-                .map_err(|status| status.message().to_string())?
-                .into_inner();
-            Ok(if answer.complete { 0 } else { answer.missing.max(1) })
-        };
-        tokio::time::timeout(Duration::from_millis(COMPLETE_TIMEOUT_MS), ask)
-            .await
-            .unwrap_or_else(|_| Err("no response".to_string()))
+        let peer = self.transport.member(member, Purpose::Control);
+        let answer = rpc::call(peer, COMPLETE_TIMEOUT, |mut peer| async move {
+            peer.content_complete(request).await
+        })
+        .await?;
+        Ok(if answer.complete { 0 } else { answer.missing.max(1) })
     }
 
     /// Returns the identity and the supported feature level of the node at `address`.
     async fn who_is_at(&self, address: &str) -> Result<(Member, u32), String> {
-        let ask = async {
-            let mut peer = self
-                .transport
-                .peer_at(address, Purpose::Control)
-                .map_err(|e| e.to_string())?;
-            let request = wire::HelloRequest {
-                from: None,
-                cluster_id: bytes::Bytes::new(),
-            };
-            let answer = peer
-                .hello(request)
-                .await
-                .map_err(|status| status.message().to_string())?;
-            let wire::HelloResponse {
-                node, feature_level, ..
-            } = answer.into_inner();
-            let node = node.ok_or("the response has no node ID")?;
-            let member = Member::try_from(node).map_err(|error| error.to_string())?;
-            Ok((member, feature_level))
-        };
-        tokio::time::timeout(Duration::from_millis(HELLO_TIMEOUT_MS), ask)
-            .await
-            .unwrap_or_else(|_| Err("no response".to_string()))
+        let peer = self.transport.peer_at(address, Purpose::Control);
+        let hello = rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
+            peer.hello(wire::HelloRequest::default()).await
+        })
+        .await?;
+        let node = hello.node.ok_or("the response has no node ID")?;
+        let member = Member::try_from(node).map_err(|error| error.to_string())?;
+        Ok((member, hello.feature_level))
     }
 
     /// Returns a connection to `member`.

@@ -18,6 +18,7 @@ use super::identity::DataDirectory;
 use super::rejoin::{Renouncing, StateDiscarded};
 use crate::config::Config;
 use crate::private_files::become_owner_of;
+use crate::replication::rpc;
 use quorumfs_consensus::{ConsensusOptions, Remains};
 use quorumfs_metadata::{MetadataStore, Position};
 use quorumfs_runtime::tls::Certificates;
@@ -198,26 +199,21 @@ fn position_if_whole(path: &std::path::Path) -> anyhow::Result<Position> {
 
 /// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with its state.
 async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Result<(), String> {
-    let ask = async {
-        let mut peer = transport
-            .peer_at(&member.addresses.grpc, Purpose::Control)
-            .map_err(|error| error.to_string())?;
-        let answer = peer.hello(wire::HelloRequest::default()).await;
-        let answer = answer
-            .map_err(|status| format!("does not respond ({})", status.message()))?
-            .into_inner();
-        let found = answer.node.and_then(|node| Member::try_from(node).ok());
-        if found.map(|found| found.id) != Some(member.id) {
-            return Err("is lost: another incarnation runs at its address".to_string());
-        }
-        if ClusterId::from_bytes(&answer.cluster_id) != Some(cluster) {
-            return Err("it belongs to another cluster".to_string());
-        }
-        match answer.trouble.is_empty() {
-            true => Ok(()),
-            false => Err(format!("its state is unreliable ({})", answer.trouble)),
-        }
-    };
-    let asked = tokio::time::timeout(REPLY_TIMEOUT, ask).await;
-    asked.unwrap_or_else(|_| Err("does not respond".to_string()))
+    let peer = transport.peer_at(&member.addresses.grpc, Purpose::Control);
+    let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
+        peer.hello(wire::HelloRequest::default()).await
+    })
+    .await
+    .map_err(|reason| format!("does not respond ({reason})"))?;
+    let found = answer.node.and_then(|node| Member::try_from(node).ok());
+    if found.map(|found| found.id) != Some(member.id) {
+        return Err("is lost: another incarnation runs at its address".to_string());
+    }
+    if ClusterId::from_bytes(&answer.cluster_id) != Some(cluster) {
+        return Err("it belongs to another cluster".to_string());
+    }
+    match answer.trouble.is_empty() {
+        true => Ok(()),
+        false => Err(format!("its state is unreliable ({})", answer.trouble)),
+    }
 }

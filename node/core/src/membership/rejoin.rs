@@ -12,6 +12,7 @@ use quorumfs_wire as wire;
 use tracing::{error, warn};
 
 use crate::config::Config;
+use crate::replication::rpc;
 use quorumfs_consensus::{Consensus, ConsensusError, SteppedDown};
 use quorumfs_transport::{Purpose, Transport};
 
@@ -179,32 +180,23 @@ impl Renouncing<'_> {
 
     /// Asks the node at `address`. Returns the address of the leader if that node does not lead.
     async fn ask_one(&self, address: &str) -> Result<Option<String>, String> {
-        let ask = async {
-            let mut peer = self
-                .transport
-                .peer_at(address, Purpose::Control)
-                .map_err(|error| error.to_string())?;
-            let request = wire::MayRenounceRequest {
-                node: Some(self.own.clone().into()),
-                cluster_id: bytes::Bytes::copy_from_slice(&self.cluster.0),
-                entry: match self.why {
-                    StateDiscarded::Metadata { entry, .. } => entry.unwrap_or(0),
-                    _ => 0,
-                },
-            };
-            let answer = peer.may_renounce(request).await;
-            let answer = answer
-                .map_err(|status| status.message().to_string())?
-                .into_inner();
-            match answer.not_leader {
-                false => Ok(None),
-                true if answer.leader.is_empty() => Err("it knows no leader".to_string()),
-                true => Ok(Some(answer.leader)),
-            }
+        let request = wire::MayRenounceRequest {
+            node: Some(self.own.clone().into()),
+            cluster_id: bytes::Bytes::copy_from_slice(&self.cluster.0),
+            entry: match self.why {
+                StateDiscarded::Metadata { entry, .. } => entry.unwrap_or(0),
+                _ => 0,
+            },
         };
-        tokio::time::timeout(REPLY_TIMEOUT, ask)
-            .await
-            .unwrap_or_else(|_| Err(format!("no response within {} s", REPLY_TIMEOUT.as_secs())))
+        let peer = self.transport.peer_at(address, Purpose::Control);
+        let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
+            peer.may_renounce(request).await
+        })
+        .await?;
+        if answer.not_leader && answer.leader.is_empty() {
+            return Err("it knows no leader".to_string());
+        }
+        Ok(answer.not_leader.then_some(answer.leader))
     }
 }
 

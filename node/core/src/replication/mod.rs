@@ -10,6 +10,7 @@ pub mod outbox;
 pub mod peers;
 pub mod placement;
 pub mod recovery;
+pub(crate) mod rpc;
 pub mod space;
 pub(crate) mod suspects;
 #[cfg(test)]

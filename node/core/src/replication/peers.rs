@@ -25,6 +25,7 @@ use quorumfs_wire::MalformedChunk;
 use self::pushes::Pushes;
 pub use self::pushes::{PushError, Receipt, STALL_TIME};
 use super::outbox::Outbox;
+use super::rpc;
 
 /// Maximum bytes of fetches in flight from one peer: enough to fill the connection's flow-control window.
 const FETCH_BYTES_MAX: usize = 32 << 20;
@@ -42,12 +43,12 @@ const FOREGROUND_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of chunk IDs in one query of held chunks: they take half a second at 2 Mbit/s.
 pub const HELD_IDS_MAX: usize = 1 << 13;
 /// Timeout of a query of held chunks, which the peer serves from memory.
-const HELD_TIMEOUT_MS: u64 = 5_000;
+const HELD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of chunks in one verification: 64 MiB, which even a busy old disk reads and hashes within the time limit.
 pub const VERIFY_IDS_MAX: usize = 64;
 /// Timeout of a verification.
-const VERIFY_TIMEOUT_MS: u64 = 60_000;
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of verifying a replica on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -222,7 +223,7 @@ impl PeerChunks {
             .fetch
             .call(request, admission)
             .await
-            .map_err(|error: CallError| unreachable(error.to_string()))?;
+            .map_err(|error: CallError| unreachable(rpc::without_errno(&error.to_string())))?;
         if answer.is_busy {
             self.peer_foreground.advance();
         }
@@ -291,19 +292,16 @@ impl PeerChunks {
         ids: &[ChunkId],
     ) -> Result<(u64, Vec<bool>), HeldError> {
         let failed = |reason: String| HeldError { peer: at.id, reason };
-        let mut peer = self
-            .transport
-            .member(at, Purpose::Control)
-            .map_err(|error| failed(error.to_string()))?;
+        let peer = self.transport.member(at, Purpose::Control);
         let mut request = tonic::Request::new(HeldChunksRequest {
             chunks: ids.iter().map(|id| (*id).into()).collect(),
         });
-        request.set_timeout(Duration::from_millis(HELD_TIMEOUT_MS));
-        let answer = tokio::time::timeout(Duration::from_millis(HELD_TIMEOUT_MS), peer.held_chunks(request))
-            .await
-            .map_err(|_| failed(format!("no response in {HELD_TIMEOUT_MS} ms")))?
-            .map_err(|status| failed(format!("{}: {}", status.code(), status.message())))?
-            .into_inner();
+        request.set_timeout(HELD_TIMEOUT);
+        let answer = rpc::call(peer, HELD_TIMEOUT, |mut peer| async move {
+            peer.held_chunks(request).await
+        })
+        .await
+        .map_err(failed)?;
         if answer.held.len() != ids.len() {
             return Err(failed(
                 "the response has a different number of chunks".to_string(),
@@ -315,19 +313,15 @@ impl PeerChunks {
     /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. It repairs corrupt replicas by itself.
     pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, HeldError> {
         let failed = |reason: String| HeldError { peer: at.id, reason };
-        let mut peer = self
-            .transport
-            .member(at, Purpose::Control)
-            .map_err(|error| failed(error.to_string()))?;
+        let peer = self.transport.member(at, Purpose::Control);
         let request = VerifyChunksRequest {
             chunks: ids.iter().map(|id| (*id).into()).collect(),
         };
-        let call = peer.verify_chunks(request);
-        let answer = tokio::time::timeout(Duration::from_millis(VERIFY_TIMEOUT_MS), call)
-            .await
-            .map_err(|_| failed(format!("no response in {VERIFY_TIMEOUT_MS} ms")))?
-            .map_err(|status| failed(format!("{}: {}", status.code(), status.message())))?
-            .into_inner();
+        let answer = rpc::call(peer, VERIFY_TIMEOUT, |mut peer| async move {
+            peer.verify_chunks(request).await
+        })
+        .await
+        .map_err(failed)?;
         if answer.verdicts.len() != ids.len() {
             return Err(failed(
                 "the response has a different number of chunks".to_string(),

@@ -17,6 +17,7 @@ use sntpc_net_tokio::UdpSocketWrapper;
 use tokio::net::UdpSocket;
 
 use super::filter::{Estimate, Sample, best_estimate};
+use crate::replication::rpc::without_errno;
 
 /// Samples of one server that are kept, as in other clients.
 const SAMPLES_MAX: usize = 8;
@@ -140,7 +141,7 @@ impl NtpServers {
         let now = Instant::now();
         let estimates = self.servers.iter().filter_map(|server| server.estimate(now));
         let best = best_estimate(estimates.collect()).filter(|_| is_new);
-        best.ok_or_else(|| format!("no NTP server responds: {}", reasons.join("; ")))
+        best.ok_or_else(|| format!("no NTP server responds: {}", without_errno(&reasons.join("; "))))
     }
 
     /// Resolves the names that have no server yet. Returns the errors.

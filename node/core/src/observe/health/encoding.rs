@@ -8,6 +8,7 @@ use quorumfs_wire as wire;
 use super::merged::{AgedView, Belief, View};
 use super::peer_health::HealthState;
 use crate::observe::clock::{ClockBelief, ClockState, whole_ms};
+use crate::replication::rpc::without_errno;
 
 /// Maximum number of views in one message. It keeps a probe far below the message size limit, even in the largest cluster.
 pub const VIEWS_MAX: usize = 16;
@@ -113,7 +114,7 @@ fn clock_from_wire(clock: &wire::ClockBelief) -> ClockBelief {
 }
 
 fn words(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.chars().take(REASON_CHARS_MAX).collect())
+    (!text.is_empty()).then(|| without_errno(text).chars().take(REASON_CHARS_MAX).collect())
 }
 
 #[cfg(test)]

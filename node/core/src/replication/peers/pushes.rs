@@ -24,6 +24,7 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 
 use super::PeerChunks;
 use crate::replication::outbox::Outbox;
+use crate::replication::rpc::without_errno;
 
 /// A peer on a fast link counts as stalled after this much silence, and its chunks are rerouted.
 pub const STALL_TIME: Duration = Duration::from_millis(500);
@@ -320,7 +321,7 @@ impl PeerChunks {
 fn receipt_of(peer: NodeId, answer: Result<PutChunkResponse, CallError>) -> Result<Receipt, PushError> {
     let answer = answer.map_err(|error| PushError::Unreachable {
         peer,
-        reason: error.to_string(),
+        reason: without_errno(&error.to_string()),
     })?;
     match answer.status() {
         ChunkStatus::Ok => Ok(Receipt {
