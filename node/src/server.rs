@@ -62,7 +62,6 @@ use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::clock::{ClockMonitor, CommandClock};
 use quorumfs_node_core::observe::health::HealthMonitor;
 use quorumfs_node_core::observe::metrics::{Metrics, summary};
-use quorumfs_node_core::observe::survey::Survey;
 use quorumfs_node_core::replication::PeerChunks;
 use quorumfs_node_core::replication::placement::Placement;
 use quorumfs_node_core::replication::recovery::Recovery;
@@ -375,6 +374,7 @@ async fn run_parts(
         transport.clone(),
         clock.clone(),
         stamps.clone(),
+        space.clone(),
     );
     let membership_changes = MembershipChanges::new(
         consensus.clone(),
@@ -383,21 +383,8 @@ async fn run_parts(
         transport.clone(),
         health.clone(),
     );
-    let survey = Survey::new(
-        consensus.clone(),
-        transport.clone(),
-        health.clone(),
-        space.clone(),
-    );
     let priority = config.leader_priority;
-    let leadership = Leadership::new(
-        priority,
-        &consensus,
-        &health,
-        &survey,
-        &peers,
-        &membership_changes,
-    );
+    let leadership = Leadership::new(priority, &consensus, &health, &peers, &membership_changes);
     tasks.supervise("leadership", leadership.clone(), Leadership::run);
     let sessions = SessionTracker::new(consensus.clone(), metadata.clone(), stamps.clone());
     let contradicted = node.clone();
@@ -464,7 +451,6 @@ async fn run_parts(
     tasks.supervise_until_done("clock", clock, ClockMonitor::run);
     sessions.start(tasks);
     membership_changes.start(tasks);
-    health.start(tasks);
     recovery.start(tasks);
     repair.start(tasks);
     auditor.start(tasks);
@@ -519,13 +505,11 @@ async fn run_parts(
         leadership,
         relocations,
         sessions,
-        health,
-        survey: survey.clone(),
+        health: health.clone(),
         certificates: transport.certificates(),
     };
     node.begin(parts);
-    // It asks this node too, which responds from now on.
-    tasks.supervise("survey", survey, Survey::run);
+    health.start(tasks);
     info!("the node is participating in its cluster");
     // A failed flush is never retried, because the state of the disk is unknown.
     let (reason, storage_failed) = tokio::select! {

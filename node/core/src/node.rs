@@ -24,19 +24,18 @@ use crate::membership::changes::MembershipChanges;
 use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
 use crate::observe::cluster_health::{ClusterHealth, Facts, Obstacle, judge};
-use crate::observe::health::HealthMonitor;
+use crate::observe::health::{HealthMonitor, POLLING_TASK};
 use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::report::{ClusterIndicators, MetricsReport, Sources};
-use crate::observe::survey::Survey;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Failure, MetadataStore};
-use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::{Certificates, ending};
+use quorumfs_runtime::{TaskReport, Tasks};
 
 /// The warning for a cluster that [requires no tokens yet](Node::is_open_until_token).
 pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster predates tokens: anyone who can reach the port can read \
@@ -104,8 +103,6 @@ pub struct Components {
     pub sessions: Arc<SessionTracker>,
     /// Tracks the members' reachability, status reports and clocks.
     pub health: Arc<HealthMonitor>,
-    /// Tracks what the members say of themselves.
-    pub survey: Arc<Survey>,
     /// The node's certificates, if it uses TLS.
     pub certificates: Option<Arc<Certificates>>,
 }
@@ -182,7 +179,7 @@ impl Node {
         let open = self.is_open_until_token().then(|| OPEN_WARNING.to_string());
         judge(Facts {
             obstacle,
-            members: parts.survey.members(),
+            members: parts.health.members(),
             voters: parts.consensus.voter_sets(),
             lost_chunks: parts.recovery.status().lost_chunks,
             recovered_incidents: parts.recovered_incidents(),
@@ -202,7 +199,7 @@ impl Node {
         if parts.relocations.is_removed() {
             return Some(Obstacle::Removed);
         }
-        if let Some(reason) = parts.survey.why_undecided() {
+        if let Some(reason) = parts.health.why_undecided() {
             return Some(Obstacle::Undecided(reason));
         }
         if !parts.space.quorum_has_space() {
@@ -296,7 +293,7 @@ impl Node {
             state,
             may_fail,
             peers_away: parts
-                .survey
+                .health
                 .members()
                 .iter()
                 .filter(|member| member.is_away())
@@ -320,7 +317,7 @@ impl Node {
             space: &parts.space,
             placement: &parts.placement,
             peers: &parts.read_path.peers,
-            tasks: &self.tasks,
+            tasks: &self.task_reports(),
         };
         MetricsReport::gather(&self.metrics, sources, standing)
     }
@@ -333,6 +330,17 @@ impl Node {
     /// Returns the node's background tasks.
     pub fn tasks(&self) -> &Arc<Tasks> {
         &self.tasks
+    }
+
+    /// Reports on the background tasks. The polling task is also listed as `survey`, a released name that monitoring may rely on.
+    pub fn task_reports(&self) -> Vec<TaskReport> {
+        let mut reports = self.tasks.report();
+        let polling = reports.iter().find(|task| task.name == POLLING_TASK).cloned();
+        reports.extend(polling.map(|task| TaskReport {
+            name: "survey",
+            ..task
+        }));
+        reports
     }
 
     /// Returns the cluster to which this node's directory belongs.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_core::observe::health::{NodeSummary, NodeView};
 use quorumfs_node_core::observe::history::{SAMPLE_INTERVAL_S, Sample, Situation};
-use quorumfs_node_core::observe::survey::{NodeSummary, NodeView};
 use quorumfs_node_core::wall_clock::unix_ms;
 
 /// Interval between checks for events, in seconds.
@@ -29,7 +29,7 @@ pub(super) async fn keep_history(node: Weak<Node>) {
             continue;
         };
         let is_due = |interval_s| (count * POLL_INTERVAL_S).is_multiple_of(interval_s);
-        let members = parts.survey.members();
+        let members = parts.health.members();
         if is_due(SAMPLE_INTERVAL_S) {
             node.history().add_sample(sample(&members));
         }

@@ -25,8 +25,7 @@ use self::distance::Distances;
 use self::policy::{Candidate, Fitness, Policy};
 use crate::config::LEADER_PRIORITY_DEFAULT;
 use crate::membership::changes::{ChangeError, MembershipChanges};
-use crate::observe::health::HealthMonitor;
-use crate::observe::survey::{NodeSummary, NodeView, Survey};
+use crate::observe::health::{HealthMonitor, NodeSummary, NodeView};
 use crate::replication::PeerChunks;
 use quorumfs_consensus::Consensus;
 use quorumfs_runtime::ToEnd;
@@ -59,7 +58,6 @@ pub struct Leadership {
     priority: u8,
     consensus: Consensus,
     health: Arc<HealthMonitor>,
-    survey: Arc<Survey>,
     peers: Arc<PeerChunks>,
     changes: Arc<MembershipChanges>,
     distances: Mutex<Distances>,
@@ -74,7 +72,6 @@ impl Leadership {
         priority: u8,
         consensus: &Consensus,
         health: &Arc<HealthMonitor>,
-        survey: &Arc<Survey>,
         peers: &Arc<PeerChunks>,
         changes: &Arc<MembershipChanges>,
     ) -> Arc<Leadership> {
@@ -82,7 +79,6 @@ impl Leadership {
             priority,
             consensus: consensus.clone(),
             health: health.clone(),
-            survey: survey.clone(),
             peers: peers.clone(),
             changes: changes.clone(),
             distances: Mutex::default(),
@@ -107,7 +103,7 @@ impl Leadership {
     pub async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let members = self.survey.members();
+            let members = self.health.members();
             let measured = self.health.shortest_round_trips();
             // The reports count a write when it commits. On a slow link its chunks are in transit for a minute before that.
             if self.peers.is_busy() || members.iter().filter_map(|view| view.says.as_ref()).any(is_busy) {
@@ -180,7 +176,7 @@ impl Leadership {
             info!("this node was chosen as leader by an administrator; automatic transfers are suspended");
             return Ok(Transfer::Done(own));
         }
-        self.survey.ask_all().await;
+        self.health.refresh().await;
         self.changes.must_lead()?;
         if let Some(reason) = self.why_not_now() {
             return Err(ChangeError::Unavailable(reason.to_string()));
@@ -213,7 +209,7 @@ impl Leadership {
 
     /// Returns the nodes to try for a request, the best first; at least one.
     fn requested_candidates(&self, slot: Option<u16>) -> Result<Vec<Candidate>, ChangeError> {
-        let members = self.survey.members();
+        let members = self.health.members();
         let (_, mut others) = self.candidates(&members);
         others.retain(|other| slot.is_none_or(|slot| other.id.slot == slot));
         others.sort_by_key(Candidate::order);

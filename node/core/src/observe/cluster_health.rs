@@ -11,7 +11,7 @@ use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::survey::{NodeSummary, NodeView};
+use super::health::{NodeSummary, NodeView};
 use quorumfs_consensus::VoterSets;
 
 /// The state of the cluster, as seen by one node.

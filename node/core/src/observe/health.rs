@@ -12,6 +12,7 @@
 //! Readers get the latest results and never wait for the network. Elections do not depend on this module.
 
 mod encoding;
+mod members;
 pub mod merged;
 pub mod peer_health;
 mod report;
@@ -26,21 +27,27 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
-use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
+use self::members::{Committed, Confirmation};
 use self::merged::{AgedView, Belief, Merged, View};
 use self::peer_health::{Change, HealthState, PeerHealth};
 use crate::observe::clock::{ClockMonitor, CommandClock};
+use crate::replication::rpc;
+use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Purpose, Transport};
 
+pub use self::members::{NodeSummary, NodeView};
 pub use self::report::HealthReport;
 
+/// The name of the task that runs the polling loop.
+pub const POLLING_TASK: &str = "health-probes";
+
 /// Timeout of probes and status requests. It lies between the election timeout (1 s) and the call timeout (5 s).
-const PROBE_TIMEOUT_MS: u64 = 2_000;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a leadership confirmation. It is shorter than the request timeout, so the leader's error reaches the caller.
 const CONFIRM_TIMEOUT_MS: u64 = 1_500;
 /// Interval at which a node whose clock has not been compared checks whether it leads.
@@ -56,25 +63,41 @@ pub struct HealthMonitor {
     transport: Arc<Transport>,
     clock: Arc<ClockMonitor>,
     stamps: Arc<CommandClock>,
+    space: Arc<SpaceMonitor>,
     // One entry per member, including this node. The lock is never held across an await.
-    known: Mutex<Known>,
+    peers: Mutex<BTreeMap<NodeId, Peer>>,
+    confirmation: Mutex<Option<Confirmation>>,
+    committed: Mutex<Committed>,
 }
 
-/// The results and received views. At most one entry for each member: others are ignored or dropped.
+/// Everything that the monitor knows about one member. This node's own entry has only a `status`.
 #[derive(Default)]
-struct Known {
-    peers: BTreeMap<NodeId, Peer>,
-    /// Received views, and their time by this node's monotonic clock.
-    heard: BTreeMap<NodeId, (View, Instant)>,
-}
-
 struct Peer {
-    member: Member,
-    health: PeerHealth,
+    /// The address of the last probe.
+    grpc_address: String,
+    /// `None` until the first probe has completed.
+    health: Option<PeerHealth>,
     /// The peer's clock, and the time at which it was read.
     wall: Option<(SystemTime, Instant)>,
     /// When the peer last probed this node.
     probed_us: Option<Instant>,
+    /// The peer's view of the other nodes, and the time at which that view was current.
+    view: Option<(View, Instant)>,
+    /// The start and the result of the latest status request.
+    status: Option<(Instant, Result<NodeSummary, String>)>,
+}
+
+impl Peer {
+    fn report(&self) -> Option<&NodeSummary> {
+        self.status.as_ref()?.1.as_ref().ok()
+    }
+}
+
+/// The kind of request that a polling round sends.
+#[derive(Clone, Copy)]
+enum Round {
+    Probe,
+    Status,
 }
 
 impl HealthMonitor {
@@ -85,6 +108,7 @@ impl HealthMonitor {
         transport: Arc<Transport>,
         clock: Arc<ClockMonitor>,
         stamps: Arc<CommandClock>,
+        space: Arc<SpaceMonitor>,
     ) -> Arc<HealthMonitor> {
         Arc::new(HealthMonitor {
             own: consensus.id(),
@@ -93,7 +117,10 @@ impl HealthMonitor {
             transport,
             clock,
             stamps,
-            known: Mutex::default(),
+            space,
+            peers: Mutex::default(),
+            confirmation: Mutex::default(),
+            committed: Mutex::default(),
         })
     }
 
@@ -104,19 +131,40 @@ impl HealthMonitor {
             self.clone(),
             Self::compare_clocks_before_stamping,
         );
-        tasks.supervise("health-probes", self.clone(), Self::run_probes);
+        tasks.supervise(POLLING_TASK, self.clone(), Self::run);
     }
 
-    async fn run_probes(self: Arc<Self>) {
-        let mut rounds = tokio::time::interval(self.interval);
-        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            rounds.tick().await;
-            let members = self.others();
-            self.keep_only(&members);
-            let probes = members.into_iter().map(|member| self.probe_and_record(member));
-            futures::future::join_all(probes).await;
-            self.compare_clocks();
+    /// The polling loop. One round of each kind is always pending, so a timeout in one kind does not delay the other.
+    async fn run(self: Arc<Self>) {
+        let first = [Round::Probe, Round::Status].map(|round| self.poll(round, Duration::ZERO));
+        let mut pending = FuturesUnordered::from_iter(first);
+        while let Some((round, pause)) = pending.next().await {
+            let members = self.consensus.members();
+            self.peers
+                .lock()
+                .retain(|id, _| members.iter().any(|member| member.id == *id));
+            pending.push(self.poll(round, pause));
+        }
+    }
+
+    /// Runs one round after `pause`. Returns its kind and the pause before the next such round.
+    async fn poll(&self, round: Round, pause: Duration) -> (Round, Duration) {
+        tokio::time::sleep(pause).await;
+        match round {
+            Round::Probe => {
+                let began = Instant::now();
+                let probes = self
+                    .others()
+                    .into_iter()
+                    .map(|member| self.probe_and_record(member));
+                futures::future::join_all(probes).await;
+                self.compare_clocks();
+                (round, self.interval.saturating_sub(began.elapsed()))
+            }
+            Round::Status => {
+                self.refresh().await;
+                (round, self.status_interval())
+            }
         }
     }
 
@@ -128,13 +176,6 @@ impl HealthMonitor {
     fn others(&self) -> Vec<Member> {
         let members = self.consensus.members().into_iter();
         members.filter(|member| member.id != self.own).collect()
-    }
-
-    fn keep_only(&self, members: &[Member]) {
-        let mut known = self.known.lock();
-        let is_member = |id: &NodeId| members.iter().any(|member| member.id == *id);
-        known.peers.retain(|id, _| is_member(id));
-        known.heard.retain(|id, _| is_member(id));
     }
 
     /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
@@ -154,9 +195,7 @@ impl HealthMonitor {
                     && let Some(answer) = asked.next().await
                 {
                     if let Some((member, wall)) = answer {
-                        let mut known = self.known.lock();
-                        let peer = known.peers.entry(member.id).or_insert_with(|| Peer::new(&member));
-                        peer.wall = Some(wall);
+                        self.peers.lock().entry(member.id).or_default().wall = Some(wall);
                     }
                 }
             }
@@ -167,7 +206,7 @@ impl HealthMonitor {
     /// Sends one probe. Returns the round-trip time, the peer's clock, and the instant at which the peer read its clock.
     async fn ask_for_clock(&self, member: &Member) -> Result<(Duration, (SystemTime, Instant)), String> {
         let begun = Instant::now();
-        let answer = self.ask(member, Leadership::DoNotConfirm).await?;
+        let answer = self.probe(member, Leadership::DoNotConfirm).await?;
         let now = Instant::now();
         self.learn(&answer.views);
         // Assume that the peer read its clock halfway through the round trip.
@@ -180,13 +219,14 @@ impl HealthMonitor {
         let outcome = self.ask_for_clock(&member).await;
         let now = Instant::now();
         let change = {
-            let mut known = self.known.lock();
-            let peer = known.peers.entry(member.id).or_insert_with(|| Peer::new(&member));
-            peer.member = member.clone();
+            let mut peers = self.peers.lock();
+            let peer = peers.entry(member.id).or_default();
+            peer.grpc_address = member.addresses.grpc;
             if let Ok((_, wall)) = &outcome {
                 peer.wall = Some(*wall);
             }
-            peer.health.record(now, outcome.map(|(time, _)| time))
+            let health = peer.health.get_or_insert_with(|| PeerHealth::new(now));
+            health.record(now, outcome.map(|(time, _)| time))
         };
         let slot = member.id.slot;
         match change {
@@ -204,22 +244,17 @@ impl HealthMonitor {
     }
 
     /// Sends one probe.
-    async fn ask(&self, member: &Member, leadership: Leadership) -> Result<wire::ProbeResponse, String> {
-        let mut peer = self
-            .transport
-            .peer(member, Purpose::Raft)
-            .map_err(|error| format!("its address is not valid: {error}"))?;
+    async fn probe(&self, member: &Member, leadership: Leadership) -> Result<wire::ProbeResponse, String> {
+        let peer = self.transport.peer(member, Purpose::Raft);
         let request = wire::ProbeRequest {
             from: Some(self.own.into()),
             views: self.views_for(Some(member.id), Message::Probe),
             confirm_leader: leadership == Leadership::Confirm,
         };
-        let timeout = Duration::from_millis(PROBE_TIMEOUT_MS);
-        let answer = tokio::time::timeout(timeout, peer.probe(request))
-            .await
-            .map_err(|_| format!("no response in {PROBE_TIMEOUT_MS} ms"))?
-            .map_err(|status| described(&status))?
-            .into_inner();
+        let answer = rpc::call(peer, REQUEST_TIMEOUT, |mut peer| async move {
+            peer.probe(request).await
+        })
+        .await?;
         match node_from_wire(answer.node.as_ref()) {
             Some(id) if id == member.id => Ok(answer),
             Some(id) => Err(format!("a different node, {id}, responds at its address")),
@@ -231,7 +266,7 @@ impl HealthMonitor {
     pub async fn answer(&self, request: wire::ProbeRequest) -> wire::ProbeResponse {
         let from = node_from_wire(request.from.as_ref());
         if let Some(from) = from
-            && let Some(peer) = self.known.lock().peers.get_mut(&from)
+            && let Some(peer) = self.peers.lock().get_mut(&from)
         {
             peer.probed_us = Some(Instant::now());
         }
@@ -250,13 +285,13 @@ impl HealthMonitor {
     }
 
     /// Checks within 2 s that the leader (this node or another) is reachable and that a quorum confirms its leadership.
-    pub async fn confirm_leader(&self) -> Result<(), String> {
+    async fn request_confirmation(&self) -> Result<(), String> {
         if self.consensus.is_leader() {
             return self.confirm_leadership().await;
         }
         let leader = self.consensus.leader().ok_or("no leader is known")?;
         let slot = leader.id.slot;
-        match self.ask(&leader, Leadership::Confirm).await {
+        match self.probe(&leader, Leadership::Confirm).await {
             Err(reason) => Err(format!("the leader, node {slot}, is unreachable: {reason}")),
             Ok(answer) if answer.not_leading.is_empty() => Ok(()),
             Ok(_) => Err(format!("no majority follows the last leader, node {slot}")),
@@ -276,8 +311,8 @@ impl HealthMonitor {
 
     /// Returns a lower bound on the time since `member` last responded to a probe.
     pub fn silence_of(&self, member: NodeId) -> Duration {
-        let known = self.known.lock();
-        let health = known.peers.get(&member).map(|peer| &peer.health);
+        let peers = self.peers.lock();
+        let health = peers.get(&member).and_then(|peer| peer.health.as_ref());
         health.map_or(Duration::ZERO, |health| {
             health.last_success().unwrap_or(health.since()).elapsed()
         })
@@ -286,15 +321,14 @@ impl HealthMonitor {
     /// Returns the shortest recent round trip to each healthy peer. It is zero for a peer at a loopback address, where probes
     /// measure only the load of this machine.
     pub fn shortest_round_trips(&self) -> BTreeMap<NodeId, Duration> {
-        let known = self.known.lock();
-        let peers = known.peers.values();
-        let healthy = peers.filter(|peer| peer.health.state() == HealthState::Healthy);
-        let round_trip = |peer: &Peer| {
-            let time = peer.health.times().recent_minimum()?;
-            let is_local = is_loopback(&peer.member.addresses.grpc);
-            Some((peer.member.id, if is_local { Duration::ZERO } else { time }))
+        let round_trip = |(id, peer): (&NodeId, &Peer)| {
+            let health = peer.health.as_ref()?;
+            let time = health.times().recent_minimum()?;
+            let is_local = is_loopback(&peer.grpc_address);
+            (health.state() == HealthState::Healthy)
+                .then_some((*id, if is_local { Duration::ZERO } else { time }))
         };
-        healthy.filter_map(round_trip).collect()
+        self.peers.lock().iter().filter_map(round_trip).collect()
     }
 
     /// Returns the members that `observer` has recently reported as unreachable.
@@ -311,14 +345,15 @@ impl HealthMonitor {
         let now = Instant::now();
         let members = self.others();
         let heard = views.iter().take(VIEWS_MAX).filter_map(view_from_wire);
-        let mut known = self.known.lock();
+        let mut peers = self.peers.lock();
         for (observer, aged) in heard {
             let Some(made_at) = now.checked_sub(aged.age) else {
                 continue;
             };
-            let newer = known.heard.get(&observer).is_none_or(|(_, at)| *at < made_at);
-            if newer && members.iter().any(|member| member.id == observer) {
-                known.heard.insert(observer, (aged.view, made_at));
+            if members.iter().any(|member| member.id == observer) {
+                let view = &mut peers.entry(observer).or_default().view;
+                view.take_if(|(_, at)| *at < made_at);
+                view.get_or_insert((aged.view, made_at));
             }
         }
     }
@@ -326,13 +361,16 @@ impl HealthMonitor {
     /// Returns this node's own view at `now`.
     fn own_view(&self, now: Instant) -> View {
         let clock = self.clock.belief();
-        let known = self.known.lock();
-        let beliefs = known.peers.values().map(|peer| Belief {
-            subject: peer.member.id,
-            state: peer.health.state(),
-            state_age: now.saturating_duration_since(peer.health.since()),
-            last_error: peer.health.last_error().map(ToString::to_string),
-            mean_us: peer.health.times().mean_us(),
+        let peers = self.peers.lock();
+        let probed = peers
+            .iter()
+            .filter_map(|(id, peer)| Some((*id, peer.health.as_ref()?)));
+        let beliefs = probed.map(|(subject, health)| Belief {
+            subject,
+            state: health.state(),
+            state_age: now.saturating_duration_since(health.since()),
+            last_error: health.last_error().map(ToString::to_string),
+            mean_us: health.times().mean_us(),
         });
         View {
             beliefs: beliefs.collect(),
@@ -346,13 +384,14 @@ impl HealthMonitor {
             view: self.own_view(now),
             age: Duration::ZERO,
         };
-        let known = self.known.lock();
-        let heard = known.heard.iter().map(|(observer, (view, made_at))| {
+        let peers = self.peers.lock();
+        let heard = peers.iter().filter_map(|(observer, peer)| {
+            let (view, made_at) = peer.view.as_ref()?;
             let aged = AgedView {
                 view: view.clone(),
                 age: now.saturating_duration_since(*made_at),
             };
-            (*observer, aged)
+            Some((*observer, aged))
         });
         heard.chain([(self.own, own)]).collect()
     }
@@ -382,21 +421,21 @@ impl HealthMonitor {
 
     /// Returns the age up to which a received view is fresh.
     fn fresh(&self) -> Duration {
-        self.interval * FRESH_ROUNDS + 2 * Duration::from_millis(PROBE_TIMEOUT_MS)
+        self.interval * FRESH_ROUNDS + 2 * REQUEST_TIMEOUT
     }
 
     fn merged(&self, now: Instant) -> Merged {
         let mut members: Vec<NodeId> = self.others().iter().map(|member| member.id).collect();
         members.push(self.own);
-        let round = self.interval + Duration::from_millis(PROBE_TIMEOUT_MS);
+        let round = self.interval + REQUEST_TIMEOUT;
         Merged::new(members, self.views(now), self.fresh(), round)
     }
 
     /// Returns the peers' clocks, extrapolated to `now`.
     fn clocks_of_others(&self, now: Instant) -> BTreeMap<NodeId, SystemTime> {
-        let known = self.known.lock();
+        let peers = self.peers.lock();
         let fresh = self.fresh();
-        let clocks = known.peers.iter().filter_map(|(id, peer)| {
+        let clocks = peers.iter().filter_map(|(id, peer)| {
             let (wall, at) = peer.wall?;
             let age = now.saturating_duration_since(at);
             (age <= fresh).then_some((*id, wall + age))
@@ -443,34 +482,8 @@ enum Leadership {
     DoNotConfirm,
 }
 
-impl Peer {
-    fn new(member: &Member) -> Peer {
-        Peer {
-            member: member.clone(),
-            health: PeerHealth::new(Instant::now()),
-            wall: None,
-            probed_us: None,
-        }
-    }
-}
-
 /// Whether `address`, a `HOST:PORT`, is on the loopback interface. Names are not resolved.
 fn is_loopback(address: &str) -> bool {
     let parsed = address.parse::<SocketAddr>();
     address.starts_with("localhost:") || parsed.is_ok_and(|address| address.ip().is_loopback())
-}
-
-/// Returns the innermost cause: tonic's own message is "transport error".
-pub(super) fn described(status: &tonic::Status) -> String {
-    let mut cause: Option<&dyn std::error::Error> = std::error::Error::source(status);
-    let mut innermost = None;
-    while let Some(error) = cause {
-        innermost = Some(error.to_string());
-        cause = error.source();
-    }
-    match (innermost, status.message()) {
-        (Some(innermost), _) => innermost,
-        (None, "") => status.code().to_string(),
-        (None, message) => message.to_string(),
-    }
 }

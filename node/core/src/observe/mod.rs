@@ -5,4 +5,3 @@ pub mod cluster_health;
 pub mod health;
 pub mod history;
 pub mod metrics;
-pub mod survey;

@@ -202,7 +202,7 @@ pub fn status(node: &Node) -> StatusReport {
         open: node.is_open_until_token().then_some(OPEN_WARNING),
         copies: Vec::new(),
         frees_directories: None,
-        tasks: node.tasks().report(),
+        tasks: node.task_reports(),
     };
     let Some(parts) = node.parts() else {
         return nothing;

@@ -183,16 +183,16 @@ impl HealthMonitor {
     fn peer_reports(&self, now: Instant) -> Vec<PeerReport> {
         let wall = SystemTime::now();
         let clocks = self.clocks_of_others(now);
-        let known = self.known.lock();
+        let peers = self.peers.lock();
         let ago = |at: Instant| whole_ms(now.saturating_duration_since(at));
         let report = |(id, peer): (&NodeId, &super::Peer)| {
-            let health = &peer.health;
+            let health = peer.health.as_ref()?;
             let (probes, failures) = health.counts();
             let times = health.times();
-            PeerReport {
+            Some(PeerReport {
                 slot: id.slot,
                 incarnation: format!("{:016x}", id.incarnation),
-                grpc_address: peer.member.addresses.grpc.clone(),
+                grpc_address: peer.grpc_address.clone(),
                 state: health.state(),
                 since_unix_ms: unix_ms_ago(now.saturating_duration_since(health.since())),
                 since_ms_ago: ago(health.since()),
@@ -209,9 +209,9 @@ impl HealthMonitor {
                     p99_us: times.p99_us(),
                 },
                 clock_ahead_us: clocks.get(id).map(|clock| ahead_us(*clock, wall)),
-            }
+            })
         };
-        known.peers.iter().map(report).collect()
+        peers.iter().filter_map(report).collect()
     }
 
     fn clock_problems(&self, merged: &Merged, now: Instant) -> Vec<String> {

@@ -19,7 +19,7 @@ use crate::replication::placement::Placement;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::{Consensus, Role};
 use quorumfs_content::ContentStore;
-use quorumfs_runtime::{TaskReport, Tasks};
+use quorumfs_runtime::TaskReport;
 
 /// The counters of a node since it started. Durations are in microseconds.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -342,7 +342,7 @@ pub struct Sources<'a> {
     /// The links to the other nodes.
     pub peers: &'a PeerChunks,
     /// The background tasks.
-    pub tasks: &'a Tasks,
+    pub tasks: &'a [TaskReport],
 }
 
 impl MetricsReport {
@@ -386,7 +386,7 @@ impl MetricsReport {
             },
             mounts,
             standing,
-            tasks: sources.tasks.report(),
+            tasks: sources.tasks.to_vec(),
         }
     }
 }

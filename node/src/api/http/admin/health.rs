@@ -102,7 +102,7 @@ pub(super) async fn ready(
 
 async fn readiness(node: &Node, client: &watch::Receiver<ClientHandle>) -> Result<(), String> {
     if let Some(parts) = node.parts() {
-        parts.survey.confirm_leader().await;
+        parts.health.confirm_leader().await;
     }
     if let Some(reason) = node.judgement().why_stopped() {
         return Err(reason);

@@ -8,7 +8,7 @@ use axum::{Json, Router};
 
 use super::parts;
 use quorumfs_node_core::node::Node;
-use quorumfs_node_core::observe::survey::NodeView;
+use quorumfs_node_core::observe::health::NodeView;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
@@ -26,7 +26,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     )
 )]
 pub(super) async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<NodeView>>, ApiError> {
-    let survey = &parts(&node)?.survey;
-    survey.ask_all().await;
-    Ok(Json(survey.members()))
+    let health = &parts(&node)?.health;
+    health.refresh().await;
+    Ok(Json(health.members()))
 }

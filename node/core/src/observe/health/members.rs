@@ -6,22 +6,16 @@
 //!
 //! [`cluster_health`](crate::observe::cluster_health) interprets the results.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
 use serde::Serialize;
 
-use super::health::{HealthMonitor, described};
-use crate::replication::space::SpaceMonitor;
-use quorumfs_consensus::Consensus;
-use quorumfs_transport::{Purpose, Transport};
+use super::{HealthMonitor, REQUEST_TIMEOUT};
+use crate::replication::rpc;
+use quorumfs_transport::Purpose;
 
-/// Timeout for the response of a node.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between rounds of status requests: the first while all members participate, the second otherwise.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
@@ -159,81 +153,42 @@ fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusRes
     (status.is_counting_missing || !lacks_nothing_old).then_some(since)
 }
 
-/// The last responds of the members.
-pub struct Survey {
-    consensus: Consensus,
-    transport: Arc<Transport>,
-    health: Arc<HealthMonitor>,
-    space: Arc<SpaceMonitor>,
-    last: Mutex<Round>,
-    confirmation: Mutex<Option<Confirmation>>,
-    committed: Mutex<Committed>,
-}
-
-#[derive(Default)]
-struct Round {
-    began: Option<Instant>,
-    answers: BTreeMap<NodeId, Result<NodeSummary, String>>,
-}
-
 /// Recent commit indexes. Older versions do not report whether they participate, so that is inferred from whether they have applied
 /// the `due` index.
 #[derive(Default)]
-struct Committed {
+pub(super) struct Committed {
     due: Option<u64>,
     next: Option<(Instant, Option<u64>)>,
 }
 
 /// The latest leadership confirmation. A failure holds only until a new term or commit shows that there is a majority again.
-struct Confirmation {
+pub(super) struct Confirmation {
     began: Instant,
     failure: Option<String>,
     term: u64,
     committed: Option<u64>,
 }
 
-impl Survey {
-    /// Creates a survey in which nobody has responded yet.
-    pub fn new(
-        consensus: Consensus,
-        transport: Arc<Transport>,
-        health: Arc<HealthMonitor>,
-        space: Arc<SpaceMonitor>,
-    ) -> Arc<Survey> {
-        Arc::new(Survey {
-            consensus,
-            transport,
-            health,
-            space,
-            last: Mutex::default(),
-            confirmation: Mutex::default(),
-            committed: Mutex::default(),
-        })
-    }
-
-    /// Asks again and again; never returns.
-    pub async fn run(self: Arc<Self>) {
-        loop {
-            self.ask_all().await;
-            let is_calm = self.why_undecided().is_none() && self.members().iter().all(NodeView::is_settled);
-            tokio::time::sleep(if is_calm { CALM_INTERVAL } else { TROUBLED_INTERVAL }).await;
-        }
+impl HealthMonitor {
+    /// Returns the pause before the next round of status requests.
+    pub(super) fn status_interval(&self) -> Duration {
+        let is_calm = self.why_undecided().is_none() && self.members().iter().all(NodeView::is_settled);
+        if is_calm { CALM_INTERVAL } else { TROUBLED_INTERVAL }
     }
 
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
-    pub async fn ask_all(&self) {
-        let began = Some(Instant::now());
-        let due = self.index_due();
-        let asked = self
-            .consensus
-            .members()
-            .into_iter()
-            .map(|member| async move { (member.id, self.ask(&member, due).await) });
-        let answers = futures::future::join_all(asked).await.into_iter().collect();
+    pub async fn refresh(&self) {
+        let (began, due) = (Instant::now(), self.index_due());
+        let members = self.consensus.members();
+        let requests = members.iter().map(|member| self.request_status(member, due));
+        let reports = futures::future::join_all(requests).await;
+        // Publish the round as a whole, because the leader compares the members' applied indexes. Rounds can overlap.
         {
-            let mut last = self.last.lock();
-            if last.began < began {
-                *last = Round { began, answers };
+            let mut peers = self.peers.lock();
+            for (member, report) in members.iter().zip(reports) {
+                let status = &mut peers.entry(member.id).or_default().status;
+                status.take_if(|(requested, _)| *requested <= began);
+                status.get_or_insert((began, report));
             }
         }
         let mut sound = self.members();
@@ -270,7 +225,7 @@ impl Survey {
     pub async fn confirm_leader(&self) {
         let (began, term) = (Instant::now(), self.consensus.term());
         let failure = match self.consensus.why_aside() {
-            None => self.health.confirm_leader().await.err(),
+            None => self.request_confirmation().await.err(),
             aside => aside,
         };
         let committed = self.consensus.status().committed;
@@ -302,12 +257,10 @@ impl Survey {
         let voters = self.consensus.voters();
         let mut members = self.consensus.members();
         members.sort_by_key(|member| member.id);
-        let answers = &self.last.lock().answers;
+        let peers = self.peers.lock();
         let view = |Member { id, addresses }| {
-            let answer = answers
-                .get(&id)
-                .cloned()
-                .unwrap_or_else(|| Err(NOT_ASKED.to_string()));
+            let status = peers.get(&id).and_then(|peer| peer.status.clone());
+            let answer = status.map_or_else(|| Err(NOT_ASKED.to_string()), |(_, report)| report);
             NodeView {
                 id,
                 slot: id.slot,
@@ -315,9 +268,9 @@ impl Survey {
                 voter: voters.contains(&id),
                 leader: leader == Some(id),
                 replaced: answer.is_err()
-                    && answers
+                    && peers
                         .iter()
-                        .any(|(other, answer)| other.slot == id.slot && answer.is_ok()),
+                        .any(|(other, peer)| other.slot == id.slot && peer.report().is_some()),
                 problem: answer.as_ref().err().cloned(),
                 says: answer.ok(),
             }
@@ -325,27 +278,22 @@ impl Survey {
         members.into_iter().map(view).collect()
     }
 
-    async fn ask(&self, member: &Member, index_due: Option<u64>) -> Result<NodeSummary, String> {
+    async fn request_status(&self, member: &Member, index_due: Option<u64>) -> Result<NodeSummary, String> {
         let previous = self
-            .last
+            .peers
             .lock()
-            .answers
             .get(&member.id)
-            .cloned()
-            .and_then(Result::ok);
+            .and_then(|peer| peer.report().cloned());
         let lacked = previous.as_ref().and_then(|said| said.lacks_since);
-        let peer = self
-            .transport
-            .member(member, Purpose::Control)
-            .map_err(|error| error.to_string())?;
-        let status = tokio::time::timeout(
-            REPLY_TIMEOUT,
+        let peer = self.transport.member(member, Purpose::Control);
+        let status = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
+            let request = wire::NodeStatusRequest { brief: false };
             self.space
-                .poll(member.id, peer, wire::NodeStatusRequest { brief: false }),
-        )
-        .await
-        .map_err(|_| format!("no response in {} s", REPLY_TIMEOUT.as_secs()))?
-        .map_err(|status| described(&status))?;
+                .poll(member.id, peer, request)
+                .await
+                .map(tonic::Response::new)
+        })
+        .await?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let aside = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
