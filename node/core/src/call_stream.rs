@@ -66,17 +66,6 @@ struct Claim {
     has_opened: bool,
 }
 
-/// The result of authenticating a call's session.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SessionAuth {
-    /// The call may act for the session.
-    Proven,
-    /// The session does not exist.
-    Unknown,
-    /// The call is not authorized, or cannot be checked now.
-    Refused(Refusal),
-}
-
 impl CallStream {
     /// Creates an unauthenticated stream and the receivers for its notices.
     pub fn new(connection: Option<Connection>) -> (CallStream, Notices) {
@@ -136,27 +125,31 @@ impl CallStream {
         }
     }
 
-    /// Checks against this node's metadata whether the stream may act for `session`.
-    pub fn standing(&self, metadata: &MetadataStore, session: SessionId) -> Result<SessionAuth, Failure> {
+    /// Checks against this node's metadata whether the stream may act for `session`. The outer error is a storage failure.
+    pub fn authenticate(
+        &self,
+        metadata: &MetadataStore,
+        session: SessionId,
+    ) -> Result<Result<(), Refusal>, Failure> {
         // A session's key never changes, so the result can be cached.
         if session.0 != 0 && self.proven.load(Ordering::Relaxed) == session.0 {
-            return Ok(SessionAuth::Proven);
+            return Ok(Ok(()));
         }
         let view = metadata.view()?;
         if view.session(session)?.is_none() {
-            return Ok(SessionAuth::Unknown);
+            return Ok(Err(Refusal::UnknownSession));
         }
         match view.session_key(session)? {
             Some(key) if self.shows(session, &key) => self.proven.store(session.0, Ordering::Relaxed),
             Some(_) => {
-                return Ok(SessionAuth::Refused(Refusal::Invalid {
+                return Ok(Err(Refusal::Invalid {
                     reason: format!("session {session} belongs to another client"),
                 }));
             }
             // Not cached, because the session may get a key later.
             None => {}
         }
-        Ok(SessionAuth::Proven)
+        Ok(Ok(()))
     }
 
     /// Returns the key for `session` if this stream created the session.

@@ -70,11 +70,16 @@ impl ReadPath {
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
     pub async fn query(&self, query: &Query) -> Result<Answered, Refusal> {
-        self.answer(query).await.map_err(|fault| {
+        let unreadable = |fault: StorageFault| {
             error!(%fault, "cannot read the metadata for a query");
             self.consensus.unreadable(&fault);
             Refusal::unavailable(fault)
-        })
+        };
+        let view = self.metadata.view().map_err(unreadable)?;
+        let (as_of, passed) = (view.index(), view.passed_by(query));
+        let answer = self.answer_from(view, query).await.map_err(unreadable)?;
+        let shown = ShownInodes::by_query(query, answer.as_ref().ok(), passed);
+        Ok((answer, as_of, shown))
     }
 
     /// Returns when this node is confirmed as leader and has applied everything that was acknowledged before the call.
@@ -86,14 +91,6 @@ impl ReadPath {
             return Err(Refusal::not_leader(self.consensus.leader()));
         }
         Ok(self.consensus.barrier().await?)
-    }
-
-    async fn answer(&self, query: &Query) -> Result<Answered, StorageFault> {
-        let view = self.metadata.view()?;
-        let (as_of, passed) = (view.index(), view.passed_by(query));
-        let answer = self.answer_from(view, query).await?;
-        let shown = ShownInodes::by_query(query, answer.as_ref().ok(), passed);
-        Ok((answer, as_of, shown))
     }
 
     async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Reply, FsError>, StorageFault> {

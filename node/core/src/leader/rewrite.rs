@@ -132,9 +132,9 @@ impl Rewriter {
             .signatures()
             .any(|signature| signature.content.is_some());
         let again = may_be_too_fragmented.then(|| mutation.clone());
-        let mut crowded = match (self.write_path.mutate(mutation).await, &again) {
-            (Ok(reply), _) => return reply,
-            (Err(crowded), _) => crowded,
+        let mut crowded = match self.write_path.mutate(mutation).await {
+            Ok(reply) => return reply,
+            Err(crowded) => crowded,
         };
         let Some(mutation) = again else {
             let inode = crowded.inode;

@@ -10,8 +10,7 @@ use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, Timestam
 use quorumfs_wire as wire;
 use tracing::error;
 
-use quorumfs_node_core::call_stream::{CallStream, SessionAuth};
-use quorumfs_node_core::leader::calls::Granted;
+use quorumfs_node_core::call_stream::CallStream;
 use quorumfs_node_core::leader::leases::LeaseCall;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::metrics::CountedCommand;
@@ -24,72 +23,22 @@ const UNLINKED_ASKED_MAX: usize = 2048;
 pub(super) async fn answer(
     node: &Node,
     stream: &CallStream,
-    mut request: wire::CallRequest,
+    request: wire::CallRequest,
 ) -> wire::CallResponse {
-    let answered = match codec::decode::<ClientRequest>(&request.call) {
-        Ok(call) => execute_measured(node, stream, call, &mut request).await,
-        Err(error) => {
-            let reason = error.to_string();
-            ClientResponse::Refused(Refusal::Invalid { reason }).into()
-        }
-    };
-    wire::CallResponse {
-        clock_ns: clock_ns(node, &answered.reply),
-        reply: codec::encode(&answered.reply),
-        lease: answered.lease,
-        unlinked: answered.question,
-        ..wire::CallResponse::default()
-    }
-}
-
-/// The result of a call.
-struct CallResult {
-    reply: ClientResponse,
-    /// The leases that the response grants.
-    lease: Option<wire::LeaseGrant>,
-    /// Asks the session which of these unlinked inodes it still has open.
-    question: Option<wire::UnlinkedQuestion>,
-}
-
-impl From<Granted> for CallResult {
-    fn from((reply, lease): Granted) -> CallResult {
-        CallResult {
-            reply,
-            lease,
-            question: None,
-        }
-    }
-}
-
-impl From<ClientResponse> for CallResult {
-    fn from(reply: ClientResponse) -> CallResult {
-        (reply, None).into()
-    }
-}
-
-/// Returns the leader's time to send with `reply`, or 0 if this node might not be the leader.
-fn clock_ns(node: &Node, reply: &ClientResponse) -> i64 {
-    let time = match reply {
-        ClientResponse::Refused(_) => None,
-        ClientResponse::Outcome(_) | ClientResponse::Reply(_) | ClientResponse::Session(_) => {
-            node.parts().and_then(|parts| parts.write_path.time())
-        }
-    };
-    time.map_or(0, Timestamp::unix_ns)
-}
-
-/// Executes a call and records its metrics.
-async fn execute_measured(
-    node: &Node,
-    stream: &CallStream,
-    call: ClientRequest,
-    request: &mut wire::CallRequest,
-) -> CallResult {
     enum Counted {
         Command(CountedCommand),
         Query(OperationKind),
         Session,
     }
+    let mut response = wire::CallResponse::default();
+    let call = match codec::decode::<ClientRequest>(&request.call) {
+        Ok(call) => call,
+        Err(error) => {
+            let reason = error.to_string();
+            response.reply = codec::encode(&ClientResponse::Refused(Refusal::Invalid { reason }));
+            return response;
+        }
+    };
     let (session, counted) = match &call {
         ClientRequest::Mutate(mutation) => (
             mutation.request.session,
@@ -113,13 +62,14 @@ async fn execute_measured(
         ClientRequest::CloseSession { .. } | ClientRequest::CloseSessionWithKey { .. }
     );
     let began = Instant::now();
-    let statistics = request.statistics.take();
-    // Every mount that can defer changes safely sets this field, also a read-only one.
-    let (is_current, certificate_ends) = (request.accepts_partial_listings, request.certificate_ends_unix_s);
-    let answered = execute(node, stream, call, request).await;
-    let answered = answered.unwrap_or_else(|refusal| ClientResponse::from(refusal).into());
-    let reply = &answered.reply;
-    let took = began.elapsed();
+    let executed = execute(node, stream, call, &request, &mut response).await;
+    let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
+    response.reply = codec::encode(reply);
+    // Only the leader's time may be sent, and a node that refuses a call might not be the leader.
+    if !matches!(reply, ClientResponse::Refused(_)) {
+        let time = node.parts().and_then(|parts| parts.write_path.time());
+        response.clock_ns = time.map_or(0, Timestamp::unix_ns);
+    }
     let metrics = node.metrics();
     let origin = origin_of(node, session);
     match counted {
@@ -128,22 +78,26 @@ async fn execute_measured(
         Counted::Session => {
             metrics.session(origin, reply, took);
             if !matches!(reply, ClientResponse::Session(_)) {
-                return answered;
+                return response;
             }
             if is_close {
                 metrics.mounts.closed(session);
-            } else if let Some(statistics) = statistics {
+            } else if let Some(statistics) = request.statistics {
                 let mut description = description_of(node, session).unwrap_or_default();
-                if !is_current {
+                // Every mount that can defer changes safely sets this field, even a read-only one.
+                if !request.accepts_partial_listings {
                     description.push_str(OUTDATED_MOUNT);
                 }
-                metrics
-                    .mounts
-                    .heard(session, description, statistics.into(), certificate_ends);
+                metrics.mounts.heard(
+                    session,
+                    description,
+                    statistics.into(),
+                    request.certificate_ends_unix_s,
+                );
             }
         }
     }
-    answered
+    response
 }
 
 /// Appended to the description of a mount that is not allowed to defer changes because it predates recorded write leases.
@@ -166,12 +120,14 @@ fn description_of(node: &Node, session: SessionId) -> Option<String> {
     Some(view.session(session).ok()??.description)
 }
 
+/// Returns the reply to `call`, and adds any granted leases or unlinked inodes to `response`.
 async fn execute(
     node: &Node,
     stream: &CallStream,
     call: ClientRequest,
     request: &wire::CallRequest,
-) -> Result<CallResult, Refusal> {
+    response: &mut wire::CallResponse,
+) -> Result<ClientResponse, Refusal> {
     let Some(parts) = node.parts() else {
         return Err(Refusal::unavailable(node.not_ready()));
     };
@@ -184,35 +140,37 @@ async fn execute(
             check_session(parts, stream, session).await?;
             parts.sessions.note_call(session, stream);
             let call = begin_lease_call(node, parts, stream, session, request).await?;
-            Ok(parts.calls.mutate(mutation, call, request).await?.into())
+            let (reply, lease) = parts.calls.mutate(mutation, call, request).await?;
+            response.lease = lease;
+            Ok(reply)
         }
         ClientRequest::Query(query) => {
             let session = SessionId(request.session);
-            let found = match session.0 {
-                0 => SessionAuth::Unknown,
-                _ => standing(parts, stream, session).await,
+            let checked = match session.0 {
+                0 => Err(Refusal::UnknownSession),
+                _ => check_session(parts, stream, session).await,
             };
-            match found {
-                SessionAuth::Proven => {
-                    let call = begin_lease_call(node, parts, stream, session, request).await?;
-                    Ok(parts.calls.query(session, &query, call, request).await?.into())
-                }
-                SessionAuth::Unknown => {
+            let (session, call) = match checked {
+                Ok(()) => (
+                    session,
+                    begin_lease_call(node, parts, stream, session, request).await?,
+                ),
+                Err(Refusal::UnknownSession) => {
                     enter_term(node, parts).await?;
-                    let answered = parts.calls.query(SessionId(0), &query, None, request);
-                    Ok(answered.await?.into())
+                    (SessionId(0), None)
                 }
-                SessionAuth::Refused(refusal) => Err(refusal),
-            }
+                Err(refusal) => return Err(refusal),
+            };
+            let (reply, lease) = parts.calls.query(session, &query, call, request).await?;
+            response.lease = lease;
+            Ok(reply)
         }
         ClientRequest::RenewLeases { session } => {
             check_session(parts, stream, session).await?;
             let call = begin_lease_call(node, parts, stream, session, request).await?;
             parts.read_path.barrier().await?;
-            Ok(CallResult {
-                lease: call.map(|call| parts.calls.renew(&call)),
-                ..CallResult::from(ClientResponse::Session(SessionState::default()))
-            })
+            response.lease = call.map(|call| parts.calls.renew(&call));
+            Ok(ClientResponse::Session(SessionState::default()))
         }
         ClientRequest::ReturnLeases {
             session,
@@ -221,7 +179,7 @@ async fn execute(
         } => {
             check_session(parts, stream, session).await?;
             parts.leases.returned(session, number, &released);
-            Ok(ClientResponse::Session(SessionState::default()).into())
+            Ok(ClientResponse::Session(SessionState::default()))
         }
         ClientRequest::OpenSession { session, description } => {
             open_session(node, parts, stream, session, description, None).await
@@ -238,18 +196,18 @@ async fn execute(
             check_session(parts, stream, session).await?;
             let ended = parts.write_path.end_session(session).await;
             parts.leases.close(session);
-            Ok(ended.into())
+            Ok(ended)
         }
         ClientRequest::CloseSessionWithKey { session, secret } => {
             stream.key_of_new(session, &secret);
             check_session(parts, stream, session).await?;
-            Ok(parts.write_path.end_session(session).await.into())
+            Ok(parts.write_path.end_session(session).await)
         }
         ClientRequest::KeepAlive { session } => {
             check_session(parts, stream, session).await?;
             // An idle mount sends only keep-alives, so this is how a new leader learns that it need not wait for the mount's leases.
             begin_lease_call(node, parts, stream, session, request).await?;
-            keep_alive(parts, stream, session, request, 1).await
+            keep_alive(parts, stream, session, request, response, 1).await
         }
         ClientRequest::UnlinkedReplies {
             session,
@@ -270,32 +228,27 @@ async fn execute(
             };
             parts.sessions.answer_unlinked(answer).await?;
             // A partial page of inodes waits for the next keep-alive, so that not every unlink causes a log entry.
-            keep_alive(parts, stream, session, request, UNLINKED_ASKED_MAX).await
+            keep_alive(parts, stream, session, request, response, UNLINKED_ASKED_MAX).await
         }
     }
 }
 
 /// Rejects the call unless `stream` is authorized to act for `session`.
 async fn check_session(parts: &Components, stream: &CallStream, session: SessionId) -> Result<(), Refusal> {
-    match standing(parts, stream, session).await {
-        SessionAuth::Proven => Ok(()),
-        SessionAuth::Unknown => Err(Refusal::UnknownSession),
-        SessionAuth::Refused(refusal) => Err(refusal),
-    }
-}
-
-/// Returns whether calls of a stream may act for `session`.
-async fn standing(parts: &Components, stream: &CallStream, session: SessionId) -> SessionAuth {
-    let mut standing = stream.standing(&parts.metadata, session);
-    if matches!(standing, Ok(SessionAuth::Unknown)) {
-        // A new leader may not have applied the opening of the session yet. A former leader must not report it as
+    let authenticate = || {
+        stream
+            .authenticate(&parts.metadata, session)
+            .map_err(|fault| unreadable(&fault))?
+    };
+    match authenticate() {
+        // A new leader may not have applied the opening of the session yet. A former leader must not report the session as
         // unknown, because the client would then give up everything it holds.
-        if let Err(refusal) = parts.read_path.barrier().await {
-            return SessionAuth::Refused(refusal);
+        Err(Refusal::UnknownSession) => {
+            parts.read_path.barrier().await?;
+            authenticate()
         }
-        standing = stream.standing(&parts.metadata, session);
+        result => result,
     }
-    standing.unwrap_or_else(|fault| SessionAuth::Refused(unreadable(&fault)))
 }
 
 fn unreadable(fault: &Failure) -> Refusal {
@@ -354,7 +307,7 @@ async fn open_session(
     session: SessionId,
     description: String,
     key: Option<SessionKey>,
-) -> Result<CallResult, Refusal> {
+) -> Result<ClientResponse, Refusal> {
     parts.sessions.admit_new(session)?;
     // Enter the term before the session exists. It has no leases from an earlier leader, so calls should not wait for it.
     enter_term(node, parts).await?;
@@ -373,27 +326,27 @@ async fn open_session(
         node.metrics().opened(session, &origin);
         parts.sessions.note_call(session, stream);
     }
-    Ok(reply.into())
+    Ok(reply)
 }
 
-/// Records a keep-alive. Returns the session's state, and the unlinked inodes to ask it about if there are at least `asked_min`.
+/// Records a keep-alive and returns the session's state. If there are at least `asked_min` unlinked inodes to ask the session
+/// about, adds them to `response`.
 async fn keep_alive(
     parts: &Components,
     stream: &CallStream,
     session: SessionId,
     request: &wire::CallRequest,
+    response: &mut wire::CallResponse,
     asked_min: usize,
-) -> Result<CallResult, Refusal> {
+) -> Result<ClientResponse, Refusal> {
     let found = session_state(parts, session, request.answers_unlinked);
     // The session was known, so it has ended; this is final for all leaders.
     let (state, question) = found
         .map_err(|fault| unreadable(&fault))?
         .ok_or(Refusal::UnknownSession)?;
     parts.sessions.note_keep_alive(session, stream, request).await?;
-    Ok(CallResult {
-        question: question.filter(|question| question.inodes.len() >= asked_min),
-        ..CallResult::from(ClientResponse::Session(state))
-    })
+    response.unlinked = question.filter(|question| question.inodes.len() >= asked_min);
+    Ok(ClientResponse::Session(state))
 }
 
 /// Returns the state of a session and the unlinked inodes to ask it about, or `None` if the session has ended.

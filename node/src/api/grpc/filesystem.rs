@@ -55,11 +55,30 @@ impl FileSystemService {
             allows_stand_ins,
         }
     }
+}
 
-    fn answer_stream(
+/// Returns the bytes that a put holds in memory.
+fn put_bytes(request: &wire::PutChunkRequest) -> u32 {
+    u32::try_from(request.payload.len())
+        .unwrap_or(u32::MAX)
+        .min(CHUNK_BYTES_MAX)
+}
+
+/// Returns the size of the response to a read, ignoring the rounding to whole blocks.
+fn get_bytes(request: &wire::GetChunkRequest) -> u32 {
+    request.length.min(CHUNK_BYTES_MAX)
+}
+
+#[tonic::async_trait]
+impl FileSystem for FileSystemService {
+    type CallsStream = ReplyStream<wire::CallResponse>;
+    type PutChunksStream = ReplyStream<wire::PutChunkResponse>;
+    type GetChunksStream = ReplyStream<wire::GetChunkResponse>;
+
+    async fn calls(
         &self,
         request: Request<Streaming<wire::CallRequest>>,
-    ) -> ReplyStream<wire::CallResponse> {
+    ) -> Result<Response<ReplyStream<wire::CallResponse>>, Status> {
         let node = self.node.clone();
         let extensions = request.extensions();
         let (stream, notices) = CallStream::new(connection_of(extensions));
@@ -105,13 +124,13 @@ impl FileSystemService {
         // A recall must be sent before later responses, which may already show the change.
         let prefer_notices = |_: &mut ()| PollNext::Left;
         let responses = stream::select_with_strategy(notices, answers, prefer_notices);
-        Box::pin(responses)
+        Ok(Response::new(Box::pin(responses)))
     }
 
-    fn store_stream(
+    async fn put_chunks(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> ReplyStream<wire::PutChunkResponse> {
+    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
         let peers = self.node.parts().map(|parts| &parts.read_path.peers);
         let (pushes, inbound) = peers
             .map(|peers| (peers.push_progress(), peers.inbound.clone()))
@@ -138,7 +157,7 @@ impl FileSystemService {
                 response
             }
         };
-        Box::pin(answer_calls_with_reports(
+        let responses = answer_calls_with_reports(
             wire::chunk_stream::receive(request, inbound),
             CHUNKS_PER_STREAM_MAX,
             PutBudget {
@@ -147,10 +166,14 @@ impl FileSystemService {
             },
             reports,
             answer,
-        ))
+        );
+        Ok(Response::new(Box::pin(responses)))
     }
 
-    fn read_stream(&self, requests: Streaming<wire::GetChunkRequest>) -> ReplyStream<wire::GetChunkResponse> {
+    async fn get_chunks(
+        &self,
+        request: Request<Streaming<wire::GetChunkRequest>>,
+    ) -> Result<Response<ReplyStream<wire::GetChunkResponse>>, Status> {
         let node = self.node.clone();
         let answer = move |request: wire::GetChunkRequest| {
             let node = node.clone();
@@ -162,52 +185,13 @@ impl FileSystemService {
                 response
             }
         };
-        Box::pin(answer_calls(
-            requests,
+        let responses = answer_calls(
+            request.into_inner(),
             CHUNKS_PER_STREAM_MAX,
             self.transfers.stream(get_bytes),
             answer,
-        ))
-    }
-}
-
-/// Returns the bytes that a put holds in memory.
-fn put_bytes(request: &wire::PutChunkRequest) -> u32 {
-    u32::try_from(request.payload.len())
-        .unwrap_or(u32::MAX)
-        .min(CHUNK_BYTES_MAX)
-}
-
-/// Returns the size of the response to a read, ignoring the rounding to whole blocks.
-fn get_bytes(request: &wire::GetChunkRequest) -> u32 {
-    request.length.min(CHUNK_BYTES_MAX)
-}
-
-#[tonic::async_trait]
-impl FileSystem for FileSystemService {
-    type CallsStream = ReplyStream<wire::CallResponse>;
-    type PutChunksStream = ReplyStream<wire::PutChunkResponse>;
-    type GetChunksStream = ReplyStream<wire::GetChunkResponse>;
-
-    async fn calls(
-        &self,
-        request: Request<Streaming<wire::CallRequest>>,
-    ) -> Result<Response<ReplyStream<wire::CallResponse>>, Status> {
-        Ok(Response::new(self.answer_stream(request)))
-    }
-
-    async fn put_chunks(
-        &self,
-        request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
-        Ok(Response::new(self.store_stream(request)))
-    }
-
-    async fn get_chunks(
-        &self,
-        request: Request<Streaming<wire::GetChunkRequest>>,
-    ) -> Result<Response<ReplyStream<wire::GetChunkResponse>>, Status> {
-        Ok(Response::new(self.read_stream(request.into_inner())))
+        );
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn discover(
