@@ -39,7 +39,7 @@ use quorumfs_runtime::Tasks;
 use quorumfs_transport::Transport;
 
 pub use self::metadata::MetadataCheck;
-pub use self::status::{LastError, RepairStatus};
+pub use self::status::RepairStatus;
 
 /// Maximum number of corrupt replicas tracked until their replacement. Any others are still repaired, by a full recovery pass.
 const UNDER_REPAIR_MAX: usize = 64 << 10;
@@ -58,6 +58,15 @@ const SAVE_INTERVAL_MS: u64 = 5_000;
 const BUSY_SLOWDOWN: u64 = 4;
 /// Interval between checks for replacement replicas.
 const SETTLE_TICK_MS: u64 = 100;
+
+/// The most recent error.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, utoipa::ToSchema)]
+pub struct LastError {
+    /// Time, in milliseconds since 1970.
+    pub unix_ms: u64,
+    /// Description of the problem.
+    pub message: String,
+}
 
 /// The rate and the interval of the scrub.
 #[derive(Clone, Debug)]

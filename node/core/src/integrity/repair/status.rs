@@ -7,16 +7,7 @@ use std::sync::atomic::Ordering;
 use quorumfs_proto::ChunkId;
 use serde::Serialize;
 
-use super::{MetadataCheck, Repair, cost_bytes};
-
-/// The most recent error.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct LastError {
-    /// Time, in milliseconds since 1970.
-    pub unix_ms: u64,
-    /// Description of the problem.
-    pub message: String,
-}
+use super::{LastError, MetadataCheck, Repair, cost_bytes};
 
 /// Scrub progress and repair statistics.
 #[derive(Clone, Debug, PartialEq, Serialize, utoipa::ToSchema)]
