@@ -23,7 +23,7 @@ use crate::membership::bootstrap::{Invitation, WaitReason};
 use crate::membership::changes::MembershipChanges;
 use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
-use crate::observe::cluster_health::{ClusterHealth, Facts, Obstacle, judge};
+use crate::observe::cluster_health::{ClusterHealth, Facts, Obstacle, assess};
 use crate::observe::health::{HealthMonitor, POLLING_TASK};
 use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
@@ -166,10 +166,10 @@ impl Node {
     }
 
     /// Returns cluster health from the latest known state, without contacting other nodes.
-    pub fn judgement(&self) -> ClusterHealth {
+    pub fn health(&self) -> ClusterHealth {
         let obstacle = self.obstacle();
         let Some(parts) = self.parts() else {
-            return judge(Facts {
+            return assess(Facts {
                 obstacle,
                 ..Facts::default()
             });
@@ -177,7 +177,7 @@ impl Node {
         let health = parts.health.report();
         let of_members = self.waiting_for.lock().clone();
         let open = self.is_open_until_token().then(|| OPEN_WARNING.to_string());
-        judge(Facts {
+        assess(Facts {
             obstacle,
             members: parts.health.members(),
             voters: parts.consensus.voter_sets(),
@@ -191,7 +191,7 @@ impl Node {
 
     fn obstacle(&self) -> Option<Obstacle> {
         if let Some(trouble) = self.trouble() {
-            return Some(Obstacle::Damaged(trouble));
+            return Some(Obstacle::Corrupt(trouble));
         }
         let Some(parts) = self.parts() else {
             return Some(Obstacle::Starting(self.not_ready()));
@@ -200,7 +200,7 @@ impl Node {
             return Some(Obstacle::Removed);
         }
         if let Some(reason) = parts.health.why_undecided() {
-            return Some(Obstacle::Undecided(reason));
+            return Some(Obstacle::NoLeader(reason));
         }
         if !parts.space.quorum_has_space() {
             let reason = "the disks of too many nodes are full: no quorum has free space";
@@ -215,14 +215,14 @@ impl Node {
     }
 
     /// Returns a warning for each certificate of this node or its mounts that needs renewal.
-    pub fn ending_certificates(&self) -> Vec<String> {
+    pub fn expiring_certificates(&self) -> Vec<String> {
         let own = self.parts().and_then(|parts| parts.certificates.as_ref());
         let own = own.map(|own| (format!("node {}", self.own.id.slot), own.ends_unix_s()));
         let mounts = self.metrics.mounts.rows().into_iter();
         let mounts = mounts.filter_map(|mount| {
             Some((
                 format!("the {}", mount.description),
-                mount.certificate_ends_unix_s?,
+                mount.certificate_expires_unix_s?,
             ))
         });
         let all = own.into_iter().chain(mounts);
@@ -284,15 +284,15 @@ impl Node {
     /// Like [`Node::reading`], for a caller that already has the components.
     pub fn reading_of(&self, parts: &Components) -> MetricsReport {
         let recovery = parts.recovery.status();
-        let (corrupt_copies, repaired_copies) = parts.repair.bad_and_repaired();
+        let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
         let offset_us = parts.health.clock().report().offset_us;
         let locked_files = parts.metadata.view().ok().map(|view| view.locked_files());
         let (leases, recalls) = parts.leases.counts();
-        let ClusterHealth { state, may_fail, .. } = self.judgement();
-        let standing = ClusterIndicators {
+        let ClusterHealth { state, may_fail, .. } = self.health();
+        let indicators = ClusterIndicators {
             state,
             may_fail,
-            peers_away: parts
+            peers_unreachable: parts
                 .health
                 .members()
                 .iter()
@@ -303,8 +303,8 @@ impl Node {
             recovery_seconds_to_go: recovery.seconds_to_go,
             lost_chunks: recovery.lost_chunks,
             recovered_incidents: parts.recovered_incidents(),
-            corrupt_copies,
-            repaired_copies,
+            corrupt_replicas,
+            repaired_replicas,
             clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),
             sessions: parts.living_sessions().unwrap_or_default(),
             locked_files: locked_files.and_then(Result::ok).unwrap_or_default(),
@@ -319,7 +319,7 @@ impl Node {
             peers: &parts.read_path.peers,
             tasks: &self.task_reports(),
         };
-        MetricsReport::gather(&self.metrics, sources, standing)
+        MetricsReport::gather(&self.metrics, sources, indicators)
     }
 
     /// Returns the node's history of the last hour.

@@ -22,7 +22,7 @@ use crate::api::http::authorization::own_token::OwnToken;
 use crate::api::http::authorization::{self, Authorizer};
 use crate::api::http::metrics::with_request_metrics;
 use crate::api::http::stopping::until_stopping;
-use crate::api::http::{admin, pages, status};
+use crate::api::http::{admin, aliases, pages, status};
 use quorumfs_metadata::level;
 use quorumfs_node_core::config::Config;
 use quorumfs_node_core::connection_info::{incoming, only_from_nodes, protected, role_of};
@@ -90,9 +90,10 @@ pub async fn serve_http(
     let state = RestState {
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
-        status: Arc::new(move || serde_json::json!(status::status(&for_status))),
+        status: Arc::new(move || aliases::with_aliases(serde_json::json!(status::status(&for_status)))),
         admin: admin::router(node.clone(), config.secret.clone())
             .layer(axum::Extension(client))
+            .layer(axum::middleware::map_response(aliases::add_to_response))
             .merge(pages::routes()),
         has_conditions: Arc::new(move || {
             let level = for_level.parts().map(|parts| parts.placement.feature_level());

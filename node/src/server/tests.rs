@@ -152,3 +152,63 @@ async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
     stop.send(()).unwrap();
     node.await.unwrap().unwrap();
 }
+
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
+async fn reports_have_both_the_standard_and_the_released_names() {
+    let folder = tempfile::tempdir().unwrap();
+    let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = http.local_addr().unwrap().to_string();
+    let config = config(folder.path(), &grpc.local_addr().unwrap().to_string(), &address);
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let shutdown = Box::pin(async { stopped.await.unwrap() });
+    let node = tokio::spawn(serve_with(config, grpc, http, Arc::default(), shutdown));
+    let text = async |path| request(&address, "GET", path, "").await.1;
+    let get = async |path| serde_json::from_str::<Value>(&text(path).await).unwrap();
+    wait_for("the cluster is healthy", async || {
+        get("/status").await["health"]["state"] == "healthy"
+    })
+    .await;
+
+    for (path, standard, released) in [
+        ("/status", "health", "judgement"),
+        ("/health/status", "health", "judgement"),
+        ("/metrics", "indicators", "standing"),
+    ] {
+        let report = get(path).await;
+        assert_eq!(report[standard]["state"], "healthy", "{report}");
+        assert_eq!(report[released]["state"], "well", "{report}");
+    }
+    for (path, standard, released) in [
+        ("/status", "/space/has_space", "/space/has_room"),
+        ("/nodes", "/0/report/has_space", "/0/says/has_room"),
+        ("/repair/status", "/scrub_pass_seconds", "/coverage_seconds"),
+        ("/recovery/status", "/replica_count", "/copies"),
+    ] {
+        let report = get(path).await;
+        assert!(report.pointer(standard).is_some(), "{report}");
+        assert_eq!(report.pointer(standard), report.pointer(released), "{report}");
+    }
+    let metrics = text("/metrics?format=prometheus").await;
+    for expected in ["\nquorumfs_healthy 1\n", "\nquorumfs_well 1\n", "task=\"survey\""] {
+        assert!(metrics.contains(expected), "no {expected} in {metrics}");
+    }
+
+    let document = get("/openapi.json").await;
+    let resolve = |schema: &Value| document.pointer(&schema["$ref"].as_str().unwrap()[1..]).unwrap();
+    let status = &document["components"]["schemas"]["StatusReport"];
+    for (name, states) in [
+        ("health", ["healthy", "degraded", "unavailable"]),
+        ("judgement", ["well", "attention", "stopped"]),
+    ] {
+        let field = &status["properties"][name];
+        assert_eq!(
+            resolve(&resolve(field)["properties"]["state"])["enum"],
+            Value::from(states)
+        );
+        assert_eq!(field["deprecated"] == true, name == "judgement");
+        assert!(status["required"].as_array().unwrap().contains(&name.into()));
+    }
+    stop.send(()).unwrap();
+    node.await.unwrap().unwrap();
+}

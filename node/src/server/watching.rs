@@ -42,7 +42,7 @@ pub(super) async fn keep_history(node: Weak<Node>) {
 
 /// Returns the combined rates of all reachable nodes.
 fn sample(views: &[NodeView]) -> Sample {
-    let reports = || views.iter().filter_map(|view| view.says.as_ref());
+    let reports = || views.iter().filter_map(|view| view.report.as_ref());
     let sum = |of: fn(&NodeSummary) -> f64| reports().map(of).sum();
     let most = |of: fn(&NodeSummary) -> u64| reports().map(of).max().unwrap_or_default();
     Sample {
@@ -62,11 +62,11 @@ fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation
         *voters.entry(member.slot).or_default() |= member.voter;
     }
     let healing = members.iter().filter_map(|member| {
-        let says = member
-            .says
+        let report = member
+            .report
             .as_ref()
-            .filter(|says| says.is_healing() && says.chunks_missing > 0)?;
-        Some((member.slot, says.chunks_missing))
+            .filter(|report| report.is_healing() && report.chunks_missing > 0)?;
+        Some((member.slot, report.chunks_missing))
     });
     let reading = node.reading_of(parts);
     Situation {
@@ -79,9 +79,9 @@ fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation
             .map(|member| member.slot)
             .collect(),
         missing_chunks: healing.collect(),
-        lost_chunks: reading.standing.lost_chunks,
-        corrupt_copies: reading.standing.corrupt_copies,
-        repaired_copies: reading.standing.repaired_copies,
-        writable: node.judgement().is_writable(),
+        lost_chunks: reading.indicators.lost_chunks,
+        corrupt_replicas: reading.indicators.corrupt_replicas,
+        repaired_replicas: reading.indicators.repaired_replicas,
+        writable: node.health().is_writable(),
     }
 }

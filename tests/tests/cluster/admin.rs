@@ -54,14 +54,20 @@ fn the_admin_command_asks_and_changes_a_cluster() {
 
     let code_with = |sentence| cluster.wait_status(2, sentence).0;
     cluster.wait_at_rest();
-    assert_eq!(code_with("3 of 3 nodes answer; one more may fail."), 0);
+    assert_eq!(
+        code_with("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node."),
+        0
+    );
     cluster.kill(1);
-    assert_eq!(code_with("2 of 3 nodes answer; none may fail now."), 1);
+    assert_eq!(
+        code_with("Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node."),
+        1
+    );
     cluster.kill(3);
     // The first node that is named need not be there. The answer is right at once.
     let alone = cluster.quorumfs(&[1, 2], &["status"]);
     assert!(
-        alone.status.code() == Some(2) && text(&alone.stdout).contains("Programs wait"),
+        alone.status.code() == Some(2) && text(&alone.stdout).contains("Applications wait"),
         "{alone:?}"
     );
     cluster.kill(2);

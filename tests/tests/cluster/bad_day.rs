@@ -37,12 +37,13 @@ fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
     };
     let cluster = Cluster::builder(&sandbox).nodes(5).for_faults().start();
     let open = |slot: usize| browser.open(&format!("http://{}/", cluster.http(slot).address()));
-    cluster.wait_status(1, "5 of 5 nodes answer; 2 more may fail.");
+    cluster.wait_status(1, "5 of 5 nodes are reachable; the cluster can lose 2 nodes.");
     // The follower that is left still hears its leader.
     let followers = cluster.followers();
     let (left, lost) = followers.split_first().expect("followers");
     lost.iter().for_each(|slot| cluster.kill(*slot));
-    let too_few = "2 of 5 nodes answer: too few. Programs wait until a majority is back.";
+    let too_few =
+        "2 of 5 nodes are reachable, which is not a majority. Applications wait until a majority is back.";
     cluster
         .running()
         .into_iter()
@@ -57,18 +58,18 @@ fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
     browser.picture("no-majority");
 
     lost.iter().for_each(|slot| cluster.start_node(*slot));
-    browser.wait_text("5 of 5 nodes answer; 2 more may fail.");
+    browser.wait_text("5 of 5 nodes are reachable; the cluster can lose 2 nodes.");
     // A removal that has not taken effect ends with its leader.
     wait_for("two nodes are removed", HANG, || {
         cluster.http(1).post("/membership/remove", r#"{"slots": [4, 5]}"#);
         cluster.membership(1).is_ok_and(|members| members.len() == 3)
     });
-    cluster.wait_status(1, "3 of 3 nodes answer; one more may fail.");
-    let removed = "This node was removed from its cluster.";
+    cluster.wait_status(1, "3 of 3 nodes are reachable; the cluster can lose 1 node.");
+    let removed = "Unavailable: this node was removed from its cluster.";
     assert_stopped(&cluster, 5, removed);
     open(5);
     browser.wait_text(removed);
-    assert!(!browser.text().contains("nodes answer"));
+    assert!(!browser.text().contains("nodes are reachable"));
     browser.picture("removed");
 }
 

@@ -175,7 +175,7 @@ fn p7_what_only_a_snapshot_has_is_repaired_and_comes_to_a_wiped_node() {
             .recovery_status(3)
             .is_ok_and(|status| status.held_bytes == 400_000)
     });
-    cluster.wait_status(3, "3 of 3 nodes answer; one more may fail");
+    cluster.wait_status(3, "3 of 3 nodes are reachable; the cluster can lose 1 node");
     assert_same_metadata(&cluster);
     files
         .iter_mut()

@@ -172,7 +172,7 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
                 cluster.http(1).post("/snapshots", "").expect(&[501, 503]);
             }
             cluster.start_node(slot);
-            cluster.wait_status(slot, "one more may fail");
+            cluster.wait_status(slot, "the cluster can lose 1 node");
             let goal = rounds.load(Ordering::Relaxed) + 6;
             wait_for("both mounts work", HANG, || {
                 rounds.load(Ordering::Relaxed) >= goal
@@ -408,13 +408,15 @@ fn a_node_that_answers_and_cannot_follow_is_not_counted() {
     [1, 2].into_iter().for_each(|slot| cluster.restart(slot));
     // Long enough for the first node to know what the third should have applied.
     for _ in 0..8 {
-        let (code, shown) = cluster.wait_status(1, "3 of 3 nodes answer; ");
+        let (code, shown) = cluster.wait_status(1, "3 of 3 nodes are reachable; ");
         assert!(
-            code == 1 && shown.contains("none may fail now") && shown.contains("node 3 is not participating"),
+            code == 1
+                && shown.contains("the cluster cannot lose a node")
+                && shown.contains("node 3 is not participating"),
             "{shown}"
         );
         std::thread::sleep(std::time::Duration::from_millis(500));
     }
     cluster.restart(3);
-    cluster.wait_status(1, "one more may fail");
+    cluster.wait_status(1, "the cluster can lose 1 node");
 }

@@ -106,7 +106,12 @@ impl Leadership {
             let members = self.health.members();
             let measured = self.health.shortest_round_trips();
             // The reports count a write when it commits. On a slow link its chunks are in transit for a minute before that.
-            if self.peers.is_busy() || members.iter().filter_map(|view| view.says.as_ref()).any(is_busy) {
+            if self.peers.is_busy()
+                || members
+                    .iter()
+                    .filter_map(|view| view.report.as_ref())
+                    .any(is_busy)
+            {
                 self.distances.lock().note_load(Instant::now());
             }
             self.distances.lock().update(Instant::now(), measured);
@@ -277,11 +282,11 @@ impl Leadership {
     /// Returns this node (if its status report is available) and the other voters.
     fn candidates(&self, members: &[NodeView]) -> (Option<Candidate>, Vec<Candidate>) {
         let own = members.iter().find(|view| view.id == self.consensus.id());
-        let own = own.filter(|view| view.says.is_some());
-        let applied = own.and_then(|view| view.says.as_ref());
+        let own = own.filter(|view| view.report.is_some());
+        let applied = own.and_then(|view| view.report.as_ref());
         let applied = applied.map_or(0, |report| report.applied_index);
         let candidate = |view: &NodeView| {
-            let report = view.says.as_ref();
+            let report = view.report.as_ref();
             let priority = report.and_then(|report| report.leader_priority);
             let round_trip_us = report.and_then(|report| report.majority_round_trip_us);
             Candidate {
@@ -298,14 +303,14 @@ impl Leadership {
     }
 
     fn fitness(&self, view: &NodeView, members: &[NodeView], leader_applied: u64) -> Fitness {
-        let Some(report) = &view.says else {
+        let Some(report) = &view.report else {
             let problem = view.problem.as_deref().unwrap_or_default();
             return Fitness::Unfit(format!("it does not respond ({problem})"));
         };
-        if let Some(reason) = &report.aside {
+        if let Some(reason) = &report.not_participating {
             return Fitness::Unfit(reason.clone());
         }
-        if !report.has_room {
+        if !report.has_space {
             return Fitness::Unfit("its disk is full".to_string());
         }
         let unapplied = leader_applied.saturating_sub(report.applied_index);
@@ -320,7 +325,7 @@ impl Leadership {
         }
         let is_partitioned = members
             .iter()
-            .any(|other| other.says.is_some() && unreachable.contains(&other.id));
+            .any(|other| other.report.is_some() && unreachable.contains(&other.id));
         if is_partitioned || report.slow_disk || report.is_healing() {
             Fitness::Degraded
         } else {

@@ -132,7 +132,7 @@ impl WritePath {
     /// # Errors
     /// [`PutError`]; the client then sends the chunk to the leader.
     pub async fn stand_in(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
-        if !self.space.own().has_room || !self.space.quorum_has_space() {
+        if !self.space.own().has_space || !self.space.quorum_has_space() {
             return Err(PutError::NoSpace);
         }
         self.replicate(chunk, Head::StandIn).await
@@ -186,7 +186,7 @@ impl WritePath {
         // Checking the first byte is enough here. The command that references the chunk is checked for the full range.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
         if !self
-            .has_room(id.session, || self.space.has_set_aside(written.as_slice()))
+            .has_space(id.session, || self.space.has_set_aside(written.as_slice()))
             .await
         {
             return Err(PutError::NoSpace);
@@ -201,7 +201,7 @@ impl WritePath {
     }
 
     /// Whether there is space for more data from `session`. Only holders of write leases may use the space reserved for write-back.
-    async fn has_room(&self, session: SessionId, has_set_aside: impl FnOnce() -> bool) -> bool {
+    async fn has_space(&self, session: SessionId, has_set_aside: impl FnOnce() -> bool) -> bool {
         let writers = self.leases.writers();
         if writers.contains(&session) {
             return self.space.quorum_keeps_free(0);
@@ -245,8 +245,8 @@ impl WritePath {
             let written = mutation.command.written_ranges();
             written.is_some_and(|written| self.space.has_set_aside(&written))
         };
-        let has_room = mutation.command.frees_space() || self.has_room(session, has_set_aside).await;
-        let result = if has_room {
+        let has_space = mutation.command.frees_space() || self.has_space(session, has_set_aside).await;
+        let result = if has_space {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
                 return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));

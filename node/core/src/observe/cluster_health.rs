@@ -1,6 +1,6 @@
 //! Assesses cluster health: a state, a one-sentence summary, and the reasons.
 //!
-//! [`judge`] is the only function that determines the state. `/status`, `/health/status`, `/readyz`, the metrics, the history, the
+//! [`assess`] is the only function that determines the state. `/status`, `/health/status`, `/readyz`, the metrics, the history, the
 //! dashboard and `quorumfs status` all show its result, so they cannot disagree.
 //!
 //! This module does no I/O: the caller collects the [`Facts`].
@@ -12,23 +12,27 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::health::{NodeSummary, NodeView};
+use crate::replication::rpc::without_errno;
 use quorumfs_consensus::VoterSets;
+
+const NO_MAJORITY_REMEDY: &str = "start the unreachable nodes or repair the network; \
+    if a majority is permanently lost, see `quorumfs-node recover --help`";
 
 /// The state of the cluster, as seen by one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
+#[schema(as = ClusterHealthState)]
 pub enum ClusterState {
     /// No action is needed.
-    Well,
+    Healthy,
     /// Reads and writes work, but a problem needs attention, such as reduced redundancy.
-    Attention,
+    Degraded,
     /// Nothing can be written through this node.
-    Stopped,
+    Unavailable,
 }
 
 /// Cluster health, as seen by one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-#[schema(as = Judgement)]
 pub struct ClusterHealth {
     /// The overall state.
     pub state: ClusterState,
@@ -52,9 +56,9 @@ pub enum Obstacle {
     /// The node is no longer a member.
     Removed,
     /// The node's own state is unreliable.
-    Damaged(String),
+    Corrupt(String),
     /// The node knows of no leader that has a majority.
-    Undecided(String),
+    NoLeader(String),
     /// The leader's disk is full, or the disks of too many nodes are.
     Full(String),
 }
@@ -83,17 +87,17 @@ pub struct Facts {
 impl ClusterHealth {
     /// Whether writes can be acknowledged.
     pub fn is_writable(&self) -> bool {
-        self.state != ClusterState::Stopped
+        self.state != ClusterState::Unavailable
     }
 
     /// Returns the reasons on one line if the cluster is unavailable.
-    pub fn why_stopped(&self) -> Option<String> {
+    pub fn why_unavailable(&self) -> Option<String> {
         (!self.is_writable()).then(|| self.reasons.join("; "))
     }
 }
 
 /// Derives cluster health from `facts`.
-pub fn judge(mut facts: Facts) -> ClusterHealth {
+pub fn assess(mut facts: Facts) -> ClusterHealth {
     let removed = facts.obstacle == Some(Obstacle::Removed);
     if removed {
         facts = Facts {
@@ -109,14 +113,15 @@ pub fn judge(mut facts: Facts) -> ClusterHealth {
         Some(_) => 0,
     };
     let reasons = facts.reasons();
+    let state = match (&facts.obstacle, reasons.is_empty()) {
+        (Some(_), _) => ClusterState::Unavailable,
+        (None, false) => ClusterState::Degraded,
+        (None, true) => ClusterState::Healthy,
+    };
     ClusterHealth {
-        state: match (&facts.obstacle, reasons.is_empty()) {
-            (Some(_), _) => ClusterState::Stopped,
-            (None, false) => ClusterState::Attention,
-            (None, true) => ClusterState::Well,
-        },
-        sentence: facts.sentence(may_fail),
-        reasons,
+        state,
+        sentence: format!("{state:?}: {}.", facts.summary(may_fail)),
+        reasons: reasons.iter().map(|reason| without_errno(reason)).collect(),
         notices: facts.into_notices(),
         may_fail,
         removed,
@@ -128,28 +133,35 @@ impl Facts {
         self.members.iter().find(|member| member.id == *id)
     }
 
-    fn sentence(&self, may_fail: usize) -> String {
-        let answering = self.members.iter().filter(|member| member.says.is_some()).count();
-        let nodes = format!("{answering} of {} nodes answer", self.members.len());
-        let answers = |id: &NodeId| self.member(id).is_some_and(|member| member.says.is_some());
-        match (&self.obstacle, may_fail) {
-            (None, 0) => format!("{nodes}; none may fail now."),
-            (None, 1) => format!("{nodes}; one more may fail."),
-            (None, _) => format!("{nodes}; {may_fail} more may fail."),
-            (Some(Obstacle::Starting(_)), _) => "This node does not serve yet.".to_string(),
-            (Some(Obstacle::Removed), _) => "This node was removed from its cluster.".to_string(),
-            (Some(Obstacle::Damaged(_)), _) => {
-                "This node stands aside until its state is rebuilt.".to_string()
+    /// Whether there is no leader because too few voters are reachable.
+    fn lacks_majority(&self) -> bool {
+        let is_reachable = |id: &NodeId| self.member(id).is_some_and(|member| member.report.is_some());
+        matches!(self.obstacle, Some(Obstacle::NoLeader(_))) && !self.voters.is_quorum(is_reachable)
+    }
+
+    fn summary(&self, may_fail: usize) -> String {
+        let reachable = self
+            .members
+            .iter()
+            .filter_map(|member| member.report.as_ref())
+            .count();
+        let verb = if reachable == 1 { "is" } else { "are" };
+        let nodes = format!("{reachable} of {} nodes {verb} reachable", self.members.len());
+        match &self.obstacle {
+            None if may_fail == 0 => format!("{nodes}; the cluster cannot lose a node"),
+            None if may_fail == 1 => format!("{nodes}; the cluster can lose 1 node"),
+            None => format!("{nodes}; the cluster can lose {may_fail} nodes"),
+            Some(Obstacle::Starting(_)) => "this node is still starting".into(),
+            Some(Obstacle::Removed) => "this node was removed from its cluster".into(),
+            Some(Obstacle::Corrupt(_)) => "this node is not participating until its state is rebuilt".into(),
+            Some(Obstacle::NoLeader(_)) if self.lacks_majority() => {
+                format!("{nodes}, which is not a majority. Applications wait until a majority is back")
             }
-            (Some(Obstacle::Undecided(_)), _) if self.voters.is_quorum(answers) => {
-                "This node finds no leader with a majority. Programs wait, unless the others have one."
-                    .to_string()
-            }
-            (Some(Obstacle::Undecided(_)), _) => {
-                format!("{nodes}: too few. Programs wait until a majority is back.")
-            }
-            (Some(Obstacle::Full(_)), _) => {
-                format!("{nodes}, but the disks are full. Files can only be read and deleted.")
+            Some(Obstacle::NoLeader(_)) => "this node cannot find a leader with a majority. \
+                 Applications wait unless the other nodes have one"
+                .into(),
+            Some(Obstacle::Full(_)) => {
+                format!("{nodes}, but the disks are full. Files can only be read and deleted")
             }
         }
     }
@@ -159,8 +171,8 @@ impl Facts {
         reasons.extend(self.obstacle.as_ref().map(|obstacle| match obstacle {
             Obstacle::Removed => "stop this node; its data directory is no longer needed".to_string(),
             Obstacle::Starting(why)
-            | Obstacle::Damaged(why)
-            | Obstacle::Undecided(why)
+            | Obstacle::Corrupt(why)
+            | Obstacle::NoLeader(why)
             | Obstacle::Full(why) => why.clone(),
         }));
         if self.lost_chunks > 0 {
@@ -174,11 +186,11 @@ impl Facts {
             reasons.push("only one node is a voter: three are needed to tolerate a failure".to_string());
         }
         // Without a leader no node participates, and the first reason already says so.
-        let has_leader = !matches!(self.obstacle, Some(Obstacle::Undecided(_)));
+        let has_leader = !matches!(self.obstacle, Some(Obstacle::NoLeader(_)));
         for NodeView {
             slot,
             voter,
-            says,
+            report,
             problem,
             ..
         } in &self.members
@@ -188,23 +200,24 @@ impl Facts {
                     .iter()
                     .map(|problem| format!("node {slot} is unreachable: {problem}")),
             );
-            let Some(says) = says else { continue };
-            if let Some(why) = says.aside.as_ref().filter(|_| *voter && has_leader) {
+            let Some(report) = report else { continue };
+            if let Some(why) = report.not_participating.as_ref().filter(|_| *voter && has_leader) {
                 reasons.push(format!("node {slot} is not participating: {why}"));
             }
-            if says.is_healing() || (!voter && says.chunks_missing > 0) {
-                reasons.push(format!("node {slot} {}", healing(says)));
+            if report.is_healing() || (!voter && report.chunks_missing > 0) {
+                reasons.push(format!("node {slot} {}", healing(report)));
             }
             if !voter && self.voters.iter().any(|earlier| earlier.slot == *slot) {
                 reasons.push(format!(
                     "node {slot} is being rebuilt, and becomes a voter once it has fetched its data"
                 ));
             }
-            reasons.extend(says.ending_certificates.iter().cloned());
-            if !says.has_room {
+            reasons.extend(report.expiring_certificates.iter().cloned());
+            if !report.has_space {
                 reasons.push(format!("the disk of node {slot} is full"));
             }
         }
+        reasons.extend(self.lacks_majority().then(|| NO_MAJORITY_REMEDY.to_string()));
         reasons
     }
 
@@ -212,16 +225,17 @@ impl Facts {
         // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it is healthy.
         let mut notices = Vec::from_iter(recovered_files(self.recovered_incidents));
         notices.extend(self.notices);
-        for NodeView { slot, says, .. } in &self.members {
-            let Some(says) = says else { continue };
+        for NodeView { slot, report, .. } in &self.members {
+            let Some(report) = report else { continue };
             if self.voters.iter().all(|voter| voter.slot != *slot) {
                 notices.push(format!(
                     "node {slot} is new; it becomes a voter once it has fetched its data, provided that the number of voters stays odd"
                 ));
             }
-            notices.extend(says.slow_links.iter().cloned());
+            notices.extend(report.slow_links.iter().cloned());
             notices.extend(
-                says.outdated_settings
+                report
+                    .outdated_settings
                     .iter()
                     .map(|outdated| format!("node {slot}: {outdated}")),
             );
@@ -246,17 +260,17 @@ fn recovered_files(incidents: u64) -> Option<String> {
     })
 }
 
-fn healing(says: &NodeSummary) -> String {
-    if says.chunks_missing == 0 {
+fn healing(report: &NodeSummary) -> String {
+    if report.chunks_missing == 0 {
         return "is checking which chunks it lacks".to_string();
     }
-    let left = says
+    let left = report
         .recovery_seconds_to_go
         .map_or(String::new(), |seconds| format!(", {seconds} s to go"));
     format!(
         "is healing: {} with {} to fetch{left}",
-        chunks(says.chunks_missing),
-        ByteSize(says.bytes_missing).display().iec()
+        chunks(report.chunks_missing),
+        ByteSize(report.bytes_missing).display().iec()
     )
 }
 
@@ -278,9 +292,9 @@ mod tests {
             voter: true,
             leader: slot == 1,
             replaced: false,
-            says: (letter != 's').then(|| NodeSummary {
-                has_room: true,
-                aside: (letter == 'a').then(|| "damaged".to_string()),
+            report: (letter != 's').then(|| NodeSummary {
+                has_space: true,
+                not_participating: (letter == 'a').then(|| "damaged".to_string()),
                 ..NodeSummary::default()
             }),
             problem: (letter == 's').then(|| "refused".to_string()),
@@ -300,27 +314,27 @@ mod tests {
         for (letters, state, sentence) in [
             (
                 "ppp",
-                ClusterState::Well,
-                "3 of 3 nodes answer; one more may fail.",
+                ClusterState::Healthy,
+                "Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.",
             ),
             (
                 "psp",
-                ClusterState::Attention,
-                "2 of 3 nodes answer; none may fail now.",
+                ClusterState::Degraded,
+                "Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node.",
             ),
             (
                 "pap",
-                ClusterState::Attention,
-                "3 of 3 nodes answer; none may fail now.",
+                ClusterState::Degraded,
+                "Degraded: 3 of 3 nodes are reachable; the cluster cannot lose a node.",
             ),
             (
                 "ppppp",
-                ClusterState::Well,
-                "5 of 5 nodes answer; 2 more may fail.",
+                ClusterState::Healthy,
+                "Healthy: 5 of 5 nodes are reachable; the cluster can lose 2 nodes.",
             ),
         ] {
-            let judged = judge(facts(letters));
-            assert_eq!((judged.state, judged.sentence.as_str()), (state, sentence));
+            let health = assess(facts(letters));
+            assert_eq!((health.state, health.sentence.as_str()), (state, sentence));
         }
     }
 
@@ -330,68 +344,93 @@ mod tests {
         facts.voters = self::facts("pps").voters;
         facts.members[2].replaced = true;
         (facts.members[3].slot, facts.members[3].voter) = (3, false);
-        let judged = judge(facts);
-        assert_eq!(judged.sentence, "3 of 3 nodes answer; none may fail now.");
+        let health = assess(facts);
+        assert_eq!(
+            health.sentence,
+            "Degraded: 3 of 3 nodes are reachable; the cluster cannot lose a node."
+        );
         assert!(
-            matches!(&judged.reasons[..], [one] if one.contains("rebuilt")),
-            "{judged:?}"
+            matches!(&health.reasons[..], [one] if one.contains("rebuilt")),
+            "{health:?}"
         );
     }
 
     #[test]
     fn an_obstacle_stops_whoever_answers() {
-        let undecided = || Obstacle::Undecided("no quorum".to_string());
+        let undecided = || Obstacle::NoLeader("no quorum".to_string());
         for (letters, obstacle, words) in [
             (
                 "ppsss",
                 undecided(),
-                "2 of 5 nodes answer: too few. Programs wait",
+                "Unavailable: 2 of 5 nodes are reachable, which is not a majority. Applications wait",
             ),
-            ("aaa", undecided(), "This node finds no leader"),
-            ("ppppp", Obstacle::Removed, "This node was removed"),
+            ("aaa", undecided(), "Unavailable: this node cannot find a leader"),
+            ("ppppp", Obstacle::Removed, "Unavailable: this node was removed"),
         ] {
-            let judged = judge(Facts {
+            let health = assess(Facts {
                 obstacle: Some(obstacle),
                 ..facts(letters)
             });
-            assert_eq!((judged.state, judged.may_fail), (ClusterState::Stopped, 0));
-            assert!(judged.sentence.starts_with(words), "{judged:?}");
+            assert_eq!((health.state, health.may_fail), (ClusterState::Unavailable, 0));
+            assert!(health.sentence.starts_with(words), "{health:?}");
         }
     }
 
     #[test]
+    fn a_lost_majority_is_reported_with_its_remedy() {
+        let reasons = |letters| {
+            let obstacle = Some(Obstacle::NoLeader("Broken pipe (os error 32)".to_string()));
+            assess(Facts {
+                obstacle,
+                ..facts(letters)
+            })
+            .reasons
+        };
+        assert_eq!(
+            reasons("pss"),
+            [
+                "broken pipe",
+                "node 2 is unreachable: refused",
+                "node 3 is unreachable: refused",
+                NO_MAJORITY_REMEDY
+            ]
+        );
+        assert_eq!(reasons("aaa"), ["broken pipe"], "an election needs no remedy");
+    }
+
+    #[test]
     fn what_is_on_its_way_to_a_node_is_no_reason() {
-        for (seconds, state) in [(0, ClusterState::Well), (6, ClusterState::Attention)] {
+        for (seconds, state) in [(0, ClusterState::Healthy), (6, ClusterState::Degraded)] {
             let mut facts = facts("ppp");
-            let says = facts.members[1].says.as_mut().unwrap();
-            says.chunks_missing = 3;
-            says.lacks_since = Some(std::time::Instant::now() - std::time::Duration::from_secs(seconds));
-            assert_eq!(judge(facts).state, state);
+            let report = facts.members[1].report.as_mut().unwrap();
+            report.chunks_missing = 3;
+            report.lacks_since = Some(std::time::Instant::now() - std::time::Duration::from_secs(seconds));
+            assert_eq!(assess(facts).state, state);
         }
     }
 
     #[test]
     fn recovered_files_are_reported_and_leave_the_cluster_well() {
-        assert!(judge(facts("ppp")).notices.is_empty());
-        let judged = judge(Facts {
+        assert!(assess(facts("ppp")).notices.is_empty());
+        let health = assess(Facts {
             recovered_incidents: 2,
             ..facts("ppp")
         });
-        assert_eq!(judged.state, ClusterState::Well);
+        assert_eq!(health.state, ClusterState::Healthy);
         assert!(
-            matches!(&judged.notices[..], [one] if one.contains("/quorumfs-recovered") && one.contains("2 incidents")),
-            "{judged:?}"
+            matches!(&health.notices[..], [one] if one.contains("/quorumfs-recovered") && one.contains("2 incidents")),
+            "{health:?}"
         );
     }
 
     #[test]
     fn five_wrong_clocks_are_one_notice() {
         let clock_problems = vec!["unsynchronized".to_string(); 5];
-        let judged = judge(Facts {
+        let health = assess(Facts {
             clock_problems,
             ..facts("ppppp")
         });
-        assert_eq!(judged.state, ClusterState::Well);
-        assert_eq!(judged.notices, ["unsynchronized (and 4 more)"]);
+        assert_eq!(health.state, ClusterState::Healthy);
+        assert_eq!(health.notices, ["unsynchronized (and 4 more)"]);
     }
 }

@@ -90,9 +90,9 @@ pub struct Situation {
     /// Number of chunks that no node has.
     pub lost_chunks: u64,
     /// Number of corrupt replicas found on this node.
-    pub corrupt_copies: u64,
+    pub corrupt_replicas: u64,
     /// Number of corrupt replicas that were replaced.
-    pub repaired_copies: u64,
+    pub repaired_replicas: u64,
     /// Whether writes can be acknowledged.
     pub writable: bool,
 }
@@ -236,12 +236,12 @@ fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
             format!("No node has a replica of {} chunks", now.lost_chunks),
         );
     }
-    if now.corrupt_copies > before.corrupt_copies {
-        let found = now.corrupt_copies - before.corrupt_copies;
+    if now.corrupt_replicas > before.corrupt_replicas {
+        let found = now.corrupt_replicas - before.corrupt_replicas;
         add(Warning, format!("This node found {found} corrupt replicas"));
     }
-    if now.repaired_copies > before.repaired_copies {
-        let repaired = now.repaired_copies - before.repaired_copies;
+    if now.repaired_replicas > before.repaired_replicas {
+        let repaired = now.repaired_replicas - before.repaired_replicas;
         add(Info, format!("{repaired} corrupt replicas were replaced"));
     }
     match (before.writable, now.writable) {

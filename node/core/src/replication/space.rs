@@ -64,7 +64,7 @@ pub struct NodeSpace {
     /// Bytes available for data.
     pub available_bytes: u64,
     /// Whether the node accepts data and log entries.
-    pub has_room: bool,
+    pub has_space: bool,
 }
 
 impl NodeSpace {
@@ -74,7 +74,7 @@ impl NodeSpace {
         let since = accepted_bytes.saturating_sub(self.accepted_before);
         // Allow one sixteenth for the storage overhead of chunks.
         let needed = kept_free_bytes + kept_free_bytes / 16 + since + OTHER_GROWTH_BYTES;
-        self.has_room && (kept_free_bytes == 0 || self.available_bytes >= needed)
+        self.has_space && (kept_free_bytes == 0 || self.available_bytes >= needed)
     }
 }
 
@@ -122,7 +122,7 @@ impl SpaceMonitor {
             accepted_before: 0,
             capacity_bytes: 0,
             available_bytes: 0,
-            has_room: true,
+            has_space: true,
         });
         let monitor = SpaceMonitor {
             consensus,
@@ -189,9 +189,9 @@ impl SpaceMonitor {
     /// Records that the disk of `node` refused a write: it counts as full until the next report.
     pub fn note_disk_full(&self, node: NodeId) {
         if node == self.consensus.id() {
-            self.own.lock().has_room = false;
+            self.own.lock().has_space = false;
         } else if let Some((_, room)) = self.peers.lock().get_mut(&node) {
-            room.has_room = false;
+            room.has_space = false;
         }
     }
 
@@ -229,11 +229,11 @@ impl SpaceMonitor {
     /// Returns `false` if a quorum is reachable but too few nodes have `bytes` free, counting reserved space as free.
     pub fn quorum_keeps_free(&self, bytes: u64) -> bool {
         let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
-        let has_room = |room: &NodeSpace| {
+        let has_space = |room: &NodeSpace| {
             let since = accepted_bytes.saturating_sub(room.accepted_before);
-            room.has_room && (bytes == 0 || room.available_bytes >= bytes + since)
+            room.has_space && (bytes == 0 || room.available_bytes >= bytes + since)
         };
-        self.quorum_space_by(has_room) != QuorumSpace::Full
+        self.quorum_space_by(has_space) != QuorumSpace::Full
     }
 
     /// Like [`SpaceMonitor::quorum_has_space`], but waits for deleted files to release their reservations. Applications expect to
@@ -310,7 +310,7 @@ impl SpaceMonitor {
         self.quorum_space_by(|room| room.has_more_than(kept_free_bytes, accepted_bytes))
     }
 
-    fn quorum_space_by(&self, has_room: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
+    fn quorum_space_by(&self, has_space: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
         if !self.consensus.is_leader() {
             let leader = self.consensus.leader().map(|member| member.id);
             let report = self.leader_report.lock();
@@ -325,9 +325,9 @@ impl SpaceMonitor {
         let voter_sets = self.consensus.voter_sets();
         let mut reports: BTreeMap<NodeId, bool> = self
             .recent_reports()
-            .map(|(id, room)| (id, has_room(&room)))
+            .map(|(id, room)| (id, has_space(&room)))
             .collect();
-        reports.insert(self.consensus.id(), has_room(&self.own()));
+        reports.insert(self.consensus.id(), has_space(&self.own()));
         if self.leading_since.lock().is_none_or(is_fresh) {
             for voter in voter_sets.iter() {
                 reports.entry(*voter).or_insert(true);
@@ -388,18 +388,18 @@ impl SpaceMonitor {
         match self.content.space() {
             Ok(space) => {
                 let mut own = self.own.lock();
-                let needed = if own.has_room {
+                let needed = if own.has_space {
                     SPACE_BYTES_MIN
                 } else {
                     RESUME_BYTES
                 };
-                let has_room = space.space_bytes >= needed && self.consensus.has_room();
-                if own.has_room && !has_room {
+                let has_space = space.space_bytes >= needed && self.consensus.has_room();
+                if own.has_space && !has_space {
                     warn!(
                         available_bytes = space.space_bytes,
                         "the disk is full; only changes that free space are accepted"
                     );
-                } else if !own.has_room && has_room {
+                } else if !own.has_space && has_space {
                     info!(
                         available_bytes = space.space_bytes,
                         "the disk has free space again"
@@ -409,7 +409,7 @@ impl SpaceMonitor {
                     accepted_before,
                     capacity_bytes: space.capacity_bytes,
                     available_bytes: space.space_bytes,
-                    has_room,
+                    has_space,
                 };
             }
             Err(error) => warn!(%error, "cannot determine the free disk space"),
@@ -417,13 +417,13 @@ impl SpaceMonitor {
     }
 
     async fn transfer_leadership_if_full(&self) {
-        if self.own().has_room || self.quorum_space_now(0) != QuorumSpace::Available {
+        if self.own().has_space || self.quorum_space_now(0) != QuorumSpace::Available {
             return;
         }
         let voter_sets = self.consensus.voter_sets();
         let mut with_space: Vec<(NodeId, NodeSpace)> = self
             .recent_reports()
-            .filter(|(id, room)| room.has_room && voter_sets.contains(id))
+            .filter(|(id, room)| room.has_space && voter_sets.contains(id))
             .collect();
         with_space.sort_by_key(|(_, room)| std::cmp::Reverse(room.available_bytes));
         if with_space.is_empty() {
@@ -450,7 +450,7 @@ impl SpaceMonitor {
             self.peers
                 .lock()
                 .get(&id)
-                .is_some_and(|(at, room)| room.has_room && at.elapsed() < age_max)
+                .is_some_and(|(at, room)| room.has_space && at.elapsed() < age_max)
         };
         let mut members = self.consensus.members();
         members.retain(|member| member.id != self.consensus.id() && !has_report(member.id));
@@ -496,7 +496,7 @@ impl SpaceMonitor {
                 accepted_before,
                 capacity_bytes: status.capacity_bytes,
                 available_bytes: status.available_bytes,
-                has_room: status.has_room,
+                has_space: status.has_room,
             };
             let mut peers = self.peers.lock();
             if peers.get(&node).is_none_or(|(known, _)| *known <= at) {

@@ -507,7 +507,7 @@ impl Peer for PeerService {
         let brief = wire::NodeStatusResponse {
             capacity_bytes: room.capacity_bytes,
             available_bytes: room.available_bytes,
-            has_room: room.has_room,
+            has_room: room.has_space,
             available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
             applied_index: parts.metadata.position().index,
@@ -522,12 +522,12 @@ impl Peer for PeerService {
         let aside = self.node.trouble().or_else(|| parts.consensus.why_aside());
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
         let reading = self.node.reading_of(parts);
-        let (now, standing) = (reading.throughput, reading.standing);
+        let (now, indicators) = (reading.throughput, reading.indicators);
         Ok(Response::new(wire::NodeStatusResponse {
             slow_links: slow_links(reading.slot, &reading.links, &reading.mounts),
             chunks_held: reading.content.chunks,
             chunk_bytes_held: reading.content.bytes,
-            chunks_missing: standing.missing_chunks,
+            chunks_missing: indicators.missing_chunks,
             operations_per_s: now.operations_per_s,
             read_bytes_per_s: now.read_bytes_per_s,
             written_bytes_per_s: now.written_bytes_per_s,
@@ -538,11 +538,11 @@ impl Peer for PeerService {
                 .into_iter()
                 .map(|mount| mount.description)
                 .collect(),
-            bytes_missing: standing.missing_bytes,
-            recovery_seconds_to_go: standing.recovery_seconds_to_go,
+            bytes_missing: indicators.missing_bytes,
+            recovery_seconds_to_go: indicators.recovery_seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
-            ending_certificates: self.node.ending_certificates(),
+            ending_certificates: self.node.expiring_certificates(),
             candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new(),
             is_counting_missing,

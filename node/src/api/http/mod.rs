@@ -1,6 +1,7 @@
 //! The REST API, for programs and administrators.
 
 pub mod admin;
+pub mod aliases;
 pub mod authorization;
 pub mod metrics;
 pub mod pages;

@@ -55,7 +55,7 @@ pub struct StatusChunks {
     /// Chunks that this node should hold and does not.
     missing: u64,
     /// Chunks that files refer to, on any node.
-    named: u64,
+    referenced: u64,
 }
 
 /// The log on disk.
@@ -86,7 +86,7 @@ pub struct StatusSpace {
     /// Bytes available for data.
     available_bytes: u64,
     /// Whether the node accepts data and log entries.
-    has_room: bool,
+    has_space: bool,
 }
 
 /// The space of the whole cluster.
@@ -116,7 +116,7 @@ pub struct StatusReport {
     /// All members, voters and learners.
     members: Vec<StatusNode>,
     /// Cluster health, as seen by this node.
-    judgement: ClusterHealth,
+    health: ClusterHealth,
     /// Whether writes can be acknowledged now, as far as this node knows.
     writable: bool,
     /// Why the cluster is not writable, or else a warning for the administrator.
@@ -172,7 +172,7 @@ pub struct StatusReport {
     responses((status = 200, description = "The node's status", body = StatusReport))
 )]
 pub fn status(node: &Node) -> StatusReport {
-    let judgement = node.judgement();
+    let health = node.health();
     let nothing = StatusReport {
         cluster_id: node.membership().map(|known| known.cluster.to_string()),
         version: env!("CARGO_PKG_VERSION"),
@@ -181,9 +181,9 @@ pub fn status(node: &Node) -> StatusReport {
         is_leader: false,
         leader: None,
         members: Vec::new(),
-        writable: judgement.is_writable(),
-        reason: judgement.why_stopped().or_else(|| node.warning()),
-        judgement,
+        writable: health.is_writable(),
+        reason: health.why_unavailable().or_else(|| node.warning()),
+        health,
         outdated_settings: None,
         term: None,
         applied_index: None,
@@ -228,7 +228,7 @@ pub fn status(node: &Node) -> StatusReport {
             held: recovery.held_chunks,
             bytes: recovery.held_bytes,
             missing: recovery.missing_chunks,
-            named: recovery.named_chunks,
+            referenced: recovery.referenced_chunks,
         }),
         wal: Some(StatusLog {
             bytes: consensus.log.bytes,
@@ -242,7 +242,7 @@ pub fn status(node: &Node) -> StatusReport {
         space: Some(StatusSpace {
             capacity_bytes: room.capacity_bytes,
             available_bytes: room.available_bytes,
-            has_room: room.has_room,
+            has_space: room.has_space,
         }),
         cluster_space: Some(StatusClusterSpace {
             capacity_bytes,

@@ -148,8 +148,9 @@ fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
         command.envs(meant.get_envs().filter_map(|(name, value)| Some((name, value?))));
         cluster.start_node_by(4, command);
     };
-    let is_whole =
-        |status: &Value| status["judgement"]["sentence"] == "3 of 3 nodes answer; one more may fail.";
+    let is_whole = |status: &Value| {
+        status["judgement"]["sentence"] == "Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node."
+    };
     cluster.kill(3);
     start_new(&[]);
     wait_for("both ways on are named", HANG, || {

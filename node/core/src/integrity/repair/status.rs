@@ -39,23 +39,23 @@ pub struct RepairStatus {
     /// Bytes of these chunks.
     pub progress_bytes: u64,
     /// Start of this scrub pass, in milliseconds since 1970; null between two scrub passes.
-    pub coverage_began_unix_ms: Option<u64>,
+    pub scrub_pass_began_unix_ms: Option<u64>,
     /// Seconds until this scrub pass ends at the configured rate limit; null between passes.
-    pub coverage_seconds_to_go: Option<u64>,
+    pub scrub_pass_seconds_to_go: Option<u64>,
     /// Seconds that a full scrub pass takes at the rate limit. Every chunk is verified within this time plus the scrub interval.
-    pub coverage_seconds: u64,
+    pub scrub_pass_seconds: u64,
     /// Scrub passes completed since the data directory was created.
-    pub coverages_completed: u64,
+    pub scrub_passes_completed: u64,
     /// End of the last completed scrub pass, in milliseconds since 1970.
-    pub last_coverage_unix_ms: Option<u64>,
+    pub last_scrub_pass_unix_ms: Option<u64>,
     /// Duration of the last completed pass in milliseconds, including restarts.
-    pub last_coverage_duration_ms: Option<u64>,
+    pub last_scrub_pass_duration_ms: Option<u64>,
     /// Number of chunks in the last completed pass.
-    pub last_coverage_chunks: Option<u64>,
+    pub last_scrub_pass_chunks: Option<u64>,
     /// Maximum number of bytes verified per second.
     pub bytes_per_s_max: u64,
     /// Chunk store files that could not be read completely. They were quarantined and can be deleted.
-    pub files_set_aside: Vec<String>,
+    pub files_quarantined: Vec<String>,
     /// The last corrupt replica or failure.
     pub last_error: Option<LastError>,
     /// The last check of the metadata on this node's disk that found it intact; null before the first.
@@ -99,15 +99,15 @@ impl Repair {
             progress_percent: if begun { coverage.percent(held_bytes) } else { 0.0 },
             progress_chunks: coverage.chunks,
             progress_bytes: coverage.bytes,
-            coverage_began_unix_ms: begun.then_some(coverage.began_unix_ms),
-            coverage_seconds_to_go: begun.then(|| left.div_ceil(rate)),
-            coverage_seconds: whole.div_ceil(rate),
-            coverages_completed: coverage.completed,
-            last_coverage_unix_ms: completed.then_some(coverage.completed_unix_ms),
-            last_coverage_duration_ms: completed.then_some(coverage.completed_duration_ms),
-            last_coverage_chunks: completed.then_some(coverage.completed_chunks),
+            scrub_pass_began_unix_ms: begun.then_some(coverage.began_unix_ms),
+            scrub_pass_seconds_to_go: begun.then(|| left.div_ceil(rate)),
+            scrub_pass_seconds: whole.div_ceil(rate),
+            scrub_passes_completed: coverage.completed,
+            last_scrub_pass_unix_ms: completed.then_some(coverage.completed_unix_ms),
+            last_scrub_pass_duration_ms: completed.then_some(coverage.completed_duration_ms),
+            last_scrub_pass_chunks: completed.then_some(coverage.completed_chunks),
             bytes_per_s_max: self.options.bytes_per_s,
-            files_set_aside: set_aside.iter().map(|path| path.display().to_string()).collect(),
+            files_quarantined: set_aside.iter().map(|path| path.display().to_string()).collect(),
             last_error: state.last_error.clone(),
             metadata_check: self.metadata_check.lock().clone(),
             trouble: self.parts.consensus.trouble(),

@@ -124,7 +124,7 @@ pub struct ChunkVerdict {
     /// The chunk's length in bytes.
     pub length: u32,
     /// The replicas of all members.
-    pub copies: Vec<ReplicaResult>,
+    pub replica_results: Vec<ReplicaResult>,
 }
 
 /// The result of verifying a file.
@@ -360,7 +360,7 @@ fn file_result(
     let (mut not_healthy, mut not_repaired, mut damaged) = (0, 0, 0);
     let mut chunks = Vec::with_capacity(wanted.chunks.len());
     for (at, (id, file_offset, length)) in wanted.chunks.iter().enumerate() {
-        let mut copies = Vec::with_capacity(members.len());
+        let mut replica_results = Vec::with_capacity(members.len());
         let mut good = 0;
         for (((member, verdicts), repaired), node) in members.iter().zip(said).zip(repaired).zip(&mut nodes) {
             let repaired = repaired.get(id).copied().unwrap_or(false);
@@ -388,7 +388,7 @@ fn file_result(
             not_healthy += u64::from(!matches!(state, CopyState::Healthy | CopyState::Elsewhere));
             not_repaired += u64::from(belongs && !is_good);
             good += u64::from(is_good);
-            copies.push(ReplicaResult {
+            replica_results.push(ReplicaResult {
                 slot: member.id.slot,
                 state,
                 detail,
@@ -400,7 +400,7 @@ fn file_result(
             chunk: id.to_string(),
             file_offset: *file_offset,
             length: *length,
-            copies,
+            replica_results,
         });
     }
     let state = match (damaged, not_repaired, not_healthy) {
@@ -473,7 +473,7 @@ mod tests {
         let (first, healthy) = (wanted.chunks[0].0, ReplicaCheck::Healthy);
         let corrupt = ReplicaCheck::Corrupt("a block".into());
         let unknown = ReplicaCheck::Unknown("down".into());
-        let judge = |second: [ReplicaCheck; 2], of_first: &ReplicaCheck, repaired: bool| {
+        let assess = |second: [ReplicaCheck; 2], of_first: &ReplicaCheck, repaired: bool| {
             let third = vec![ReplicaCheck::Missing, ReplicaCheck::Missing];
             let said = [vec![of_first.clone(), healthy.clone()], second.to_vec(), third];
             let repaired = [
@@ -483,21 +483,21 @@ mod tests {
             ];
             file_result("f", &wanted, &members, &said, &repaired, |_, node| node.slot < 3)
         };
-        let fine = judge([healthy.clone(), healthy.clone()], &healthy, false);
+        let fine = assess([healthy.clone(), healthy.clone()], &healthy, false);
         assert_eq!(
             fine.state,
             FileState::Healthy,
             "the third is to hold nothing of it"
         );
-        assert_eq!(fine.chunks[0].copies[2].state, CopyState::Elsewhere);
-        let repaired = judge([corrupt.clone(), healthy.clone()], &healthy, true);
+        assert_eq!(fine.chunks[0].replica_results[2].state, CopyState::Elsewhere);
+        let repaired = assess([corrupt.clone(), healthy.clone()], &healthy, true);
         assert_eq!(repaired.state, FileState::Repaired);
         assert_eq!((repaired.nodes[1].corrupt, repaired.nodes[1].repaired), (1, 1));
-        assert_eq!(repaired.chunks[0].copies[1].state, CopyState::Corrupt);
-        let degraded = judge([unknown.clone(), unknown.clone()], &healthy, false);
+        assert_eq!(repaired.chunks[0].replica_results[1].state, CopyState::Corrupt);
+        let degraded = assess([unknown.clone(), unknown.clone()], &healthy, false);
         assert_eq!(degraded.state, FileState::Degraded);
         assert_eq!(degraded.nodes[1].error.as_deref(), Some("down"));
-        let damaged = judge([corrupt.clone(), healthy.clone()], &ReplicaCheck::Missing, false);
+        let damaged = assess([corrupt.clone(), healthy.clone()], &ReplicaCheck::Missing, false);
         assert_eq!(damaged.state, FileState::Damaged);
     }
 }

@@ -46,7 +46,7 @@ pub struct NodeView {
     /// Whether a new incarnation is responding in this slot and is about to replace this member.
     pub replaced: bool,
     /// The node's status report; null if it is unreachable.
-    pub says: Option<NodeSummary>,
+    pub report: Option<NodeSummary>,
     /// Why there is no report.
     pub problem: Option<String>,
 }
@@ -59,7 +59,7 @@ pub struct NodeSummary {
     /// Bytes available for data.
     pub available_bytes: u64,
     /// Whether the node accepts data and log entries.
-    pub has_room: bool,
+    pub has_space: bool,
     /// Chunks of data on the node's disk.
     pub chunks_held: u64,
     /// Sum of their lengths, in bytes.
@@ -89,9 +89,9 @@ pub struct NodeSummary {
     /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match. Informational only.
     pub outdated_settings: Option<String>,
     /// Why the node is not participating in consensus although it is reachable; null if it is participating.
-    pub aside: Option<String>,
+    pub not_participating: Option<String>,
     /// One warning for each certificate of the node or its mounts that needs renewal.
-    pub ending_certificates: Vec<String>,
+    pub expiring_certificates: Vec<String>,
     /// The node's leader priority; null if it runs an older release, which counts as the default.
     pub leader_priority: Option<u32>,
     /// The node's round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0 on loopback.
@@ -119,12 +119,14 @@ impl NodeView {
 
     /// Whether the member is reachable, and is the leader or follows it.
     pub fn takes_part(&self) -> bool {
-        self.says.as_ref().is_some_and(|says| says.aside.is_none())
+        self.report
+            .as_ref()
+            .is_some_and(|report| report.not_participating.is_none())
     }
 
     /// Whether the member participates and has not just returned with chunks to fetch.
     fn is_settled(&self) -> bool {
-        let since = self.says.as_ref().and_then(|says| says.catches_up_since);
+        let since = self.report.as_ref().and_then(|report| report.catches_up_since);
         self.takes_part() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
     }
 }
@@ -142,7 +144,7 @@ impl NodeSummary {
 /// Returns [`NodeSummary::catches_up_since`] for a node that reports `status`; `previous` is its report in the round before.
 fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusResponse) -> Option<Instant> {
     let since = match previous {
-        Some(previous) if previous.aside.is_none() && previous.uptime_ms <= status.uptime_ms => {
+        Some(previous) if previous.not_participating.is_none() && previous.uptime_ms <= status.uptime_ms => {
             previous.catches_up_since?
         }
         _ => Instant::now(),
@@ -226,7 +228,7 @@ impl HealthMonitor {
         let (began, term) = (Instant::now(), self.consensus.term());
         let failure = match self.consensus.why_aside() {
             None => self.request_confirmation().await.err(),
-            aside => aside,
+            not_participating => not_participating,
         };
         let committed = self.consensus.status().committed;
         let mut last = self.confirmation.lock();
@@ -272,7 +274,7 @@ impl HealthMonitor {
                         .iter()
                         .any(|(other, peer)| other.slot == id.slot && peer.report().is_some()),
                 problem: answer.as_ref().err().cloned(),
-                says: answer.ok(),
+                report: answer.ok(),
             }
         };
         members.into_iter().map(view).collect()
@@ -295,7 +297,7 @@ impl HealthMonitor {
         })
         .await?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
-        let aside = match status.aside {
+        let not_participating = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
             None => index_due.is_none_or(|due| status.applied_index < due).then(|| {
                 "it runs an older version and does not appear to follow the log; upgrade it".to_string()
@@ -304,7 +306,7 @@ impl HealthMonitor {
         Ok(NodeSummary {
             capacity_bytes: status.capacity_bytes,
             available_bytes: status.available_bytes,
-            has_room: status.has_room,
+            has_space: status.has_room,
             chunks_held: status.chunks_held,
             chunk_bytes_held: status.chunk_bytes_held,
             chunks_missing: status.chunks_missing,
@@ -315,13 +317,13 @@ impl HealthMonitor {
             commit_p50_us: status.commit_p50_us,
             commit_p99_us: status.commit_p99_us,
             mounts: status.mounts,
-            ending_certificates: status.ending_certificates,
+            expiring_certificates: status.ending_certificates,
             slow_links: status.slow_links,
             bytes_missing: status.bytes_missing,
             recovery_seconds_to_go: status.recovery_seconds_to_go,
             version: status.version,
             outdated_settings: Some(status.outdated_settings).filter(|text| !text.is_empty()),
-            aside,
+            not_participating,
             leader_priority: status.candidacy.map(|own| own.priority),
             majority_round_trip_us: status.candidacy.and_then(|own| own.majority_round_trip_us),
             slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),

@@ -113,16 +113,16 @@ impl Merged {
     }
 
     /// Returns which nodes reach `subject` and which do not.
-    pub fn standing(&self, subject: NodeId) -> ObservedHealth {
-        let mut standing = ObservedHealth::default();
+    pub fn observed(&self, subject: NodeId) -> ObservedHealth {
+        let mut observed = ObservedHealth::default();
         for observer in self.members.iter().filter(|member| **member != subject) {
             match self.reach(*observer, subject) {
-                Some(Reach::Yes { .. }) => standing.reached_by.push(*observer),
-                Some(Reach::No { .. }) => standing.not_reached_by.push(*observer),
+                Some(Reach::Yes { .. }) => observed.reached_by.push(*observer),
+                Some(Reach::No { .. }) => observed.not_reached_by.push(*observer),
                 None => {}
             }
         }
-        standing
+        observed
     }
 
     /// Returns descriptions of pairs of nodes that are both alive but do not reach each other, or only in one
@@ -171,8 +171,8 @@ impl Merged {
         let lost: Vec<&NodeId> = others
             .iter()
             .filter(|node| {
-                let standing = self.standing(***node);
-                standing.reached_by.is_empty() && !standing.not_reached_by.is_empty()
+                let observed = self.observed(***node);
+                observed.reached_by.is_empty() && !observed.not_reached_by.is_empty()
             })
             .copied()
             .collect();
@@ -254,7 +254,7 @@ mod tests {
         ]);
         assert!(all.partitions().is_empty());
         assert!(all.unreachable(node(1)).is_empty());
-        assert_eq!(all.standing(node(3)).reached_by, [node(1), node(2)]);
+        assert_eq!(all.observed(node(3)).reached_by, [node(1), node(2)]);
     }
 
     #[test]
@@ -329,7 +329,7 @@ mod tests {
     #[test]
     fn what_is_not_decided_says_nothing() {
         let early = merged(&[(1, 0, &[(2, '?', 1), (3, '-', 30)]), (2, 0, &[(1, '-', 1)])]);
-        assert_eq!(early.standing(node(2)), ObservedHealth::default());
+        assert_eq!(early.observed(node(2)), ObservedHealth::default());
         assert!(early.partitions().is_empty());
     }
 }

@@ -235,9 +235,9 @@ impl HealthMonitor {
 }
 
 fn node_report(merged: &Merged, member: NodeId) -> NodeReport {
-    let standing = merged.standing(member);
+    let observed = merged.observed(member);
     let slots = |nodes: &[NodeId]| nodes.iter().map(|node| node.slot).collect::<Vec<u16>>();
-    let state = match (standing.reached_by.len(), standing.not_reached_by.len()) {
+    let state = match (observed.reached_by.len(), observed.not_reached_by.len()) {
         // A single node has no observers. It is serving this request, so it is healthy.
         (0, 0) if merged.members().len() == 1 => MergedState::Healthy,
         (0, 0) => MergedState::Unknown,
@@ -253,8 +253,8 @@ fn node_report(merged: &Merged, member: NodeId) -> NodeReport {
     NodeReport {
         slot: member.slot,
         state,
-        reached_by: slots(&standing.reached_by),
-        not_reached_by: slots(&standing.not_reached_by),
+        reached_by: slots(&observed.reached_by),
+        not_reached_by: slots(&observed.not_reached_by),
         clock,
     }
 }

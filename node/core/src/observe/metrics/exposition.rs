@@ -62,7 +62,7 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     replication(&mut families, &report.replication);
     links(&mut families, &report.links);
     node(&mut families, report);
-    report.standing.add_to(&mut families);
+    report.indicators.add_to(&mut families);
     let failures = report
         .tasks
         .iter()
@@ -95,10 +95,12 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
 impl ClusterIndicators {
     fn add_to(self, families: &mut Families) {
         table! { families.add_gauge:
-            "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(self.state != ClusterState::Stopped),
-            "quorumfs_well" "1 if the cluster is healthy, else 0." f64::from(self.state == ClusterState::Well),
+            "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(self.state != ClusterState::Unavailable),
+            "quorumfs_healthy" "1 if the cluster is healthy, else 0." f64::from(self.state == ClusterState::Healthy),
+            "quorumfs_well" "Deprecated alias of quorumfs_healthy." f64::from(self.state == ClusterState::Healthy),
             "quorumfs_nodes_may_fail" "Additional nodes that the cluster can lose." self.may_fail as f64,
-            "quorumfs_peers_away" "Members that are unreachable from this node." self.peers_away as f64,
+            "quorumfs_peers_unreachable" "Members that are unreachable from this node." self.peers_unreachable as f64,
+            "quorumfs_peers_away" "Deprecated alias of quorumfs_peers_unreachable." self.peers_unreachable as f64,
             "quorumfs_missing_chunks" "Chunks that this node should hold and does not." self.missing_chunks as f64,
             "quorumfs_missing_bytes" "Bytes of the missing chunks." self.missing_bytes as f64,
             "quorumfs_lost_chunks" "Missing chunks that no node has, as confirmed by all nodes." self.lost_chunks as f64,
@@ -114,8 +116,10 @@ impl ClusterIndicators {
         }
         table! { families.add_count:
             "quorumfs_lease_recalls_total" "Leases recalled because of a conflicting call from another session." self.recalls,
-            "quorumfs_corrupt_copies_total" "Corrupt replicas found on this node." self.corrupt_copies,
-            "quorumfs_repaired_copies_total" "Corrupt replicas that were replaced." self.repaired_copies,
+            "quorumfs_corrupt_replicas_total" "Corrupt replicas found on this node." self.corrupt_replicas,
+            "quorumfs_corrupt_copies_total" "Deprecated alias of quorumfs_corrupt_replicas_total." self.corrupt_replicas,
+            "quorumfs_repaired_replicas_total" "Corrupt replicas that were replaced." self.repaired_replicas,
+            "quorumfs_repaired_copies_total" "Deprecated alias of quorumfs_repaired_replicas_total." self.repaired_replicas,
         }
         let build = gauge(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
         let help = "This node's software version.";
@@ -249,8 +253,8 @@ fn replication(families: &mut Families, report: &ReplicationReport) {
     let (here, there) = (&[("place", "own")], &[("place", "peer")]);
     let by_place = |own, all| vec![counter(here, own), counter(there, all - own)];
     let durations = vec![
-        duration(here, &report.own_copy),
-        duration(there, &report.peer_copy),
+        duration(here, &report.own_replica),
+        duration(there, &report.peer_replica),
     ];
     table! { families.add_count:
         "quorumfs_replication_chunks_total" "Chunks that clients sent to this node." report.chunks,
@@ -260,7 +264,7 @@ fn replication(families: &mut Families, report: &ReplicationReport) {
     }
     table! { families.add_counter:
         "quorumfs_replication_copied_bytes_total" "Bytes of replicas written, by location." by_place(report.own_copied_bytes, report.copied_bytes),
-        "quorumfs_replication_copy_failures_total" "Failed replica writes, by location." by_place(report.own_failed_copies, report.failed_copies),
+        "quorumfs_replication_copy_failures_total" "Failed replica writes, by location." by_place(report.own_failed_replicas, report.failed_replicas),
     }
     table! { families.add_histogram:
         "quorumfs_replication_copy_duration_seconds" "Time until one node had a chunk on disk, by place." durations,

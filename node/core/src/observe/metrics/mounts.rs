@@ -24,7 +24,7 @@ pub struct MountRow {
     /// Age of the report, in milliseconds.
     pub age_ms: u64,
     /// When the mount's certificate expires, in seconds since 1970; null without TLS.
-    pub certificate_ends_unix_s: Option<i64>,
+    pub certificate_expires_unix_s: Option<i64>,
     /// The mount's statistics since it was mounted.
     pub statistics: ClientStatistics,
 }
@@ -32,7 +32,7 @@ pub struct MountRow {
 #[derive(Debug)]
 struct Heard {
     at: Instant,
-    certificate_ends_unix_s: Option<i64>,
+    certificate_expires_unix_s: Option<i64>,
     description: String,
     statistics: ClientStatistics,
 }
@@ -50,7 +50,7 @@ impl Mounts {
         session: SessionId,
         description: String,
         statistics: ClientStatistics,
-        certificate_ends_unix_s: Option<i64>,
+        certificate_expires_unix_s: Option<i64>,
     ) {
         let mut heard = self.heard.lock();
         if heard.len() >= MOUNTS_MAX && !heard.contains_key(&session) {
@@ -61,7 +61,7 @@ impl Mounts {
         }
         let row = Heard {
             at: Instant::now(),
-            certificate_ends_unix_s,
+            certificate_expires_unix_s,
             description,
             statistics,
         };
@@ -81,7 +81,7 @@ impl Mounts {
             session: format!("{:016x}", session.0),
             description: row.description.clone(),
             age_ms: row.at.elapsed().as_millis() as u64,
-            certificate_ends_unix_s: row.certificate_ends_unix_s,
+            certificate_expires_unix_s: row.certificate_expires_unix_s,
             statistics: row.statistics.clone(),
         };
         let mut rows: Vec<MountRow> = heard.iter().map(row).collect();

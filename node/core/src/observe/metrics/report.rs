@@ -57,7 +57,7 @@ pub struct MetricsReport {
     /// The reports of the mounts; only the leader receives them.
     pub mounts: Vec<MountRow>,
     /// Key health indicators.
-    pub standing: ClusterIndicators,
+    pub indicators: ClusterIndicators,
     /// The background tasks.
     pub tasks: Vec<TaskReport>,
 }
@@ -97,14 +97,13 @@ impl Throughput {
 
 /// Key health indicators as seen by this node, suitable for alerting.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-#[schema(as = Standing)]
 pub struct ClusterIndicators {
     /// The cluster state, as in `/status`.
     pub state: ClusterState,
     /// Number of additional nodes that the cluster can lose.
     pub may_fail: usize,
     /// Number of unreachable members.
-    pub peers_away: usize,
+    pub peers_unreachable: usize,
     /// Chunks that this node should hold and does not.
     pub missing_chunks: u64,
     /// Total size of the missing chunks, in bytes.
@@ -116,9 +115,9 @@ pub struct ClusterIndicators {
     /// Entries of `/quorumfs-recovered`: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
     /// Replicas on this node that were found to be corrupt since it started.
-    pub corrupt_copies: u64,
+    pub corrupt_replicas: u64,
     /// Corrupt replicas that were replaced.
-    pub repaired_copies: u64,
+    pub repaired_replicas: u64,
     /// How far this node's clock is from the time of its NTP servers, in seconds, if that is known.
     pub clock_offset_s: Option<f64>,
     /// Mounts, and nodes that serve REST.
@@ -201,7 +200,7 @@ pub struct StatusRow {
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ReplicationReport {
     /// Number of nodes that should hold each chunk.
-    pub copies: usize,
+    pub replica_count: usize,
     /// Number of nodes that must have a chunk before it is acknowledged.
     pub quorum: usize,
     /// Number of chunks received.
@@ -218,14 +217,14 @@ pub struct ReplicationReport {
     pub time_to_all: HistogramSnapshot,
     /// Time until this node had the chunk on disk.
     #[schema(value_type = Latency)]
-    pub own_copy: HistogramSnapshot,
+    pub own_replica: HistogramSnapshot,
     /// Time until another node had the chunk on disk.
     #[schema(value_type = Latency)]
-    pub peer_copy: HistogramSnapshot,
+    pub peer_replica: HistogramSnapshot,
     /// Replicas that could not be made; recovery makes them later.
-    pub failed_copies: u64,
+    pub failed_replicas: u64,
     /// Failed replicas that were meant for this node.
-    pub own_failed_copies: u64,
+    pub own_failed_replicas: u64,
     /// Bytes of all replicas made, including those of this node.
     pub copied_bytes: u64,
     /// Bytes of the replicas on this node.
@@ -323,7 +322,7 @@ pub struct SpaceReport {
     /// Bytes available for file data on that filesystem.
     pub available_bytes: u64,
     /// Whether the node accepts more data.
-    pub has_room: bool,
+    pub has_space: bool,
     /// Usable free space of the cluster, limited by its fullest node.
     pub cluster_available_bytes: u64,
 }
@@ -347,7 +346,7 @@ pub struct Sources<'a> {
 
 impl MetricsReport {
     /// Returns all counters at this moment.
-    pub fn gather(metrics: &Metrics, sources: Sources<'_>, standing: ClusterIndicators) -> MetricsReport {
+    pub fn gather(metrics: &Metrics, sources: Sources<'_>, indicators: ClusterIndicators) -> MetricsReport {
         let (operations, http) = calls(metrics);
         let mounts = metrics.mounts.rows();
         let own = sources.space.own();
@@ -381,11 +380,11 @@ impl MetricsReport {
             space: SpaceReport {
                 capacity_bytes: own.capacity_bytes,
                 available_bytes: own.available_bytes,
-                has_room: own.has_room,
+                has_space: own.has_space,
                 cluster_available_bytes: sources.space.cluster_bytes().1,
             },
             mounts,
-            standing,
+            indicators,
             tasks: sources.tasks.to_vec(),
         }
     }
@@ -493,18 +492,18 @@ fn replication(metrics: &Metrics, consensus: &Consensus, copies: usize) -> Repli
     let copied_bytes = own.bytes + peer.bytes;
     let voters = voters(consensus);
     ReplicationReport {
-        copies,
+        replica_count: copies,
         quorum: voters / 2 + 1,
         chunks: brought.durations.count(),
         failures: brought.failures,
         bytes: brought.bytes,
         time_to_quorum: brought.durations,
         time_to_all: counted.to_all.snapshot(),
-        own_copy: own.durations,
-        peer_copy: peer.durations,
-        failed_copies: own.failures + peer.failures,
+        own_replica: own.durations,
+        peer_replica: peer.durations,
+        failed_replicas: own.failures + peer.failures,
         copied_bytes,
-        own_failed_copies: own.failures,
+        own_failed_replicas: own.failures,
         own_copied_bytes: own.bytes,
         overhead_factor: ratio(copied_bytes, brought.bytes),
         inline_bytes: counted.inline_bytes.load(Ordering::Relaxed),

@@ -79,7 +79,7 @@ pub struct Setting {
     /// Number of voters.
     pub nodes: usize,
     /// Number of nodes that hold each chunk.
-    pub copies: usize,
+    pub replica_count: usize,
     /// Number of nodes that must have a write on disk before it is acknowledged.
     pub quorum: usize,
     /// Whether a write is flushed to stable storage before it is acknowledged.
@@ -114,7 +114,7 @@ pub struct Tolerance {
     /// Nodes that may be down while reads continue.
     pub down_for_reads: usize,
     /// Number of nodes that can be lost permanently without losing an acknowledged write.
-    pub lost_for_ever: usize,
+    pub lost_permanently: usize,
     /// Whether acknowledged writes survive a simultaneous power loss on all nodes.
     pub power_loss_everywhere: bool,
 }
@@ -295,7 +295,7 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
     Setting {
         name: name.to_string(),
         nodes,
-        copies,
+        replica_count: copies,
         quorum,
         flush: choice.flush,
         inline_bytes_max: choice.inline_bytes_max,
@@ -303,7 +303,7 @@ fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -
         tolerates: Tolerance {
             down_for_writes: nodes - quorum.max(majority(nodes)),
             down_for_reads: nodes - majority(nodes),
-            lost_for_ever: quorum - 1,
+            lost_permanently: quorum - 1,
             power_loss_everywhere: choice.flush,
         },
         small_write: if is_inline { commit } else { with_chunk.clone() },

@@ -150,7 +150,7 @@ impl Pushes {
         })
     }
 
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         let limit = self
             .meter
             .bytes_in(QUEUE_TIME)
@@ -171,7 +171,7 @@ impl PeerChunks {
         if let Some(pushing) = in_flight.get(&chunk.id()).and_then(WeakShared::upgrade) {
             return Ok(pushing);
         }
-        if !pushes.has_room() {
+        if !pushes.has_space() {
             return Err(PushError::QueueFull { peer });
         }
         let cost = chunk.payload().len().max(COST_BYTES_MIN);
@@ -206,7 +206,7 @@ impl PeerChunks {
         };
         loop {
             let shortened = pushes.queue.shortened.notified();
-            if pushes.has_room() {
+            if pushes.has_space() {
                 return turn;
             }
             shortened.await;

@@ -234,7 +234,7 @@ impl Recovery {
             started: !already_running,
             already_running,
             began: PassKind::Complete,
-            asked_unix_ms: unix_ms(),
+            requested_unix_ms: unix_ms(),
         }
     }
 
@@ -339,7 +339,7 @@ impl Recovery {
             reason,
             began_unix_ms,
             duration_ms: began.elapsed().as_millis() as u64,
-            chunks_looked_at: examined,
+            chunks_checked: examined,
             chunks_missing: missing.chunks,
         };
         if report.kind == PassKind::Complete {

@@ -37,7 +37,7 @@ pub struct PassReport {
     /// The duration of the pass, in milliseconds.
     pub duration_ms: u64,
     /// The number of chunks checked.
-    pub chunks_looked_at: u64,
+    pub chunks_checked: u64,
     /// The number of chunks missing at the end of the pass.
     pub chunks_missing: u64,
 }
@@ -52,7 +52,7 @@ pub struct SyncReport {
     /// The scope of the pass.
     pub began: PassKind,
     /// The time of the request, in milliseconds since 1970.
-    pub asked_unix_ms: u64,
+    pub requested_unix_ms: u64,
 }
 
 /// The progress of recovery.
@@ -67,18 +67,18 @@ pub struct RecoveryStatus {
     /// Number of inodes without missing data on this node; null if the files of the missing chunks are not known.
     pub local_files: Option<u64>,
     /// Chunks that files refer to.
-    pub named_chunks: u64,
+    pub referenced_chunks: u64,
     /// Sum of their lengths, in bytes.
-    pub named_bytes: u64,
+    pub referenced_bytes: u64,
     /// Chunks on this node's disk, including unreferenced ones.
     pub held_chunks: u64,
     /// Sum of their lengths, in bytes.
     pub held_bytes: u64,
     /// Number of replicas of each chunk.
-    pub copies: usize,
+    pub replica_count: usize,
     /// Chunks held here but assigned to other nodes; they are deleted when those nodes hold them (at most 262144 are
     /// counted).
-    pub surplus_chunks: u64,
+    pub excess_chunks: u64,
     /// Referenced chunks that should be held here and are missing.
     pub missing_chunks: u64,
     /// Sum of their lengths, in bytes.
@@ -145,12 +145,12 @@ impl Recovery {
             counted: named.is_some() && !walking && !walk_requested,
             total_files,
             local_files: (missing.chunks == 0).then_some(total_files),
-            named_chunks: named.unwrap_or_default().chunks,
-            named_bytes: named.unwrap_or_default().bytes,
+            referenced_chunks: named.unwrap_or_default().chunks,
+            referenced_bytes: named.unwrap_or_default().bytes,
             held_chunks,
             held_bytes,
-            copies: self.placement.copies(),
-            surplus_chunks: self.surplus.count(),
+            replica_count: self.placement.copies(),
+            excess_chunks: self.surplus.count(),
             missing_chunks: missing.chunks,
             missing_bytes: missing.bytes,
             lost_chunks: lost,

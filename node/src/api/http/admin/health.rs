@@ -43,7 +43,7 @@ pub(super) struct Ready {
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct Health {
     /// How the cluster is.
-    judgement: ClusterHealth,
+    health: ClusterHealth,
     #[serde(flatten)]
     probes: HealthReport,
 }
@@ -59,9 +59,9 @@ pub(super) struct Health {
     )
 )]
 pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>, ApiError> {
-    let (mut probes, judgement) = (parts(&node)?.health.report(), node.judgement());
-    probes.healthy &= judgement.state == ClusterState::Well;
-    Ok(Json(Health { judgement, probes }))
+    let (mut probes, health) = (parts(&node)?.health.report(), node.health());
+    probes.healthy &= health.state == ClusterState::Healthy;
+    Ok(Json(Health { health, probes }))
 }
 
 /// Returns whether the process serves requests.
@@ -104,7 +104,7 @@ async fn readiness(node: &Node, client: &watch::Receiver<ClientHandle>) -> Resul
     if let Some(parts) = node.parts() {
         parts.health.confirm_leader().await;
     }
-    if let Some(reason) = node.judgement().why_stopped() {
+    if let Some(reason) = node.health().why_unavailable() {
         return Err(reason);
     }
     match &*client.borrow() {

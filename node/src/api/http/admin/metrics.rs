@@ -158,8 +158,8 @@ fn inputs(report: MetricsReport, parts: &Components) -> Inputs {
         content_reads: durations_of(&[OperationKind::Read]),
         brought_bytes: report.replication.bytes,
         copied_bytes: report.replication.copied_bytes,
-        own_replicas: report.replication.own_copy,
-        peer_replicas: report.replication.peer_copy,
+        own_replicas: report.replication.own_replica,
+        peer_replicas: report.replication.peer_replica,
         available_bytes: report.space.cluster_available_bytes,
     }
 }

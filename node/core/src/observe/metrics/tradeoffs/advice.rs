@@ -19,8 +19,8 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
             ),
             cost: format!(
                 "more machines, and {} replicas of each chunk instead of {}; {}",
-                more.copies,
-                present.copies,
+                more.replica_count,
+                present.replica_count,
                 from_to("small writes", &present.small_write, &more.small_write)
             ),
         });
@@ -28,8 +28,8 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
     // Suggest fewer replicas first, which does not reduce fault tolerance, and otherwise fewer nodes.
     let fewer_replicas = alternatives
         .iter()
-        .filter(|s| s.nodes == present.nodes && s.copies < present.copies)
-        .min_by_key(|s| s.copies);
+        .filter(|s| s.nodes == present.nodes && s.replica_count < present.replica_count)
+        .min_by_key(|s| s.replica_count);
     let fewer = [5, 3, 1].into_iter().find(|nodes| *nodes < present.nodes);
     if let Some(fewer) = fewer_replicas.or(of_nodes(fewer)) {
         advice.push(Advice {
@@ -38,7 +38,10 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
                 true => fewer.how.clone(),
                 false => format!("{} nodes instead of {}", fewer.nodes, present.nodes),
             },
-            gain: format!("{} times the disk instead of {}", fewer.copies, present.copies),
+            gain: format!(
+                "{} times the disk instead of {}",
+                fewer.replica_count, present.replica_count
+            ),
             cost: match fewer.nodes == present.nodes {
                 true => "a chunk is read from fewer nodes in parallel".to_string(),
                 false => format!(

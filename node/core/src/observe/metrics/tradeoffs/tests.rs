@@ -75,7 +75,7 @@ fn the_present_is_measured_and_the_others_are_estimated() {
     assert_eq!(present.space_factor.value, Some(2.9));
     assert_eq!(present.space_factor.source, Source::Measured);
     assert_eq!(present.tolerates.down_for_writes, 1);
-    assert_eq!(present.tolerates.lost_for_ever, 1);
+    assert_eq!(present.tolerates.lost_permanently, 1);
     for setting in &tradeoffs.alternatives {
         let figures = [
             &setting.chunk_write,
@@ -95,7 +95,7 @@ fn more_nodes_tolerate_more_and_cost_more() {
     let tradeoffs = analyse(&inputs());
     let (five, seven) = (find(&tradeoffs, "5 nodes"), find(&tradeoffs, "7 nodes"));
     assert_eq!((five.quorum, five.tolerates.down_for_writes), (3, 2));
-    assert_eq!((seven.quorum, seven.tolerates.lost_for_ever), (4, 3));
+    assert_eq!((seven.quorum, seven.tolerates.lost_permanently), (4, 3));
     assert_eq!(
         five.space_factor.value,
         Some(3.0),
@@ -106,13 +106,13 @@ fn more_nodes_tolerate_more_and_cost_more() {
     assert!(five.small_write.p50_us > tradeoffs.present.small_write.p50_us);
     let all = find(&tradeoffs, "acknowledged by all nodes");
     assert_eq!(
-        (all.tolerates.down_for_writes, all.tolerates.lost_for_ever),
+        (all.tolerates.down_for_writes, all.tolerates.lost_permanently),
         (0, 2)
     );
     assert!(all.chunk_write.p50_us > tradeoffs.present.chunk_write.p50_us);
     let one = find(&tradeoffs, "acknowledged by one node");
     assert_eq!(
-        (one.tolerates.down_for_writes, one.tolerates.lost_for_ever),
+        (one.tolerates.down_for_writes, one.tolerates.lost_permanently),
         (1, 0)
     );
     let alone = find(&tradeoffs, "1 node");
@@ -127,7 +127,7 @@ fn where_there_are_more_nodes_than_copies_the_copies_can_be_chosen() {
         ..inputs()
     };
     let tradeoffs = analyse(&five);
-    assert_eq!((tradeoffs.present.nodes, tradeoffs.present.copies), (5, 5));
+    assert_eq!((tradeoffs.present.nodes, tradeoffs.present.replica_count), (5, 5));
     let fewer = find(&tradeoffs, "each chunk on 3 nodes");
     assert_eq!((fewer.quorum, fewer.tolerates), (3, tradeoffs.present.tolerates));
     assert!(fewer.available.value > tradeoffs.present.available.value);
@@ -191,17 +191,17 @@ fn what_was_not_measured_is_unknown() {
 
 #[test]
 fn advice_says_what_dominates() {
-    let says = |inputs: &Inputs| {
+    let report = |inputs: &Inputs| {
         let advice = analyse(inputs).advice;
         let faster = advice
             .into_iter()
             .find(|advice| advice.wish == "faster small writes");
         faster.unwrap().change
     };
-    assert!(says(&inputs()).contains("flush faster"));
+    assert!(report(&inputs()).contains("flush faster"));
     let quick = Inputs {
         log_flushes: micros((0..1000).map(|_| 20)),
         ..inputs()
     };
-    assert!(says(&quick).contains("network"));
+    assert!(report(&quick).contains("network"));
 }
