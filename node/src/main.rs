@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     if arguments.get(1).is_some_and(|first| first == RECOVER) {
         arguments.remove(1);
-        return recover_by_hand(RecoverSettings::parse_from(arguments));
+        return run_recovery(RecoverSettings::parse_from(arguments));
     }
     let settings = Settings::parse_from(arguments);
     if settings.check {
@@ -113,7 +113,7 @@ fn check(settings: Settings) -> ExitCode {
 }
 
 /// Runs `quorumfs-node recover`: see [`RecoverSettings`].
-fn recover_by_hand(settings: RecoverSettings) -> ExitCode {
+fn run_recovery(settings: RecoverSettings) -> ExitCode {
     if settings.node.check {
         return check(settings.node);
     }

@@ -5,12 +5,12 @@
 //! [`Node::parts`].
 
 mod first_log;
-mod leaving;
+mod history;
 mod listeners;
 mod log_only;
 mod own_client;
+mod shutdown;
 mod stores;
-mod watching;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +24,12 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use self::first_log::{bootstrap, note_took_part};
-use self::leaving::leave;
+use self::history::keep_history;
 use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
+use self::shutdown::shut_down;
 use self::stores::{consensus_options, has_others, is_corrupt_metadata, lost_state, open_stores};
-use self::watching::keep_history;
 use quorumfs_consensus::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
@@ -53,10 +53,10 @@ use quorumfs_node_core::membership::bootstrap::{find_membership, watch_members};
 use quorumfs_node_core::membership::changes::MembershipChanges;
 use quorumfs_node_core::membership::features;
 use quorumfs_node_core::membership::formats::{
-    LOG_DIRECTORY, METADATA_FILE, note_program, require_known_formats,
+    LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
 };
 use quorumfs_node_core::membership::identity::DataDirectory;
-use quorumfs_node_core::membership::rejoin::{Leave, Renouncing, StateDiscarded};
+use quorumfs_node_core::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
 use quorumfs_node_core::membership::relocation::Relocations;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::clock::{ClockMonitor, CommandClock};
@@ -121,14 +121,14 @@ async fn serve_with(
         require_role_of_node(identity, &config.data)?;
     }
     require_known_formats(&config.data)?;
-    let folder = DataDirectory::open(&config.data, config.slot)?;
-    note_program(&folder);
+    let directory = DataDirectory::open(&config.data, config.slot)?;
+    record_version(&directory);
     let addresses = Addresses {
         grpc: config.grpc.clone(),
         http: config.http.clone(),
     };
     let own = Member {
-        id: folder.id(),
+        id: directory.id(),
         addresses,
     };
     info!(
@@ -145,7 +145,7 @@ async fn serve_with(
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
     }
     let transport = Arc::new(Transport::new(tls.clone()));
-    let node = Arc::new(Node::new(own, folder, tasks));
+    let node = Arc::new(Node::new(own, directory, tasks));
 
     let summary_interval = Duration::from_secs(config.metrics_summary_s);
     node.tasks()
@@ -188,7 +188,7 @@ async fn serve_with(
         result = run => match result {
             Err(error) => {
                 if let Some(StartAgain::AsNew(_)) = error.downcast_ref() {
-                    node.folder().renounce(&[LOG_DIRECTORY, METADATA_FILE])?;
+                    node.directory().discard_state(&[LOG_DIRECTORY, METADATA_FILE])?;
                 }
                 Err(error)
             }
@@ -200,7 +200,7 @@ async fn serve_with(
     begin_stop.send_replace(true);
     // Close the session while this node is still serving, because it may be the leader that has to process the request.
     close_session(&config.data, &closing).await;
-    leave(&node, &stop).await;
+    shut_down(&node, &stop).await;
     node.history().save();
     if !http_server.is_finished() {
         let _ = tokio::time::timeout(LAST_REPLIES_TIMEOUT, http_server).await;
@@ -222,7 +222,7 @@ async fn may_start_again(
     let Some(membership) = node.membership() else {
         return error;
     };
-    let renouncing = Renouncing {
+    let rejoining = RejoinRequest {
         config,
         own: node.own(),
         cluster: membership.cluster,
@@ -230,9 +230,9 @@ async fn may_start_again(
         consensus: node.consensus().map(|(_, consensus)| consensus.clone()),
         why,
     };
-    match renouncing.wait(|waits| node.set_trouble(waits)).await {
-        Leave::Granted => error,
-        Leave::Withdrawn(reason) => StartAgain::AsItWas(reason).into(),
+    match rejoining.wait(|waits| node.set_trouble(waits)).await {
+        Permission::Granted => error,
+        Permission::Withdrawn(reason) => StartAgain::AsItWas(reason).into(),
     }
 }
 
@@ -245,7 +245,7 @@ async fn run_parts(
 ) -> anyhow::Result<()> {
     let membership = find_membership(
         config,
-        node.folder(),
+        node.directory(),
         node.own(),
         transport,
         node.waiting_for(),
@@ -272,7 +272,7 @@ async fn run_parts(
         }
         metadata => metadata?,
     };
-    if let Some(index) = node.folder().contradicted_at() {
+    if let Some(index) = node.directory().contradicted_at() {
         let why = StateDiscarded::State { index };
         return Err(log_only.begin(why, metadata.durable_position()).await.into());
     }
@@ -305,16 +305,16 @@ async fn run_parts(
     let is_new = consensus.is_empty();
     // Only the initial members bootstrap the cluster. On a node that joined later, this list is empty.
     if membership
-        .founders
+        .initial_members
         .iter()
-        .any(|founder| founder.id == node.own().id)
+        .any(|member| member.id == node.own().id)
     {
-        bootstrap(&consensus, membership.founders.clone()).await?;
+        bootstrap(&consensus, membership.initial_members.clone()).await?;
     }
 
     let logged = (node.clone(), consensus.clone());
     let tasks = node.tasks();
-    if is_new && config.election_ms.is_some() && membership.founders.last() == Some(node.own()) {
+    if is_new && config.election_ms.is_some() && membership.initial_members.last() == Some(node.own()) {
         tasks.supervise_until_done(
             "first-election",
             consensus.clone(),
@@ -395,7 +395,7 @@ async fn run_parts(
         stamps.clone(),
         Duration::from_secs(config.audit_interval_s),
         move |index| {
-            if let Err(failed) = contradicted.folder().note_contradicted(index) {
+            if let Err(failed) = contradicted.directory().note_contradicted(index) {
                 warn!(%failed, "cannot record that the metadata differs from the majority's");
             }
         },
@@ -458,10 +458,10 @@ async fn run_parts(
     let applied = tokio::sync::Mutex::new(applied);
     let told = (Arc::new(applied), recovery.clone(), sweeper.clone());
     tasks.supervise("applied-effects", told, |(applied, recovery, sweeper)| {
-        hand_on_effects(applied, recovery, sweeper)
+        dispatch_effects(applied, recovery, sweeper)
     });
     start_client(tasks, config.clone(), transport.certificates(), client);
-    let configured = config.founds.then(|| config.members.clone());
+    let configured = config.bootstraps.then(|| config.members.clone());
     let relocations = Relocations::new(node.own(), configured, &consensus, transport);
     let watched = (config.clone(), node.waiting_for().clone(), relocations.clone());
     tasks.supervise("members", watched, move |(config, waiting_for, relocations)| {
@@ -539,7 +539,7 @@ async fn run_parts(
 }
 
 /// Tells recovery and the sweeper which chunks the applied entries have referenced or released.
-async fn hand_on_effects(
+async fn dispatch_effects(
     applied: Arc<tokio::sync::Mutex<tokio::sync::mpsc::Receiver<AppliedEffects>>>,
     recovery: Arc<Recovery>,
     sweeper: Arc<Sweeper>,

@@ -192,11 +192,11 @@ pub enum ConfigError {
 pub struct Config {
     /// This node's slot, from 1.
     pub slot: u16,
-    /// gRPC addresses of other nodes: all members in the order of their slots, or any members if [`Config::founds`] is
+    /// gRPC addresses of other nodes: all members in the order of their slots, or any members if [`Config::bootstraps`] is
     /// false.
     pub members: Vec<String>,
     /// Whether this node may bootstrap a cluster (`--members`) rather than only join one (`--join`).
-    pub founds: bool,
+    pub bootstraps: bool,
     /// Whether this node may replace a recently reachable member that has the same slot and another address.
     pub replace: bool,
     /// This node's gRPC address as others reach it.
@@ -334,7 +334,7 @@ impl Settings {
     fn validate(self) -> Result<Config, ConfigError> {
         let invalid = |field, reason: String| ConfigError::Invalid { field, reason };
         let slot = self.slot.ok_or(ConfigError::Missing("slot", "QUORUMFS_SLOT"))?;
-        let (members, grpc, founds) = match self.join {
+        let (members, grpc, bootstraps) = match self.join {
             Some(join) => {
                 let grpc = self.grpc.ok_or(ConfigError::Missing("grpc", "QUORUMFS_GRPC"))?;
                 check_address("grpc", &grpc)?;
@@ -344,7 +344,7 @@ impl Settings {
                 let members = self
                     .members
                     .ok_or(ConfigError::Missing("members", "QUORUMFS_MEMBERS"))?;
-                let (members, grpc) = founding(members, slot)?;
+                let (members, grpc) = initial_members(members, slot)?;
                 (members, self.grpc.unwrap_or(grpc), true)
             }
         };
@@ -404,7 +404,7 @@ impl Settings {
         Ok(Config {
             slot,
             members,
-            founds,
+            bootstraps,
             replace: self.replace.unwrap_or(false),
             grpc,
             data,
@@ -447,7 +447,7 @@ fn joined(field: &'static str, addresses: Vec<String>) -> Result<Vec<String>, Co
 }
 
 /// Checks the members of a new cluster; returns them and this node's address.
-fn founding(members: Vec<String>, slot: u16) -> Result<(Vec<String>, String), ConfigError> {
+fn initial_members(members: Vec<String>, slot: u16) -> Result<(Vec<String>, String), ConfigError> {
     let invalid = |field, reason: String| Err(ConfigError::Invalid { field, reason });
     let members = joined("members", members)?;
     let count = members.len();

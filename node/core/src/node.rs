@@ -44,7 +44,7 @@ pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluste
 /// The state of a node that its gRPC and HTTP services share.
 pub struct Node {
     own: Member,
-    folder: DataDirectory,
+    directory: DataDirectory,
     waiting_for: WaitReason,
     /// The problem with the node's state, while the node waits to be rebuilt.
     trouble: Mutex<Option<String>>,
@@ -133,11 +133,11 @@ impl Components {
 
 impl Node {
     /// Creates a node that does not know its cluster yet.
-    pub fn new(own: Member, folder: DataDirectory, tasks: Arc<Tasks>) -> Node {
+    pub fn new(own: Member, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
         Node {
             own,
-            history: History::open(folder.path()),
-            folder,
+            history: History::open(directory.path()),
+            directory,
             waiting_for: WaitReason::default(),
             trouble: Mutex::default(),
             invitation: Invitation::default(),
@@ -199,7 +199,7 @@ impl Node {
         if parts.relocations.is_removed() {
             return Some(Obstacle::Removed);
         }
-        if let Some(reason) = parts.health.why_undecided() {
+        if let Some(reason) = parts.health.why_no_leader() {
             return Some(Obstacle::NoLeader(reason));
         }
         if !parts.space.quorum_has_space() {
@@ -252,8 +252,8 @@ impl Node {
     }
 
     /// Returns the node's data directory.
-    pub fn folder(&self) -> &DataDirectory {
-        &self.folder
+    pub fn directory(&self) -> &DataDirectory {
+        &self.directory
     }
 
     /// Returns the reason for which the node waits.
@@ -296,7 +296,7 @@ impl Node {
                 .health
                 .members()
                 .iter()
-                .filter(|member| member.is_away())
+                .filter(|member| member.is_unreachable())
                 .count(),
             missing_chunks: recovery.missing_chunks,
             missing_bytes: recovery.missing_bytes,
@@ -345,7 +345,7 @@ impl Node {
 
     /// Returns the cluster to which this node's directory belongs.
     pub fn membership(&self) -> Option<Membership> {
-        self.folder.membership()
+        self.directory.membership()
     }
 
     /// Returns the components, once the node knows its cluster and has opened its state.

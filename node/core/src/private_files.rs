@@ -36,12 +36,12 @@ pub fn become_owner_of(file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the permissions of other users from `folder` and everything in it. A file that cannot be examined or changed is logged and
+/// Removes the permissions of other users from `directory` and everything in it. A file that cannot be examined or changed is logged and
 /// left unchanged: a node must start even on a failing disk.
-pub fn make_private(folder: &Path) {
+pub fn make_private(directory: &Path) {
     let mut failures = Failures::default();
-    failures.note(folder, restrict(folder, DIRECTORY_MODE));
-    failures.walk(folder, DEPTH_MAX);
+    failures.note(directory, restrict(directory, DIRECTORY_MODE));
+    failures.walk(directory, DEPTH_MAX);
     if let Some((path, error)) = failures.first {
         warn!(
             path, %error, failures = failures.count,
@@ -64,16 +64,16 @@ impl Failures {
         self.first.get_or_insert((path.display().to_string(), error));
     }
 
-    fn walk(&mut self, folder: &Path, depth: usize) {
-        let entries = match fs::read_dir(folder) {
+    fn walk(&mut self, directory: &Path, depth: usize) {
+        let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
-            Err(error) => return self.note(folder, Err(error)),
+            Err(error) => return self.note(directory, Err(error)),
         };
         for entry in entries {
             let entry = match entry {
                 Ok(entry) => entry,
                 // Stop here, because a failing listing may return errors forever.
-                Err(error) => return self.note(folder, Err(error)),
+                Err(error) => return self.note(directory, Err(error)),
             };
             let path = entry.path();
             // Follow symlinks, because the chunk store may be on another disk. Skip files that have been deleted.
@@ -116,11 +116,11 @@ mod tests {
     #[test]
     fn what_others_could_read_is_taken_back() {
         let parent = tempfile::tempdir().unwrap();
-        let folder = parent.path().join("data");
+        let directory = parent.path().join("data");
         let elsewhere = parent.path().join("other-disk");
         for (path, mode) in [
-            (folder.join("wal"), 0o755),
-            (folder.join("damaged-1/wal"), 0o775),
+            (directory.join("wal"), 0o755),
+            (directory.join("damaged-1/wal"), 0o775),
             (elsewhere.clone(), 0o777),
         ] {
             fs::create_dir_all(&path).unwrap();
@@ -128,15 +128,15 @@ mod tests {
             fs::set_permissions(path.join("file"), Permissions::from_mode(0o644)).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
         }
-        std::os::unix::fs::symlink(&elsewhere, folder.join("content")).unwrap();
-        std::os::unix::fs::symlink("nowhere", folder.join("dangling")).unwrap();
-        fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
-        make_private(&folder);
+        std::os::unix::fs::symlink(&elsewhere, directory.join("content")).unwrap();
+        std::os::unix::fs::symlink("nowhere", directory.join("dangling")).unwrap();
+        fs::set_permissions(&directory, Permissions::from_mode(0o755)).unwrap();
+        make_private(&directory);
         for path in ["", "wal", "damaged-1", "damaged-1/wal", "content"] {
-            assert_eq!(mode(&folder.join(path)), DIRECTORY_MODE, "{path}");
+            assert_eq!(mode(&directory.join(path)), DIRECTORY_MODE, "{path}");
         }
         for path in ["wal/file", "damaged-1/wal/file", "content/file"] {
-            assert_eq!(mode(&folder.join(path)), FILE_MODE, "{path}");
+            assert_eq!(mode(&directory.join(path)), FILE_MODE, "{path}");
         }
     }
 }

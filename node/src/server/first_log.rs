@@ -13,11 +13,11 @@ use tracing::warn;
 const TOOK_PART_INTERVAL_MS: u64 = 250;
 
 /// Bootstraps the cluster if this node's log is empty. Every initial member does this, with the same result.
-pub(super) async fn bootstrap(consensus: &Consensus, founders: Vec<Member>) -> anyhow::Result<()> {
+pub(super) async fn bootstrap(consensus: &Consensus, initial_members: Vec<Member>) -> anyhow::Result<()> {
     if !consensus.is_empty() {
         return Ok(());
     }
-    match consensus.initialize(founders).await {
+    match consensus.initialize(initial_members).await {
         // `Initialize` means that another member was faster and its first entries have already arrived.
         Ok(()) | Err(ConsensusError::Initialize(_)) => Ok(()),
         Err(error) => Err(error).context("cannot create the cluster"),
@@ -26,10 +26,10 @@ pub(super) async fn bootstrap(consensus: &Consensus, founders: Vec<Member>) -> a
 
 /// Records in the data directory that a log exists. If the log later disappears, the node knows that it has lost its Raft state.
 pub(super) async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
-    while !node.folder().took_part() {
+    while !node.directory().took_part() {
         if !consensus.is_empty() {
-            let folder = node.clone();
-            let noted = quorumfs_runtime::blocking(move || folder.folder().note_took_part()).await;
+            let directory = node.clone();
+            let noted = quorumfs_runtime::blocking(move || directory.directory().note_took_part()).await;
             if let Ok(Err(failed)) = noted {
                 warn!(%failed, "cannot record that this node has a log");
             }

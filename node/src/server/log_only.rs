@@ -45,7 +45,7 @@ impl LogOnly<'_> {
     }
 
     async fn start(self, known: Position) -> Result<(), Failed> {
-        let path = self.node.folder().path().join(STAND_IN_FILE);
+        let path = self.node.directory().path().join(STAND_IN_FILE);
         let metadata = quorumfs_runtime::blocking(move || {
             remove(&path)?;
             MetadataStore::open(&path, MetadataOptions::default())

@@ -65,8 +65,8 @@ async fn open_client(
                 let filesystem = Filesystem::new(connected.clone(), filesystem_options(), &tasks);
                 client.send_replace(ClientHandle::Ready(filesystem));
                 let keeping = (config.data.clone(), connected);
-                tasks.supervise("session-credential", keeping, |(folder, client)| async move {
-                    credential::keep(&folder, client).await;
+                tasks.supervise("session-credential", keeping, |(directory, client)| async move {
+                    credential::keep(&directory, client).await;
                 });
                 return;
             }
@@ -81,13 +81,13 @@ async fn open_client(
 }
 
 /// Ends this node's session, so that nothing waits for it.
-pub async fn close_session(folder: &Path, client: &watch::Receiver<ClientHandle>) {
+pub async fn close_session(directory: &Path, client: &watch::Receiver<ClientHandle>) {
     let ClientHandle::Ready(filesystem) = client.borrow().clone() else {
         return;
     };
     let limit = Duration::from_millis(CLOSE_TIMEOUT_MS);
     match tokio::time::timeout(limit, filesystem.cluster().close()).await {
-        Ok(()) => credential::forget(folder),
+        Ok(()) => credential::forget(directory),
         Err(_) => info!("cannot reach a leader to close this node's session; it will expire"),
     }
 }

@@ -62,7 +62,7 @@ pub fn consensus_options(
         .context("cannot get the size of the disk")?
         .capacity_bytes;
     options.log_in_files_of(log_file_bytes(capacity_bytes));
-    options.had_log = node.folder().took_part();
+    options.had_log = node.directory().took_part();
     options.tasks = node.tasks().clone();
     if let Some(ms) = config.election_ms {
         options.set_elections_after(ms);
@@ -72,7 +72,7 @@ pub fn consensus_options(
 
 /// Whether there are other nodes from which lost state can be rebuilt.
 pub fn has_others(config: &Config) -> bool {
-    config.members.len() > 1 || !config.founds
+    config.members.len() > 1 || !config.bootstraps
 }
 
 /// Whether metadata that cannot be opened must be rebuilt.

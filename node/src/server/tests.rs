@@ -15,7 +15,7 @@ use quorumfs_runtime::{TaskState, Tasks, Work};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn config(folder: &std::path::Path, grpc: &str, http: &str) -> Config {
+fn config(directory: &std::path::Path, grpc: &str, http: &str) -> Config {
     let arguments = [
         "quorumfs-node",
         "--slot",
@@ -34,7 +34,7 @@ fn config(folder: &std::path::Path, grpc: &str, http: &str) -> Config {
     let arguments = arguments
         .into_iter()
         .map(std::ffi::OsString::from)
-        .chain([folder.into()]);
+        .chain([directory.into()]);
     Settings::parse_from(arguments).resolve().unwrap()
 }
 
@@ -89,11 +89,15 @@ async fn run_until_chosen(chosen: Arc<watch::Sender<Option<&'static str>>>, name
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = http.local_addr().unwrap().to_string();
-    let config = config(folder.path(), &grpc.local_addr().unwrap().to_string(), &address);
+    let config = config(
+        directory.path(),
+        &grpc.local_addr().unwrap().to_string(),
+        &address,
+    );
     let panics = Arc::new(watch::Sender::new(None));
     let chosen = panics.clone();
     let tasks = Arc::new(Tasks::wrapped(move |name, work| {
@@ -155,11 +159,15 @@ async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn reports_have_both_the_standard_and_the_released_names() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = http.local_addr().unwrap().to_string();
-    let config = config(folder.path(), &grpc.local_addr().unwrap().to_string(), &address);
+    let config = config(
+        directory.path(),
+        &grpc.local_addr().unwrap().to_string(),
+        &address,
+    );
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let shutdown = Box::pin(async { stopped.await.unwrap() });
     let node = tokio::spawn(serve_with(config, grpc, http, Arc::default(), shutdown));

@@ -29,7 +29,7 @@ pub struct Completeness {
 
 /// The parameters of a completeness check.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct CompletenessQuery {
     /// The placement of chunks.
     pub layout: Layout,
     /// This node.
@@ -50,9 +50,9 @@ pub async fn completeness(
     metadata: Arc<MetadataStore>,
     content: Arc<ContentStore>,
     lacking: impl Fn(&Layout, u64) -> Option<BTreeSet<ChunkId>>,
-    asked: Asked,
+    asked: CompletenessQuery,
 ) -> Result<Completeness, Failure> {
-    let Asked {
+    let CompletenessQuery {
         layout,
         own,
         through_index,
@@ -123,14 +123,14 @@ mod tests {
 
     #[tokio::test]
     async fn who_should_hold_nothing_is_not_whole() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("metadata.redb");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("metadata.redb");
         let metadata = MetadataStore::open(&path, MetadataOptions::default()).expect("metadata");
-        let opened = ContentStore::open(&folder.path().join("content"), ContentOptions::default());
+        let opened = ContentStore::open(&directory.path().join("content"), ContentOptions::default());
         let (metadata, content) = (Arc::new(metadata), Arc::new(opened.expect("content").0));
         let node = |incarnation| NodeId { slot: 1, incarnation };
         let missing = async |own| {
-            let asked = Asked {
+            let asked = CompletenessQuery {
                 layout: Layout::new([node(7)].into(), 3),
                 own,
                 through_index: 0,
@@ -145,16 +145,16 @@ mod tests {
 
     #[tokio::test]
     async fn who_does_not_know_what_it_lacks_is_not_whole() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("metadata.redb");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("metadata.redb");
         let metadata = MetadataStore::open(&path, MetadataOptions::default()).expect("metadata");
-        let opened = ContentStore::open(&folder.path().join("content"), ContentOptions::default());
+        let opened = ContentStore::open(&directory.path().join("content"), ContentOptions::default());
         let (metadata, content) = (Arc::new(metadata), Arc::new(opened.expect("content").0));
         let own = NodeId {
             slot: 1,
             incarnation: 7,
         };
-        let asked = Asked {
+        let asked = CompletenessQuery {
             layout: Layout::new([own].into(), 3),
             own,
             through_index: 0,

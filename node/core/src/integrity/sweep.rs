@@ -294,13 +294,13 @@ impl Sweeper {
             .is_none_or(|(began, missed_then)| missed_then != misses || began.elapsed() >= interval);
         let mut freed = 0;
         if complete {
-            freed += self.look_over(Stretch::ALL).await?;
+            freed += self.sweep_range(Stretch::ALL).await?;
             passes.progress.all_looked(marks);
             // Store the counts from before the pass, so that a miss during the pass triggers another full pass.
             passes.complete = Some((began, misses));
         } else {
             for stretch in passes.progress.stretches(&marks) {
-                freed += self.look_over(stretch).await?;
+                freed += self.sweep_range(stretch).await?;
             }
             passes.progress.looked(marks);
         }
@@ -328,7 +328,7 @@ impl Sweeper {
     }
 
     /// Frees the dead chunks among the held ones in `stretch`; returns their number.
-    async fn look_over(&self, stretch: Stretch) -> Result<u64, String> {
+    async fn sweep_range(&self, stretch: Stretch) -> Result<u64, String> {
         let mut after = stretch.after;
         let mut freed = 0;
         loop {

@@ -130,8 +130,8 @@ impl LeaderCalls {
         let (quotas, growth) = self.growth_below_quotas(command)?;
         let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
         if growth != Allowance::default() {
-            let rooms = footprint::rooms(&self.view()?, &quotas);
-            leases.wait_until_covered(&rooms).await;
+            let spaces = footprint::spaces(&self.view()?, &quotas);
+            leases.wait_until_covered(&spaces).await;
         }
 
         let named = ShownInodes::by_refusal(command);
@@ -143,7 +143,7 @@ impl LeaderCalls {
         work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
         drop((claim, all_needed));
         if !quotas.is_empty() {
-            leases.recall_uncovered(&footprint::rooms(&self.view()?, &quotas));
+            leases.recall_uncovered(&footprint::spaces(&self.view()?, &quotas));
         }
 
         let (shown, as_of) = match &reply {
@@ -254,7 +254,9 @@ impl LeaderCalls {
         let inodes = held.map(|inode| (inode, None));
         let inodes = inodes.chain(recorded.iter().map(|inode| (*inode, recorded_at)));
         Some(WriteOffer {
-            inodes: Vec::from_iter(inodes.map(|(inode, at)| (inode, at, footprint::rooms_of(&view, inode)))),
+            inodes: Vec::from_iter(
+                inodes.map(|(inode, at)| (inode, at, footprint::quota_spaces_of(&view, inode))),
+            ),
             as_of: view.index(),
             evictions: view.tenure(session).ok()?.evictions,
             defers_appends: holding == Holding::Appends,

@@ -30,7 +30,11 @@ pub fn changes_quotas(view: &View, command: &Command) -> bool {
             to_parent: Target::Inode(to),
             ..
         } if held.is_none() && from != to && view.has_quotas() => {
-            let innermost = |directory| rooms_of(view, directory).first().map(|room| room.directory);
+            let innermost = |directory| {
+                quota_spaces_of(view, directory)
+                    .first()
+                    .map(|space| space.directory)
+            };
             innermost(*from) != innermost(*to)
                 && found_by(view, operation).any(|found| found.kind == FileKind::Directory)
         }
@@ -50,7 +54,7 @@ pub fn reserved_bytes(command: &Command) -> u64 {
 }
 
 /// Returns the quotas that apply to `inode`, innermost first.
-pub fn rooms_of(view: &View, inode: InodeNumber) -> Vec<QuotaSpace> {
+pub fn quota_spaces_of(view: &View, inode: InodeNumber) -> Vec<QuotaSpace> {
     if !view.has_quotas() {
         return Vec::new();
     }
@@ -68,22 +72,26 @@ pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
     let mut inodes = Vec::from_iter(inodes.filter_map(Target::number));
     inodes.sort_unstable();
     inodes.dedup();
-    Vec::from_iter(rooms_of_all(view, &inodes).iter().map(|room| room.directory))
+    Vec::from_iter(
+        quota_spaces_of_all(view, &inodes)
+            .iter()
+            .map(|space| space.directory),
+    )
 }
 
 /// Returns the distinct quotas that apply to any of `inodes`.
-pub fn rooms_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaSpace> {
-    let mut rooms = Vec::from_iter(inodes.iter().flat_map(|inode| rooms_of(view, *inode)));
-    rooms.sort_unstable_by_key(|room| room.directory);
-    rooms.dedup();
-    rooms
+pub fn quota_spaces_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaSpace> {
+    let mut spaces = Vec::from_iter(inodes.iter().flat_map(|inode| quota_spaces_of(view, *inode)));
+    spaces.sort_unstable_by_key(|space| space.directory);
+    spaces.dedup();
+    spaces
 }
 
 /// Returns what the quotas of these directories have left.
-pub fn rooms(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaSpace> {
+pub fn spaces(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaSpace> {
     let own = |directory: &InodeNumber| {
-        let innermost = rooms_of(view, *directory).into_iter().next();
-        innermost.filter(|room| room.directory == *directory)
+        let innermost = quota_spaces_of(view, *directory).into_iter().next();
+        innermost.filter(|space| space.directory == *directory)
     };
     quotas.iter().filter_map(own).collect()
 }

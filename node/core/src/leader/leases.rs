@@ -128,8 +128,9 @@ impl Leases {
     /// Initializes the table for `term`, unless that or a later term has already been entered. `living` lists the sessions that may
     /// hold read leases from an earlier leader, and `recorded` lists the write leases in `view`.
     pub fn enter(&self, term: u64, living: Vec<SessionId>, recorded: &[RecordedLeases], view: &View) {
-        let rooms_of = |(session, inodes): &RecordedLeases| (*session, footprint::rooms_of_all(view, inodes));
-        let rooms = Vec::from_iter(recorded.iter().map(rooms_of));
+        let quota_spaces_of =
+            |(session, inodes): &RecordedLeases| (*session, footprint::quota_spaces_of_all(view, inodes));
+        let spaces = Vec::from_iter(recorded.iter().map(quota_spaces_of));
         let (now, mut state) = (self.now(), self.state.lock());
         if state.table.term() < term {
             state
@@ -138,8 +139,8 @@ impl Leases {
             for (session, inodes) in recorded {
                 state.table.inherit_writes(*session, inodes);
             }
-            for (session, rooms) in &rooms {
-                state.table.inherit_allowance(*session, rooms, now);
+            for (session, spaces) in &spaces {
+                state.table.inherit_allowance(*session, spaces, now);
             }
             state.streams.clear();
         }

@@ -32,10 +32,10 @@ use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
 /// Maximum time to search peers for an unreferenced chunk. Such a chunk has almost always been deleted, and a powered-off peer would
 /// never respond. If this node is merely behind, the client finds the chunk on another node.
-const UNNAMED_SEARCH_TIME: Duration = Duration::from_millis(100);
+const UNREFERENCED_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// A query's result, the log index that it reflects, and the inodes that it shows.
-type Answered = (Result<Reply, FsError>, u64, ShownInodes);
+type QueryResult = (Result<Reply, FsError>, u64, ShownInodes);
 
 /// The read path of a node.
 pub struct ReadPath {
@@ -69,7 +69,7 @@ impl ReadPath {
     ///
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
-    pub async fn query(&self, query: &Query) -> Result<Answered, Refusal> {
+    pub async fn query(&self, query: &Query) -> Result<QueryResult, Refusal> {
         let unreadable = |fault: StorageFault| {
             error!(%fault, "cannot read the metadata for a query");
             self.consensus.unreadable(&fault);
@@ -141,7 +141,7 @@ impl ReadPath {
         };
         match &reason {
             ContentError::NotFound { .. } => {}
-            bad if bad.is_bad_copy() => self.repair.found_bad(id, reason.to_string()).await,
+            bad if bad.is_bad_copy() => self.repair.report_corrupt(id, reason.to_string()).await,
             // The replica is not known to be corrupt, so keep it and read from a peer.
             ContentError::Io { .. } => {
                 warn!(chunk = %id, %reason, "cannot read the local replica; fetching the chunk from a peer")
@@ -155,7 +155,7 @@ impl ReadPath {
                 let recovery = self.recovery.clone();
                 drop(quorumfs_runtime::blocking(move || recovery.request_fetch(id)));
             }
-            None if self.is_named(id) => {
+            None if self.is_referenced(id) => {
                 warn!(chunk = %id, %reason, "no reachable node holds a requested chunk")
             }
             // The file has changed since the client read its extents. The client will read them again.
@@ -165,7 +165,7 @@ impl ReadPath {
     }
 
     /// Whether a file refers to the chunk; also true if that cannot be found out.
-    fn is_named(&self, id: ChunkId) -> bool {
+    fn is_referenced(&self, id: ChunkId) -> bool {
         let view = self.metadata.view().map_err(Failure::from);
         !matches!(view.and_then(|view| view.chunk(id)), Ok(None))
     }
@@ -173,11 +173,11 @@ impl ReadPath {
     async fn fetch_from_peers(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
         let (order, mut asked) = (self.placement.fetch_order(id), FuturesUnordered::new());
         let mut members = order.iter();
-        let is_named = self.is_named(id);
-        let patience = if is_named {
+        let is_referenced = self.is_referenced(id);
+        let patience = if is_referenced {
             NEXT_PEER_AFTER
         } else {
-            UNNAMED_SEARCH_TIME / 4
+            UNREFERENCED_SEARCH_TIME / 4
         };
         let search = async move {
             let mut is_next_due = true;
@@ -196,15 +196,15 @@ impl ReadPath {
                     Ok(None) => return None,
                     // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would only compete for the link.
                     Err(_) => {
-                        !is_named
+                        !is_referenced
                             || latest.is_none_or(|member| self.peers.fetch_silence(member) >= patience / 2)
                     }
                 };
             }
         };
-        match is_named {
+        match is_referenced {
             true => search.await,
-            false => timeout(UNNAMED_SEARCH_TIME, search).await.ok().flatten(),
+            false => timeout(UNREFERENCED_SEARCH_TIME, search).await.ok().flatten(),
         }
     }
 }

@@ -132,19 +132,19 @@ impl Rewriter {
             .signatures()
             .any(|signature| signature.content.is_some());
         let again = may_be_too_fragmented.then(|| mutation.clone());
-        let mut crowded = match self.write_path.mutate(mutation).await {
+        let mut fragmented = match self.write_path.mutate(mutation).await {
             Ok(reply) => return reply,
-            Err(crowded) => crowded,
+            Err(fragmented) => fragmented,
         };
         let Some(mutation) = again else {
-            let inode = crowded.inode;
+            let inode = fragmented.inode;
             return Refusal::unavailable(format!(
                 "inode {inode} has too many extents to be changed by one command"
             ))
             .into();
         };
-        let unavailable = |crowded: TooFragmented, why: &str| {
-            let inode = crowded.inode;
+        let unavailable = |fragmented: TooFragmented, why: &str| {
+            let inode = fragmented.inode;
             Refusal::unavailable(format!(
                 "the extents of inode {inode} must be compacted first{why}"
             ))
@@ -152,22 +152,22 @@ impl Rewriter {
         };
         let deadline = Instant::now() + Duration::from_millis(COMBINE_MS_MAX);
         while Instant::now() < deadline {
-            if let Err(reason) = self.combine_extents(crowded, deadline).await {
-                warn!(inode = %crowded.inode, reason, "cannot compact the extents that block a write");
-                return unavailable(crowded, &format!(": {reason}"));
+            if let Err(reason) = self.combine_extents(fragmented, deadline).await {
+                warn!(inode = %fragmented.inode, reason, "cannot compact the extents that block a write");
+                return unavailable(fragmented, &format!(": {reason}"));
             }
             match self.write_path.mutate(mutation.clone()).await {
                 Ok(reply) => return reply,
-                Err(again) => crowded = again,
+                Err(again) => fragmented = again,
             }
         }
-        unavailable(crowded, "")
+        unavailable(fragmented, "")
     }
 
     /// Makes one compaction pass over the extents that block a mutation.
-    async fn combine_extents(&self, crowded: TooFragmented, deadline: Instant) -> Result<(), String> {
+    async fn combine_extents(&self, fragmented: TooFragmented, deadline: Instant) -> Result<(), String> {
         let _turn = self.combining.lock().await;
-        let TooFragmented { inode, from, to } = crowded;
+        let TooFragmented { inode, from, to } = fragmented;
         let mut at = from;
         let mut extents = 0;
         while Instant::now() < deadline {
@@ -336,7 +336,7 @@ impl Rewriter {
             digest: run.digest,
             chunk,
         };
-        match self.write_path.name_chunk(body, id).await {
+        match self.write_path.commit_with_chunk(body, id).await {
             Ok(ApplyResult::Done) => Ok(Rewritten::Done),
             Ok(ApplyResult::Outcome(Err(FsError::Stale))) => Ok(Rewritten::Overtaken),
             Ok(other) => {

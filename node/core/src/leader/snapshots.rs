@@ -39,7 +39,7 @@ const ROW_BYTES: u64 = 128;
 /// Time that the nodes need to start freeing dead chunks and to report the new free space.
 const FREEING_TIME: Duration = Duration::from_secs(3);
 /// Pause after a scan of the whole history, as a multiple of the scan's duration.
-const REST_PER_LOOK: u32 = 30;
+const PAUSE_PER_SCAN: u32 = 30;
 
 /// The number of snapshots and the space that they use.
 #[derive(Clone, Copy, Debug, Default, Serialize, utoipa::ToSchema)]
@@ -243,7 +243,7 @@ impl SnapshotKeeper {
             if deleted != *pruned_for && (is_short || Instant::now() >= *rests_until) {
                 let named_before = self.metadata.view()?.named_change();
                 let searched_for = self.prune().await?;
-                (*pruned_for, *rests_until) = (deleted, Instant::now() + searched_for * REST_PER_LOOK);
+                (*pruned_for, *rests_until) = (deleted, Instant::now() + searched_for * PAUSE_PER_SCAN);
                 if is_short && self.metadata.view()?.named_change() != named_before {
                     self.wait_while_space_returns().await;
                 }
@@ -314,7 +314,7 @@ impl SnapshotKeeper {
                     kept_rows,
                 };
             }
-            rest = began.elapsed() * REST_PER_LOOK;
+            rest = began.elapsed() * PAUSE_PER_SCAN;
         }
     }
 }

@@ -30,7 +30,7 @@ use quorumfs_proto::{
 };
 use tracing::{debug, warn};
 
-use self::chain::{CopyError, Head, Replicator};
+use self::chain::{Head, ReplicaError, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
 use super::support::{Support, support_of};
@@ -186,7 +186,7 @@ impl WritePath {
         // Checking the first byte is enough here. The command that references the chunk is checked for the full range.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
         if !self
-            .has_space(id.session, || self.space.has_set_aside(written.as_slice()))
+            .has_space(id.session, || self.space.has_reserved(written.as_slice()))
             .await
         {
             return Err(PutError::NoSpace);
@@ -201,7 +201,7 @@ impl WritePath {
     }
 
     /// Whether there is space for more data from `session`. Only holders of write leases may use the space reserved for write-back.
-    async fn has_space(&self, session: SessionId, has_set_aside: impl FnOnce() -> bool) -> bool {
+    async fn has_space(&self, session: SessionId, has_reserved: impl FnOnce() -> bool) -> bool {
         let writers = self.leases.writers();
         if writers.contains(&session) {
             return self.space.quorum_keeps_free(0);
@@ -209,7 +209,7 @@ impl WritePath {
         let reserved_bytes = writers.len() as u64 * QUEUE_BYTES_MAX;
         let keeps_reserve = writers.is_empty() || self.space.quorum_keeps_free(reserved_bytes);
         (keeps_reserve && self.space.quorum_has_space())
-            || has_set_aside()
+            || has_reserved()
             || (keeps_reserve && self.space.quorum_gets_space().await)
     }
 
@@ -241,18 +241,18 @@ impl WritePath {
             return Ok(self.propose(refuse(FsError::NotSupported)).await);
         }
         let refusal = refuse(FsError::NoSpace);
-        let has_set_aside = || {
+        let has_reserved = || {
             let written = mutation.command.written_ranges();
-            written.is_some_and(|written| self.space.has_set_aside(&written))
+            written.is_some_and(|written| self.space.has_reserved(&written))
         };
-        let has_space = mutation.command.frees_space() || self.has_space(session, has_set_aside).await;
+        let has_space = mutation.command.frees_space() || self.has_space(session, has_reserved).await;
         let result = if has_space {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
                 return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
             }
             match self.decide(LogBody::Call(mutation), &stored).await {
-                Ok(ApplyResult::TooFragmented(crowded)) => return Err(crowded),
+                Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats just the command.
                 Err(ProposeError::Overtaken) => ClientResponse::Refused(Refusal::PutAgain {
                     chunks: self.unconfirmed(&stored).await,
@@ -274,7 +274,11 @@ impl WritePath {
     }
 
     /// Commits an internal command that references `chunk`, which was stored through this node.
-    pub async fn name_chunk(&self, body: LogBody, chunk: ChunkId) -> Result<ApplyResult, ProposeError> {
+    pub async fn commit_with_chunk(
+        &self,
+        body: LogBody,
+        chunk: ChunkId,
+    ) -> Result<ApplyResult, ProposeError> {
         if !self.unconfirmed(&[chunk]).await.is_empty() {
             return Err(ProposeError::Overtaken);
         }
@@ -363,7 +367,7 @@ impl WritePath {
     }
 
     /// Returns the error for the client when too few replicas were made.
-    fn put_error(&self, refusals: &[(NodeId, CopyError)]) -> PutError {
+    fn put_error(&self, refusals: &[(NodeId, ReplicaError)]) -> PutError {
         for (node, refusal) in refusals {
             if refusal.is_full() {
                 self.space.note_disk_full(*node);
@@ -461,8 +465,8 @@ fn reply_to(decided: Result<ApplyResult, ProposeError>) -> ClientResponse {
             reason: String::from("another client has opened a session with this id"),
         }),
         Ok(ApplyResult::StaleSequence) => ClientResponse::Refused(Refusal::StaleSequence),
-        Ok(ApplyResult::TooFragmented(crowded)) => {
-            let inode = crowded.inode;
+        Ok(ApplyResult::TooFragmented(fragmented)) => {
+            let inode = fragmented.inode;
             Refusal::unavailable(format!(
                 "inode {inode} has too many extents to be overwritten by one command"
             ))

@@ -54,13 +54,13 @@ pub type Invitation = Arc<Mutex<Option<Membership>>>;
 /// Polls the members until this node's cluster is known, and stores the result durably.
 pub async fn find_membership(
     config: &Config,
-    folder: &DataDirectory,
+    directory: &DataDirectory,
     own: &Member,
     transport: &Transport,
     waiting_for: &WaitReason,
     invitation: &Invitation,
 ) -> Result<Membership, IdentityError> {
-    if let Some(membership) = folder.membership() {
+    if let Some(membership) = directory.membership() {
         return Ok(membership);
     }
     info!(members = ?config.members, "data directory is new; looking for the other members");
@@ -70,7 +70,7 @@ pub async fn find_membership(
         let invited = invitation.lock().take();
         let decision = match invited {
             Some(membership) => Decision::Bind(membership),
-            None => decide(&answers, own, config, folder.is_fresh()),
+            None => decide(&answers, own, config, directory.is_fresh()),
         };
         let decision = match decision {
             Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
@@ -83,7 +83,7 @@ pub async fn find_membership(
             // `join` was tried above.
             Decision::Join { reason, .. } => *waiting_for.lock() = Some(reason),
             Decision::Bind(membership) => {
-                folder.bind(membership.clone())?;
+                directory.bind(membership.clone())?;
                 info!(cluster = %membership.cluster, "this node belongs to a cluster");
                 *waiting_for.lock() = None;
                 return Ok(membership);
@@ -190,7 +190,7 @@ struct Reply {
     node: Member,
     cluster: Option<ClusterId>,
     empty: bool,
-    founders: Vec<Member>,
+    initial_members: Vec<Member>,
     /// Whether the peer considers this node a member of its cluster; `None` if it cannot tell.
     knows_us: Option<bool>,
 }
@@ -202,7 +202,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                 node: own.clone(),
                 cluster: None,
                 empty: true,
-                founders: Vec::new(),
+                initial_members: Vec::new(),
                 knows_us: None,
             });
         }
@@ -221,7 +221,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                 node: Member::try_from(node).map_err(|e| e.to_string())?,
                 cluster: ClusterId::from_bytes(&answer.cluster_id),
                 empty: answer.empty,
-                founders: answer
+                initial_members: answer
                     .members
                     .into_iter()
                     .filter_map(|m| Member::try_from(m).ok())
@@ -271,7 +271,7 @@ async fn join(
                 // Leave the list empty, so that this node is never mistaken for an initial member.
                 return Ok(Membership {
                     cluster,
-                    founders: Vec::new(),
+                    initial_members: Vec::new(),
                 });
             }
             Err(refusal) => refusals.push(format!("{address}: {refusal}")),
@@ -303,17 +303,17 @@ fn decide(
     let heard: Vec<&Reply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
     for answer in &heard {
         if let Some(cluster) = answer.cluster
-            && answer.founders.iter().any(|founder| founder.id == own.id)
+            && answer.initial_members.iter().any(|member| member.id == own.id)
         {
             return Decision::Bind(Membership {
                 cluster,
-                founders: answer.founders.clone(),
+                initial_members: answer.initial_members.clone(),
             });
         }
     }
     if let Some((cluster, answer)) = heard.iter().find_map(|answer| Some((answer.cluster?, answer))) {
         let of_it = heard.iter().filter(|answer| answer.cluster == Some(cluster));
-        let reason = match config.founds && directory_is_fresh {
+        let reason = match config.bootstraps && directory_is_fresh {
             true => format!(
                 "this node's data directory is empty although its cluster {cluster} exists (node {} belongs to it); it may \
                  have lost its Raft state, so it must rejoin before it votes",
@@ -327,7 +327,7 @@ fn decide(
             reason,
         };
     }
-    if !config.founds || !directory_is_fresh {
+    if !config.bootstraps || !directory_is_fresh {
         let silent = answers.iter().find_map(|answer| answer.as_ref().err());
         return Decision::Wait(match silent {
             Some(silent) => {
@@ -357,17 +357,17 @@ fn decide(
             ));
         }
     }
-    let founders: Vec<Member> = heard.iter().map(|answer| answer.node.clone()).collect();
+    let initial_members: Vec<Member> = heard.iter().map(|answer| answer.node.clone()).collect();
     let mut digest = sha2::Sha256::new();
-    for founder in &founders {
-        digest.update(founder.id.slot.to_be_bytes());
-        digest.update(founder.id.incarnation.to_be_bytes());
+    for member in &initial_members {
+        digest.update(member.id.slot.to_be_bytes());
+        digest.update(member.id.incarnation.to_be_bytes());
     }
     let mut cluster = [0; 16];
     cluster.copy_from_slice(&digest.finalize()[..16]);
     Decision::Bind(Membership {
         cluster: ClusterId(cluster),
-        founders,
+        initial_members,
     })
 }
 
@@ -392,7 +392,7 @@ mod tests {
             node: member(slot, 10 + u64::from(slot)),
             cluster: None,
             empty: true,
-            founders: vec![],
+            initial_members: vec![],
             knows_us: None,
         })
     }
@@ -423,7 +423,7 @@ mod tests {
         let Decision::Bind(made) = decide(&[empty(1), empty(2), empty(3)], &own, &config(), true) else {
             panic!("waits")
         };
-        assert_eq!(made.founders.len(), 3);
+        assert_eq!(made.initial_members.len(), 3);
         // Every member computes the same cluster.
         let Decision::Bind(same) = decide(&[empty(1), empty(2), empty(3)], &member(3, 13), &config(), true)
         else {
@@ -448,7 +448,7 @@ mod tests {
                 node,
                 cluster,
                 empty: false,
-                founders: vec![],
+                initial_members: vec![],
                 knows_us: None,
             })
         };
@@ -473,7 +473,7 @@ mod tests {
                 node: known(slot),
                 cluster: Some(ClusterId([8; 16])),
                 empty: false,
-                founders: vec![],
+                initial_members: vec![],
                 knows_us,
             })
         };
@@ -497,12 +497,12 @@ mod tests {
 
     #[test]
     fn a_wiped_node_asks_and_a_founder_belongs() {
-        let founders = vec![member(1, 11), member(2, 12), member(3, 13)];
+        let initial_members = vec![member(1, 11), member(2, 12), member(3, 13)];
         let made = Ok(Reply {
             node: member(2, 12),
             cluster: Some(ClusterId([1; 16])),
             empty: false,
-            founders,
+            initial_members,
             knows_us: None,
         });
         let answers = [empty(1), made, empty(3)];

@@ -24,7 +24,7 @@ use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
 use tracing::{debug, info, warn};
 
-use self::removal::Aim;
+use self::removal::PendingRemoval;
 use crate::observe::health::HealthMonitor;
 use crate::replication::placement::{Layout, Placement};
 use crate::replication::rpc;
@@ -93,9 +93,9 @@ pub struct MembershipChanges {
     /// Serializes changes, so that one change cannot rely on nodes that another removes.
     changing: tokio::sync::Mutex<()>,
     /// The last node that was allowed to discard its state, and when. The lock is held while a request is checked.
-    renouncing: tokio::sync::Mutex<Option<(NodeId, Instant)>>,
+    rejoining: tokio::sync::Mutex<Option<(NodeId, Instant)>>,
     // The lock is never held across an await.
-    removal: Mutex<Option<Aim>>,
+    removal: Mutex<Option<PendingRemoval>>,
 }
 
 impl MembershipChanges {
@@ -114,13 +114,13 @@ impl MembershipChanges {
             transport,
             health,
             changing: tokio::sync::Mutex::new(()),
-            renouncing: tokio::sync::Mutex::default(),
+            rejoining: tokio::sync::Mutex::default(),
             removal: Mutex::default(),
         })
     }
 
     /// Adds `member` as a learner and returns all members. Idempotent. `knows` is the highest feature level that the node supports.
-    pub async fn take_in(
+    pub async fn add_learner(
         &self,
         member: &Member,
         knows: u32,
@@ -177,7 +177,7 @@ impl MembershipChanges {
         if_silent: IfSilent,
     ) -> Result<(), ChangeError> {
         let (slot, address) = (known.id.slot, &known.addresses.grpc);
-        let found = self.who_is_at(address).await.map(|(found, _)| found.id);
+        let found = self.identify(address).await.map(|(found, _)| found.id);
         if found == Ok(known.id) {
             return Err(ChangeError::Refused(format!(
                 "slot {slot} is in use by the node at {address}, which is running; give the new node a slot of its own and \
@@ -201,7 +201,7 @@ impl MembershipChanges {
     /// Adds the node that is waiting at `address`, and notifies it.
     pub async fn invite(&self, address: &str) -> Result<Member, ChangeError> {
         self.must_lead()?;
-        let (found, knows) = self.who_is_at(address).await.map_err(|reason| {
+        let (found, knows) = self.identify(address).await.map_err(|reason| {
             ChangeError::NobodyThere(format!("no node is reachable at {address}: {reason}"))
         })?;
         if self.is_leaving(found.id.slot) {
@@ -210,7 +210,7 @@ impl MembershipChanges {
                 found.id.slot
             )));
         }
-        let members = self.take_in(&found, knows, IfSilent::Wait).await?;
+        let members = self.add_learner(&found, knows, IfSilent::Wait).await?;
         let invitation = wire::InviteRequest {
             node: Some(found.clone().into()),
             cluster_id: bytes::Bytes::copy_from_slice(&self.consensus.cluster().0),
@@ -382,7 +382,7 @@ impl MembershipChanges {
     }
 
     /// Returns the identity and the supported feature level of the node at `address`.
-    async fn who_is_at(&self, address: &str) -> Result<(Member, u32), String> {
+    async fn identify(&self, address: &str) -> Result<(Member, u32), String> {
         let peer = self.transport.peer_at(address, Purpose::Control);
         let hello = rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
             peer.hello(wire::HelloRequest::default()).await

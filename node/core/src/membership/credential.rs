@@ -14,8 +14,8 @@ const POLL_INTERVAL_MS: u64 = 5_000;
 
 /// Ends the session of the previous process, which must have exited because this process holds the directory lock. Then keeps the
 /// current session's credential on disk for the next process. Never returns.
-pub async fn keep(folder: &Path, client: Client) {
-    let file = &folder.join(SESSION_FILE);
+pub async fn keep(directory: &Path, client: Client) {
+    let file = &directory.join(SESSION_FILE);
     match std::fs::read(file).ok().as_deref().map(codec::decode) {
         Some(Ok(predecessor)) => client.end_predecessor(predecessor).await,
         Some(Err(error)) => {
@@ -39,9 +39,9 @@ pub async fn keep(folder: &Path, client: Client) {
 }
 
 /// Removes the file, because the session was ended.
-pub fn forget(folder: &Path) {
+pub fn forget(directory: &Path) {
     // A leftover file is harmless: the next process just tries to end the session again.
-    let _ = std::fs::remove_file(folder.join(SESSION_FILE));
+    let _ = std::fs::remove_file(directory.join(SESSION_FILE));
 }
 
 /// Atomically replaces `file` with one that only its owner can read.

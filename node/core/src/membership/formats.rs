@@ -36,7 +36,7 @@ pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
         Ok(require_known_log(&data.join(LOG_DIRECTORY))?)
     };
     check().map_err(|unknown| {
-        let needed = match last_program(data).filter(|last| last != VERSION) {
+        let needed = match last_version(data).filter(|last| last != VERSION) {
             Some(last) => format!("quorumfs-node {last} or later"),
             None => "a newer quorumfs-node".to_string(),
         };
@@ -48,15 +48,15 @@ pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
 }
 
 /// Records this version in the data directory, so that an older version can name it in its error message.
-pub fn note_program(folder: &DataDirectory) {
-    if last_program(folder.path()).is_none_or(|last| last != VERSION)
-        && let Err(error) = std::fs::write(folder.path().join(PROGRAM_FILE), format!("{VERSION}\n"))
+pub fn record_version(directory: &DataDirectory) {
+    if last_version(directory.path()).is_none_or(|last| last != VERSION)
+        && let Err(error) = std::fs::write(directory.path().join(PROGRAM_FILE), format!("{VERSION}\n"))
     {
         warn!(%error, "cannot record the software version in the data directory");
     }
 }
 
-fn last_program(data: &Path) -> Option<String> {
+fn last_version(data: &Path) -> Option<String> {
     let text = std::fs::read_to_string(data.join(PROGRAM_FILE)).ok()?;
     text.split_whitespace().next().map(str::to_string)
 }

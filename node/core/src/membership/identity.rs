@@ -131,7 +131,7 @@ pub struct Membership {
     pub cluster: ClusterId,
     /// The initial members, including this node; empty if this node joined later. Membership changes are stored in the Raft log, not
     /// here.
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
 }
 
 /// A locked data directory and its identity.
@@ -170,7 +170,7 @@ impl DataDirectory {
         let mut identity = read(path, slot)?;
         let remains = identity.leaves_behind.take();
         if let Some(remains) = &remains {
-            set_aside(path, remains)?;
+            quarantine(path, remains)?;
         }
         // Write the new version before any store is converted, so that an older binary cannot misread the directory.
         if remains.is_some() || identity.version != DIRECTORY_VERSION {
@@ -262,7 +262,7 @@ impl DataDirectory {
     ///
     /// # Errors
     /// [`IdentityError::Io`]; the call can be retried.
-    pub fn renounce(&self, lost: &[&str]) -> Result<(), IdentityError> {
+    pub fn discard_state(&self, lost: &[&str]) -> Result<(), IdentityError> {
         let remains = Remains {
             names: lost.iter().map(|name| name.to_string()).collect(),
             to: format!("damaged-{:016x}", self.id.incarnation),
@@ -290,7 +290,7 @@ impl DataDirectory {
         self.change(|identity| {
             let next = Membership {
                 cluster,
-                founders: Vec::new(),
+                initial_members: Vec::new(),
             };
             // The audit result came from the old cluster's majority, which no longer exists.
             identity.contradicted_at = None;
@@ -340,18 +340,19 @@ fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Identit
     move |error| IdentityError::Io { what, path, error }
 }
 
-fn take_lock(file: File, folder: &Path) -> Result<Flock<File>, IdentityError> {
-    Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| IdentityError::InUse(folder.to_path_buf()))
+fn take_lock(file: File, directory: &Path) -> Result<Flock<File>, IdentityError> {
+    Flock::lock(file, FlockArg::LockExclusiveNonblock)
+        .map_err(|_| IdentityError::InUse(directory.to_path_buf()))
 }
 
-/// Reads the identity in `folder`, and checks that it belongs to `slot`.
-fn read(folder: &Path, slot: u16) -> Result<Identity, IdentityError> {
-    let path = folder.join(IDENTITY_FILE);
+/// Reads the identity in `directory`, and checks that it belongs to `slot`.
+fn read(directory: &Path, slot: u16) -> Result<Identity, IdentityError> {
+    let path = directory.join(IDENTITY_FILE);
     let text = std::fs::read_to_string(&path).map_err(io("read", &path))?;
     let identity = parse(&text).map_err(|reason| IdentityError::Malformed { path, reason })?;
     if identity.id.slot != slot {
         return Err(IdentityError::OtherSlot {
-            path: folder.to_path_buf(),
+            path: directory.to_path_buf(),
             found: identity.id.slot,
             wanted: slot,
         });
@@ -360,11 +361,11 @@ fn read(folder: &Path, slot: u16) -> Result<Identity, IdentityError> {
 }
 
 /// Durably quarantines the files of an earlier incarnation. Missing files are assumed to have been moved already.
-fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
-    let to = folder.join(&remains.to);
+fn quarantine(directory: &Path, remains: &Remains) -> Result<(), IdentityError> {
+    let to = directory.join(&remains.to);
     make_directory(&to).map_err(io("create", &to))?;
     for name in &remains.names {
-        let from = folder.join(name);
+        let from = directory.join(name);
         match std::fs::rename(&from, to.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(io("quarantine", &from)(error));
@@ -372,7 +373,7 @@ fn set_aside(folder: &Path, remains: &Remains) -> Result<(), IdentityError> {
             _ => {}
         }
     }
-    for changed in [&to, folder] {
+    for changed in [&to, directory] {
         File::open(changed)
             .and_then(|changed| changed.sync_all())
             .map_err(io("flush", changed))?;
@@ -392,7 +393,7 @@ fn temporary_name() -> String {
     format!("{IDENTITY_FILE}.new")
 }
 
-fn write(folder: &Path, identity: &Identity) -> std::io::Result<()> {
+fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
     let membership = identity.membership.as_ref();
     let file = IdentityFile {
         version: DIRECTORY_VERSION,
@@ -405,11 +406,11 @@ fn write(folder: &Path, identity: &Identity) -> std::io::Result<()> {
         replaces: identity.replaces.iter().map(ClusterId::to_string).collect(),
         cluster: membership.map(|m| m.cluster.to_string()),
         members: membership
-            .map(|m| m.founders.iter().map(entry_of).collect())
+            .map(|m| m.initial_members.iter().map(entry_of).collect())
             .unwrap_or_default(),
     };
     let text = toml::to_string(&file).map_err(std::io::Error::other)?;
-    let temporary = folder.join(temporary_name());
+    let temporary = directory.join(temporary_name());
     let mut out = OpenOptions::new()
         .write(true)
         .create(true)
@@ -418,8 +419,8 @@ fn write(folder: &Path, identity: &Identity) -> std::io::Result<()> {
         .open(&temporary)?;
     out.write_all(text.as_bytes())?;
     out.sync_all()?;
-    std::fs::rename(&temporary, folder.join(IDENTITY_FILE))?;
-    File::open(folder)?.sync_all()
+    std::fs::rename(&temporary, directory.join(IDENTITY_FILE))?;
+    File::open(directory)?.sync_all()
 }
 
 fn entry_of(member: &Member) -> MemberEntry {
@@ -472,9 +473,9 @@ fn parse(text: &str) -> Result<Identity, String> {
         return Ok(identity);
     };
     let cluster = cluster_of(&cluster)?;
-    let mut founders = Vec::new();
+    let mut initial_members = Vec::new();
     for entry in file.members {
-        founders.push(Member {
+        initial_members.push(Member {
             id: NodeId {
                 slot: entry.slot,
                 incarnation: number(&entry.incarnation)?,
@@ -485,7 +486,10 @@ fn parse(text: &str) -> Result<Identity, String> {
             },
         });
     }
-    identity.membership = Some(Membership { cluster, founders });
+    identity.membership = Some(Membership {
+        cluster,
+        initial_members,
+    });
     Ok(identity)
 }
 

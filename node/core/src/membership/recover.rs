@@ -15,7 +15,7 @@ use quorumfs_wire as wire;
 
 use super::formats::{LOG_DIRECTORY, METADATA_FILE, require_known_formats};
 use super::identity::DataDirectory;
-use super::rejoin::{Renouncing, StateDiscarded};
+use super::rejoin::{RejoinRequest, StateDiscarded};
 use crate::config::Config;
 use crate::private_files::become_owner_of;
 use crate::replication::rpc;
@@ -45,21 +45,21 @@ pub enum Consent {
 /// Fails if a majority is alive, or if the node's log or metadata is corrupt.
 pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String> {
     require_known_formats(&config.data)?;
-    let folder = DataDirectory::look_at(&config.data, config.slot)?;
-    let membership = folder.membership().context(
+    let directory = DataDirectory::look_at(&config.data, config.slot)?;
+    let membership = directory.membership().context(
         "this data directory belongs to no cluster yet, so there is nothing to recover. Choose the node with the newest \
          last entry",
     )?;
-    let own = own_member(config, &folder);
+    let own = own_member(config, &directory);
     let path = config.data.join(METADATA_FILE);
     ensure!(
         path.exists(),
         "the metadata is missing ({}): do not recover from this node",
         path.display()
     );
-    let state = position_if_whole(&path).context("do not recover from this node")?;
+    let state = position_if_intact(&path).context("do not recover from this node")?;
     let mut options = ConsensusOptions::new(own.id, membership.cluster, config.data.join(LOG_DIRECTORY));
-    options.had_log = folder.took_part();
+    options.had_log = directory.took_part();
     let remains = Remains::read(options.clone(), state.clone()).context("do not recover from this node")?;
 
     let mut report = String::new();
@@ -69,7 +69,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         "node {} of cluster {}: last entry {index} of term {term}, applied on disk up to {}",
         own.id, membership.cluster, remains.applied
     )?;
-    if let Some(index) = folder.contradicted_at() {
+    if let Some(index) = directory.contradicted_at() {
         writeln!(
             report,
             "An audit found that this node's metadata at entry {index} differs from the majority's: choose another node if \
@@ -123,7 +123,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     )?;
     let cluster = ClusterId(rand::random());
     // Change the cluster ID first. Otherwise a crash could leave this node as the only voter of the old cluster.
-    folder.replace(cluster)?;
+    directory.replace(cluster)?;
     remains.make_only_voter(&own).await?;
     writeln!(
         report,
@@ -143,22 +143,22 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch their missing data from \
      it. To retire it, use `quorumfs members remove`, which waits until they have that data.\n";
     require_known_formats(&config.data)?;
-    let folder = DataDirectory::look_at(&config.data, config.slot)?;
-    let Some(membership) = folder.membership() else {
+    let directory = DataDirectory::look_at(&config.data, config.slot)?;
+    let Some(membership) = directory.membership() else {
         return Ok(format!(
             "This data directory belongs to no cluster, so nothing was changed. {READY}"
         ));
     };
     let transport = Transport::new(config.tls.as_ref().map(Certificates::read).transpose()?);
-    let renouncing = Renouncing {
+    let rejoining = RejoinRequest {
         config,
-        own: &own_member(config, &folder),
+        own: &own_member(config, &directory),
         cluster: membership.cluster,
         transport: &transport,
         consensus: None,
         why: &StateDiscarded::Superseded,
     };
-    if let Err(refusal) = renouncing.ask().await {
+    if let Err(refusal) = rejoining.ask().await {
         bail!(
             "no node was found that has recovered cluster {} ({refusal}); nothing was changed. Start the node on which you \
              ran --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when \
@@ -168,16 +168,16 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     }
     become_owner_of(&config.data)
         .context("cannot act as the owner of the data directory; nothing was changed")?;
-    folder.renounce(&[LOG_DIRECTORY, METADATA_FILE])?;
+    directory.discard_state(&[LOG_DIRECTORY, METADATA_FILE])?;
     Ok(format!(
         "This node has left cluster {}, and keeps its file data. {READY}",
         membership.cluster
     ))
 }
 
-fn own_member(config: &Config, folder: &DataDirectory) -> Member {
+fn own_member(config: &Config, directory: &DataDirectory) -> Member {
     Member {
-        id: folder.id(),
+        id: directory.id(),
         addresses: quorumfs_proto::Addresses {
             grpc: config.grpc.clone(),
             http: config.http.clone(),
@@ -186,7 +186,7 @@ fn own_member(config: &Config, folder: &DataDirectory) -> Member {
 }
 
 /// Returns the position of the metadata, if all of it is intact.
-fn position_if_whole(path: &std::path::Path) -> anyhow::Result<Position> {
+fn position_if_intact(path: &std::path::Path) -> anyhow::Result<Position> {
     let metadata = MetadataStore::look_at(path)?;
     let mut from = None;
     loop {

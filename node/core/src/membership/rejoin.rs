@@ -25,7 +25,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum time for the consensus to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two log messages when the reason to wait changes.
-const SAY_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of nodes asked in one round.
 const ASKED_MAX: usize = 16;
 
@@ -73,7 +73,7 @@ impl StateDiscarded {
 
 /// The result of a request to discard the node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Leave {
+pub enum Permission {
     /// A majority is intact without this node, which has stopped participating.
     Granted,
     /// The majority was lost after this node had stopped, so the node must restart unchanged.
@@ -81,7 +81,7 @@ pub enum Leave {
 }
 
 /// A node's request to discard its state and rejoin.
-pub struct Renouncing<'a> {
+pub struct RejoinRequest<'a> {
     /// The node's settings.
     pub config: &'a Config,
     /// The node itself.
@@ -96,9 +96,9 @@ pub struct Renouncing<'a> {
     pub why: &'a StateDiscarded,
 }
 
-impl Renouncing<'_> {
+impl RejoinRequest<'_> {
     /// Waits until the node may discard its state. `tell` is called with the reason for waiting.
-    pub async fn wait(&self, tell: impl Fn(String)) -> Leave {
+    pub async fn wait(&self, tell: impl Fn(String)) -> Permission {
         let trouble = self.why.trouble();
         error!("{trouble}; this node is asking its peers for permission to rebuild its state");
         tell(format!(
@@ -116,7 +116,7 @@ impl Renouncing<'_> {
                 part = None;
             }
             match (self.ask().await, part) {
-                (Ok(()), None) => return Leave::Granted,
+                (Ok(()), None) => return Permission::Granted,
                 (Ok(()), Some(consensus)) => return self.stop_and_confirm(consensus).await,
                 (Err(refusal), _) => {
                     let waits = format!(
@@ -125,7 +125,7 @@ impl Renouncing<'_> {
                     );
                     let is_new = told
                         .as_ref()
-                        .is_none_or(|(before, at)| *before != refusal && at.elapsed() > SAY_INTERVAL);
+                        .is_none_or(|(before, at)| *before != refusal && at.elapsed() > LOG_INTERVAL);
                     if is_new {
                         warn!("{waits}");
                         told = Some((refusal, tokio::time::Instant::now()));
@@ -137,13 +137,13 @@ impl Renouncing<'_> {
         }
     }
 
-    async fn stop_and_confirm(&self, consensus: &Consensus) -> Leave {
+    async fn stop_and_confirm(&self, consensus: &Consensus) -> Permission {
         stop(consensus).await;
         let began = tokio::time::Instant::now();
         loop {
             match self.ask().await {
-                Ok(()) => return Leave::Granted,
-                Err(refusal) if began.elapsed() > CONFIRM_TIMEOUT => return Leave::Withdrawn(refusal),
+                Ok(()) => return Permission::Granted,
+                Err(refusal) if began.elapsed() > CONFIRM_TIMEOUT => return Permission::Withdrawn(refusal),
                 Err(_) => tokio::time::sleep(ASK_INTERVAL).await,
             }
         }

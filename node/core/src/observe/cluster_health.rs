@@ -109,7 +109,7 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
     let may_fail = match facts.obstacle {
         None | Some(Obstacle::Full(_)) => facts
             .voters
-            .spare(|id| facts.member(id).is_some_and(NodeView::takes_part)),
+            .spare(|id| facts.member(id).is_some_and(NodeView::participates)),
         Some(_) => 0,
     };
     let reasons = facts.reasons();

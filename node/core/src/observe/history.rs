@@ -316,8 +316,8 @@ mod tests {
 
     #[test]
     fn an_hour_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let history = History::open(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let history = History::open(directory.path());
         for unix_ms in 0..2 * SAMPLES_MAX as u64 {
             history.add_sample(Sample {
                 unix_ms,
@@ -341,7 +341,7 @@ mod tests {
         };
         history.add_sample(recent);
         history.save();
-        let restarted = History::open(folder.path()).report();
+        let restarted = History::open(directory.path()).report();
         assert_eq!(
             (restarted.samples, restarted.events),
             (vec![recent], report.events)

@@ -150,7 +150,7 @@ impl SpaceMonitor {
             let now = (self.metadata.position().index, self.own());
             let is_idle = before.replace(now) == Some(now)
                 && self.available_bytes_of_all()[0]
-                    >= IDLE_AVAILABLE_BYTES_MIN.saturating_add(self.set_aside_bytes());
+                    >= IDLE_AVAILABLE_BYTES_MIN.saturating_add(self.reserved_bytes());
             let age_max = if is_idle {
                 IDLE_REPORT_AGE_MAX
             } else {
@@ -190,8 +190,8 @@ impl SpaceMonitor {
     pub fn note_disk_full(&self, node: NodeId) {
         if node == self.consensus.id() {
             self.own.lock().has_space = false;
-        } else if let Some((_, room)) = self.peers.lock().get_mut(&node) {
-            room.has_space = false;
+        } else if let Some((_, space)) = self.peers.lock().get_mut(&node) {
+            space.has_space = false;
         }
     }
 
@@ -202,7 +202,7 @@ impl SpaceMonitor {
 
     /// Returns `false` if a quorum is reachable but too few nodes have unreserved space.
     pub fn quorum_has_space(&self) -> bool {
-        self.quorum_space_now(self.set_aside_bytes()) != QuorumSpace::Full
+        self.quorum_space_now(self.reserved_bytes()) != QuorumSpace::Full
     }
 
     /// Whether the write-back queues of all sessions would still fit after reserving another `reserved_bytes`.
@@ -210,13 +210,13 @@ impl SpaceMonitor {
     /// Every reporting voter must have the space, not just a quorum, so that the queues still fit if a node fails.
     pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
         let sessions = self.metadata.view().map_or(0, |view| view.living_count());
-        let kept_free_bytes = self.set_aside_bytes() + sessions as u64 * QUEUE_BYTES_MAX;
+        let kept_free_bytes = self.reserved_bytes() + sessions as u64 * QUEUE_BYTES_MAX;
         let kept_free_bytes = kept_free_bytes.saturating_add(reserved_bytes).min(u64::MAX / 2);
         let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
         let voter_sets = self.consensus.voter_sets();
         let mut reports = self.recent_reports().chain([(self.consensus.id(), self.own())]);
-        reports.all(|(id, room)| {
-            !voter_sets.contains(&id) || room.has_more_than(kept_free_bytes, accepted_bytes)
+        reports.all(|(id, space)| {
+            !voter_sets.contains(&id) || space.has_more_than(kept_free_bytes, accepted_bytes)
         })
     }
 
@@ -229,9 +229,9 @@ impl SpaceMonitor {
     /// Returns `false` if a quorum is reachable but too few nodes have `bytes` free, counting reserved space as free.
     pub fn quorum_keeps_free(&self, bytes: u64) -> bool {
         let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
-        let has_space = |room: &NodeSpace| {
-            let since = accepted_bytes.saturating_sub(room.accepted_before);
-            room.has_space && (bytes == 0 || room.available_bytes >= bytes + since)
+        let has_space = |space: &NodeSpace| {
+            let since = accepted_bytes.saturating_sub(space.accepted_before);
+            space.has_space && (bytes == 0 || space.available_bytes >= bytes + since)
         };
         self.quorum_space_by(has_space) != QuorumSpace::Full
     }
@@ -273,7 +273,7 @@ impl SpaceMonitor {
     }
 
     /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
-    pub fn has_set_aside(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
+    pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
         let Ok(view) = self.metadata.view() else {
             return false;
         };
@@ -287,7 +287,7 @@ impl SpaceMonitor {
     }
 
     /// Returns the number of bytes that `fallocate` has reserved on each node.
-    fn set_aside_bytes(&self) -> u64 {
+    fn reserved_bytes(&self) -> u64 {
         // The error can be ignored, because corrupt metadata stops the node.
         let bytes = self.metadata.view().map_or(0, |view| view.set_aside_bytes());
         if bytes == 0 {
@@ -307,7 +307,7 @@ impl SpaceMonitor {
     /// Evaluates the reports; `kept_free_bytes` of each node do not count.
     fn quorum_space_now(&self, kept_free_bytes: u64) -> QuorumSpace {
         let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
-        self.quorum_space_by(|room| room.has_more_than(kept_free_bytes, accepted_bytes))
+        self.quorum_space_by(|space| space.has_more_than(kept_free_bytes, accepted_bytes))
     }
 
     fn quorum_space_by(&self, has_space: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
@@ -325,7 +325,7 @@ impl SpaceMonitor {
         let voter_sets = self.consensus.voter_sets();
         let mut reports: BTreeMap<NodeId, bool> = self
             .recent_reports()
-            .map(|(id, room)| (id, has_space(&room)))
+            .map(|(id, space)| (id, has_space(&space)))
             .collect();
         reports.insert(self.consensus.id(), has_space(&self.own()));
         if self.leading_since.lock().is_none_or(is_fresh) {
@@ -340,7 +340,7 @@ impl SpaceMonitor {
     fn recent_reports(&self) -> impl Iterator<Item = (NodeId, NodeSpace)> {
         let peers = self.peers.lock();
         let fresh = peers.iter().filter(|(_, (at, _))| is_fresh(*at));
-        let fresh: Vec<(NodeId, NodeSpace)> = fresh.map(|(id, (_, room))| (*id, *room)).collect();
+        let fresh: Vec<(NodeId, NodeSpace)> = fresh.map(|(id, (_, space))| (*id, *space)).collect();
         fresh.into_iter()
     }
 
@@ -348,12 +348,12 @@ impl SpaceMonitor {
     /// nodes, divided by the number of replicas. Capacity is the free space plus the space that the cluster uses, and excludes
     /// unrelated files on the same disks.
     pub fn cluster_bytes(&self) -> (u64, u64) {
-        self.bytes_of_roomiest(usize::MAX)
+        self.bytes_of_emptiest(usize::MAX)
     }
 
     /// Like [`SpaceMonitor::cluster_bytes`], but for the majority with the most free space, which is all that writes need.
     pub fn quorum_bytes(&self) -> (u64, u64) {
-        self.bytes_of_roomiest(self.nodes_and_replicas().0 as usize / 2 + 1)
+        self.bytes_of_emptiest(self.nodes_and_replicas().0 as usize / 2 + 1)
     }
 
     /// Returns the available bytes of each node that reports to the leader, in ascending order. Without a leader, the list has at
@@ -366,20 +366,20 @@ impl SpaceMonitor {
         {
             return report.available_bytes_of_all.clone();
         }
-        let rooms = self.recent_reports().map(|(_, room)| room).chain([self.own()]);
-        let mut all = Vec::from_iter(rooms.map(|room| room.available_bytes));
+        let spaces = self.recent_reports().map(|(_, space)| space).chain([self.own()]);
+        let mut all = Vec::from_iter(spaces.map(|space| space.available_bytes));
         all.sort_unstable();
         all
     }
 
-    fn bytes_of_roomiest(&self, count: usize) -> (u64, u64) {
+    fn bytes_of_emptiest(&self, count: usize) -> (u64, u64) {
         let (nodes, copies) = self.nodes_and_replicas();
         let of_cluster = |bytes: u64| (u128::from(bytes) * u128::from(nodes) / u128::from(copies)) as u64;
         let all = self.available_bytes_of_all();
         let available = all[all.len().saturating_sub(count)];
         // Chunks that this node has yet to fetch already use space on its peers.
         let used = self.content.counts().1 + self.recovery.missing_bytes();
-        let free = available.saturating_sub(self.set_aside_bytes());
+        let free = available.saturating_sub(self.reserved_bytes());
         (of_cluster(used) + of_cluster(available), of_cluster(free))
     }
 
@@ -423,9 +423,9 @@ impl SpaceMonitor {
         let voter_sets = self.consensus.voter_sets();
         let mut with_space: Vec<(NodeId, NodeSpace)> = self
             .recent_reports()
-            .filter(|(id, room)| room.has_space && voter_sets.contains(id))
+            .filter(|(id, space)| space.has_space && voter_sets.contains(id))
             .collect();
-        with_space.sort_by_key(|(_, room)| std::cmp::Reverse(room.available_bytes));
+        with_space.sort_by_key(|(_, space)| std::cmp::Reverse(space.available_bytes));
         if with_space.is_empty() {
             return;
         }
@@ -450,7 +450,7 @@ impl SpaceMonitor {
             self.peers
                 .lock()
                 .get(&id)
-                .is_some_and(|(at, room)| room.has_space && at.elapsed() < age_max)
+                .is_some_and(|(at, space)| space.has_space && at.elapsed() < age_max)
         };
         let mut members = self.consensus.members();
         members.retain(|member| member.id != self.consensus.id() && !has_report(member.id));
@@ -492,7 +492,7 @@ impl SpaceMonitor {
             return Ok(status);
         }
         if self.consensus.is_leader() {
-            let room = NodeSpace {
+            let space = NodeSpace {
                 accepted_before,
                 capacity_bytes: status.capacity_bytes,
                 available_bytes: status.available_bytes,
@@ -500,7 +500,7 @@ impl SpaceMonitor {
             };
             let mut peers = self.peers.lock();
             if peers.get(&node).is_none_or(|(known, _)| *known <= at) {
-                peers.insert(node, (at, room));
+                peers.insert(node, (at, space));
             }
         } else if self.consensus.leader().is_some_and(|leader| leader.id == node) {
             let mut report = self.leader_report.lock();

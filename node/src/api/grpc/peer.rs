@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
-use quorumfs_node_core::integrity::completeness::{Asked, LACKING_CHUNKS_MAX, completeness};
+use quorumfs_node_core::integrity::completeness::{CompletenessQuery, LACKING_CHUNKS_MAX, completeness};
 use quorumfs_node_core::leader::leadership::Transfer;
 use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal};
 use quorumfs_node_core::membership::identity::Membership;
@@ -141,13 +141,16 @@ impl Peer for PeerService {
         };
         let membership = self.node.membership();
         let (cluster_id, members) = match &membership {
-            Some(known) => (Bytes::copy_from_slice(&known.cluster.0), known.founders.clone()),
+            Some(known) => (
+                Bytes::copy_from_slice(&known.cluster.0),
+                known.initial_members.clone(),
+            ),
             None => (Bytes::new(), Vec::new()),
         };
         Ok(Response::new(wire::HelloResponse {
             node: Some(self.node.own().clone().into()),
             cluster_id,
-            empty: self.node.folder().is_fresh(),
+            empty: self.node.directory().is_fresh(),
             members: members.into_iter().map(Into::into).collect(),
             feature_level: level::NEWEST,
             trouble: self.trouble(),
@@ -176,7 +179,7 @@ impl Peer for PeerService {
         };
         let joined = parts
             .membership_changes
-            .take_in(&member, request.feature_level, if_silent)
+            .add_learner(&member, request.feature_level, if_silent)
             .await;
         let (not_leader, leader, members) = match joined {
             Ok(members) => (false, String::new(), members),
@@ -206,7 +209,7 @@ impl Peer for PeerService {
         let of = ClusterId::from_bytes(&request.cluster_id);
         // The caller belongs to the cluster that this node replaced in a manual recovery, so its state is no longer needed. Only this
         // node knows that, and it might not be the leader any more.
-        if of.is_some_and(|of| self.node.folder().replaces(of)) {
+        if of.is_some_and(|of| self.node.directory().replaces(of)) {
             return Ok(Response::new(wire::MayRenounceResponse::default()));
         }
         if of != Some(parts.cluster) {
@@ -216,7 +219,7 @@ impl Peer for PeerService {
             )));
         }
         let node = member_of(request.node)?.id;
-        let (not_leader, leader) = match parts.membership_changes.may_renounce(node, request.entry).await {
+        let (not_leader, leader) = match parts.membership_changes.permit_rejoin(node, request.entry).await {
             Ok(()) => (false, String::new()),
             Err(error) => (true, leader_or_status(error)?),
         };
@@ -244,7 +247,7 @@ impl Peer for PeerService {
         }
         *self.node.invitation().lock() = Some(Membership {
             cluster,
-            founders: Vec::new(),
+            initial_members: Vec::new(),
         });
         Ok(Response::new(wire::InviteResponse {}))
     }
@@ -362,7 +365,7 @@ impl Peer for PeerService {
         let layout = parts
             .placement
             .prepare_for(voters.collect::<Result<_, Status>>()?);
-        let asked = Asked {
+        let asked = CompletenessQuery {
             layout,
             own: parts.consensus.id(),
             through_index,
@@ -502,12 +505,12 @@ impl Peer for PeerService {
         request: Request<wire::NodeStatusRequest>,
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
         let parts = self.admit(&request)?;
-        let room = parts.space.own();
+        let space = parts.space.own();
         // No version reads the field `node`, which would be a third of this frequent message.
         let brief = wire::NodeStatusResponse {
-            capacity_bytes: room.capacity_bytes,
-            available_bytes: room.available_bytes,
-            has_room: room.has_space,
+            capacity_bytes: space.capacity_bytes,
+            available_bytes: space.available_bytes,
+            has_room: space.has_space,
             available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
             applied_index: parts.metadata.position().index,

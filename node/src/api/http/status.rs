@@ -208,7 +208,7 @@ pub fn status(node: &Node) -> StatusReport {
         return nothing;
     };
     let consensus = parts.consensus.status();
-    let room = parts.space.own();
+    let space = parts.space.own();
     let recovery = parts.recovery.status();
     let content = parts.content.flush_counts();
     let (capacity_bytes, available_bytes) = parts.space.cluster_bytes();
@@ -240,9 +240,9 @@ pub fn status(node: &Node) -> StatusReport {
             puts: content.puts,
         }),
         space: Some(StatusSpace {
-            capacity_bytes: room.capacity_bytes,
-            available_bytes: room.available_bytes,
-            has_space: room.has_space,
+            capacity_bytes: space.capacity_bytes,
+            available_bytes: space.available_bytes,
+            has_space: space.has_space,
         }),
         cluster_space: Some(StatusClusterSpace {
             capacity_bytes,

@@ -1,7 +1,7 @@
 //! Finds corrupt replicas, quarantines them, and replaces them with intact ones.
 //!
 //! The scrub ([`Repair::start`]) continually reads all local chunks at a limited rate, and checks their CRCs and SHA-256. Corruption
-//! is also detected by reads from clients and peers ([`Repair::found_bad`]), and by requests to verify a file ([`verify`]).
+//! is also detected by reads from clients and peers ([`Repair::report_corrupt`]), and by requests to verify a file ([`verify`]).
 //!
 //! A reported replica is checked again. If it is corrupt, it immediately stops counting as held, and recovery fetches a replacement.
 //! The corrupt replica is deleted once the replacement is on disk. Each corrupt replica is thus counted once, however it was found,
@@ -115,7 +115,7 @@ pub struct Repair {
 
 #[derive(Debug, Default)]
 struct RepairState {
-    coverage: ScrubPass,
+    pass: ScrubPass,
     /// Corrupt replicas without a replacement, and why they are corrupt.
     under_repair: BTreeMap<ChunkId, String>,
     found_corrupt: u64,
@@ -128,7 +128,7 @@ struct RepairState {
 
 /// The result of examining the replica of a chunk on this node's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum CopyCheck {
+enum LocalCheck {
     /// The replica is intact and has this length.
     Healthy(u32),
     /// There is no replica.
@@ -143,7 +143,7 @@ impl Repair {
     /// Creates the component. It does not scrub until [`Repair::start`] is called.
     pub fn new(parts: RepairComponents, options: RepairOptions) -> Arc<Repair> {
         let state = RepairState {
-            coverage: ScrubPass::load(&options.cursor_file),
+            pass: ScrubPass::load(&options.cursor_file),
             ..RepairState::default()
         };
         Arc::new(Repair {
@@ -161,18 +161,18 @@ impl Repair {
 
     /// Called when this node's replica of `id` was found to be corrupt. When it returns, the replica is no longer served, and another
     /// is being fetched.
-    pub async fn found_bad(self: &Arc<Self>, id: ChunkId, reason: String) {
+    pub async fn report_corrupt(self: &Arc<Self>, id: ChunkId, reason: String) {
         let repair = Arc::clone(self);
-        let handled = quorumfs_runtime::blocking(move || repair.found_bad_blocking(id, &reason)).await;
+        let handled = quorumfs_runtime::blocking(move || repair.quarantine(id, &reason)).await;
         if let Err(panic) = handled {
             warn!(chunk = %id, %panic, "cannot quarantine a corrupt replica");
         }
     }
 
-    fn found_bad_blocking(&self, id: ChunkId, reason: &str) {
+    fn quarantine(&self, id: ChunkId, reason: &str) {
         let named = self.named(id).map(|record| record.sha256);
         match self.parts.content.quarantine(id, named) {
-            Ok(Quarantined::Quarantine) => self.count_bad(id, reason),
+            Ok(Quarantined::Quarantine) => self.count_corrupt(id, reason),
             Ok(Quarantined::Healthy) => {
                 debug!(chunk = %id, reason, "a replica reported as corrupt is intact")
             }
@@ -184,11 +184,11 @@ impl Repair {
     /// Records replicas that segment compaction found to be corrupt and dropped. Blocking.
     pub fn dropped(&self, ids: &[ChunkId]) {
         for id in ids {
-            self.count_bad(*id, "found while its segment was rewritten");
+            self.count_corrupt(*id, "found while its segment was rewritten");
         }
     }
 
-    fn count_bad(&self, id: ChunkId, reason: &str) {
+    fn count_corrupt(&self, id: ChunkId, reason: &str) {
         error!(chunk = %id, reason, "a replica failed its check; it is quarantined and will be replaced");
         let fits = {
             let mut state = self.state.lock();
@@ -236,12 +236,12 @@ impl Repair {
         let mut saved = Instant::now();
         {
             let mut state = self.state.lock();
-            if state.coverage.began_unix_ms == 0 {
-                state.coverage.began_unix_ms = unix_ms();
+            if state.pass.began_unix_ms == 0 {
+                state.pass.began_unix_ms = unix_ms();
             }
         }
         loop {
-            let after = self.state.lock().coverage.cursor;
+            let after = self.state.lock().pass.cursor;
             let mut page = self.parts.content.ids_after(after, PAGE_CHUNKS);
             if page.is_empty() {
                 self.end_scrub_pass();
@@ -284,26 +284,23 @@ impl Repair {
             done += 1;
             // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a healthy one.
             bytes += cost_bytes(1, self.parts.content.length(*id).map_or(0, u64::from));
-            let length = match self.check_copy(*id) {
-                CopyCheck::Healthy(length) => length,
-                CopyCheck::Missing => 0,
-                CopyCheck::Bad(reason) => {
-                    self.found_bad_blocking(*id, &reason);
+            let length = match self.check_replica(*id) {
+                LocalCheck::Healthy(length) => length,
+                LocalCheck::Missing => 0,
+                LocalCheck::Bad(reason) => {
+                    self.quarantine(*id, &reason);
                     0
                 }
-                CopyCheck::Unknown(reason) => self
-                    .is_to_be_passed_over(*id, &reason)
-                    .then_some(0)
-                    .ok_or(reason)?,
+                LocalCheck::Unknown(reason) => self.should_skip(*id, &reason).then_some(0).ok_or(reason)?,
             };
-            self.state.lock().coverage.examined(*id, length);
+            self.state.lock().pass.examined(*id, length);
         }
         page.drain(..done);
         Ok(bytes)
     }
 
     /// Records a failed read, and returns whether to skip the replica. If not, the scrub pauses and retries it in the next interval.
-    fn is_to_be_passed_over(&self, id: ChunkId, reason: &str) -> bool {
+    fn should_skip(&self, id: ChunkId, reason: &str) -> bool {
         let mut state = self.state.lock();
         let attempts = match state.unreadable {
             Some((before, attempts)) if before == id => attempts + 1,
@@ -318,14 +315,14 @@ impl Repair {
     }
 
     /// Reads the replica of `id` from disk and checks it. Blocking.
-    fn check_copy(&self, id: ChunkId) -> CopyCheck {
+    fn check_replica(&self, id: ChunkId) -> LocalCheck {
         let named = self.named(id);
         match self.parts.content.verify(id) {
             Ok((sha256, length)) => {
                 if named.is_some_and(|named| named.sha256 != sha256 || named.length != length) {
                     // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is
                     // right.
-                    return CopyCheck::Bad(
+                    return LocalCheck::Bad(
                         "its checksums are valid, but its SHA-256 differs from that in the metadata"
                             .to_string(),
                     );
@@ -333,11 +330,11 @@ impl Repair {
                 self.verified_chunks.fetch_add(1, Ordering::Relaxed);
                 self.verified_bytes
                     .fetch_add(u64::from(length), Ordering::Relaxed);
-                CopyCheck::Healthy(length)
+                LocalCheck::Healthy(length)
             }
-            Err(ContentError::NotFound { .. }) => CopyCheck::Missing,
-            Err(error) if error.is_bad_copy() => CopyCheck::Bad(error.to_string()),
-            Err(error) => CopyCheck::Unknown(error.to_string()),
+            Err(ContentError::NotFound { .. }) => LocalCheck::Missing,
+            Err(error) if error.is_bad_copy() => LocalCheck::Bad(error.to_string()),
+            Err(error) => LocalCheck::Unknown(error.to_string()),
         }
     }
 
@@ -347,22 +344,22 @@ impl Repair {
     }
 
     fn end_scrub_pass(&self) {
-        let coverage = {
+        let pass = {
             let mut state = self.state.lock();
-            state.coverage.complete(unix_ms());
-            state.coverage
+            state.pass.complete(unix_ms());
+            state.pass
         };
         debug!(
-            chunks = coverage.completed_chunks,
-            ms = coverage.completed_duration_ms,
+            chunks = pass.completed_chunks,
+            ms = pass.completed_duration_ms,
             "all held chunks were verified"
         );
         self.save();
     }
 
     fn save(&self) {
-        let coverage = self.state.lock().coverage;
-        if let Err(failed) = coverage.save(&self.options.cursor_file) {
+        let pass = self.state.lock().pass;
+        if let Err(failed) = pass.save(&self.options.cursor_file) {
             let message = format!("cannot store the progress of the scrub: {failed}");
             self.state.lock().last_error = Some(LastError {
                 unix_ms: unix_ms(),

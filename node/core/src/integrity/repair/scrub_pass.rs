@@ -143,10 +143,10 @@ mod tests {
 
     #[test]
     fn a_coverage_survives_a_restart_and_no_damage() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("scrub");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("scrub");
         assert_eq!(ScrubPass::load(&path), ScrubPass::default());
-        let mut coverage = ScrubPass {
+        let mut pass = ScrubPass {
             began_unix_ms: 1000,
             ..ScrubPass::default()
         };
@@ -154,10 +154,10 @@ mod tests {
             session: SessionId(7),
             counter: 9,
         };
-        coverage.examined(id, 500);
-        coverage.save(&path).unwrap();
-        assert_eq!(ScrubPass::load(&path), coverage);
-        assert_eq!(coverage.percent(1000), 50.0);
+        pass.examined(id, 500);
+        pass.save(&path).unwrap();
+        assert_eq!(ScrubPass::load(&path), pass);
+        assert_eq!(pass.percent(1000), 50.0);
         let bytes = std::fs::read(&path).unwrap();
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
@@ -165,9 +165,9 @@ mod tests {
             assert_eq!(ScrubPass::decode(&damaged), None, "byte {at}");
         }
         assert_eq!(ScrubPass::decode(&bytes[..bytes.len() - 1]), None);
-        coverage.complete(5000);
-        assert_eq!(coverage.cursor, None);
-        assert_eq!((coverage.completed, coverage.completed_duration_ms), (1, 4000));
-        assert_eq!((coverage.chunks, coverage.completed_chunks), (0, 1));
+        pass.complete(5000);
+        assert_eq!(pass.cursor, None);
+        assert_eq!((pass.completed, pass.completed_duration_ms), (1, 4000));
+        assert_eq!((pass.chunks, pass.completed_chunks), (0, 1));
     }
 }

@@ -79,12 +79,12 @@ impl Repair {
         let (held_chunks, held_bytes) = self.parts.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
         let rate = self.options.bytes_per_s.max(1);
-        let set_aside = self.parts.content.files_set_aside();
+        let quarantined = self.parts.content.files_set_aside();
         let state = self.state.lock();
-        let coverage = state.coverage;
-        let left = whole.saturating_sub(cost_bytes(coverage.chunks, coverage.bytes));
-        let begun = coverage.began_unix_ms > 0;
-        let completed = coverage.completed > 0;
+        let pass = state.pass;
+        let left = whole.saturating_sub(cost_bytes(pass.chunks, pass.bytes));
+        let begun = pass.began_unix_ms > 0;
+        let completed = pass.completed > 0;
         RepairStatus {
             running: self.scrubbing.load(Ordering::Acquire),
             verified_chunks: self.verified_chunks.load(Ordering::Relaxed),
@@ -96,18 +96,21 @@ impl Repair {
             unrepairable_chunks: lost_chunks,
             unrepairable_files: files.paths,
             unrepairable_files_complete: files.complete,
-            progress_percent: if begun { coverage.percent(held_bytes) } else { 0.0 },
-            progress_chunks: coverage.chunks,
-            progress_bytes: coverage.bytes,
-            scrub_pass_began_unix_ms: begun.then_some(coverage.began_unix_ms),
+            progress_percent: if begun { pass.percent(held_bytes) } else { 0.0 },
+            progress_chunks: pass.chunks,
+            progress_bytes: pass.bytes,
+            scrub_pass_began_unix_ms: begun.then_some(pass.began_unix_ms),
             scrub_pass_seconds_to_go: begun.then(|| left.div_ceil(rate)),
             scrub_pass_seconds: whole.div_ceil(rate),
-            scrub_passes_completed: coverage.completed,
-            last_scrub_pass_unix_ms: completed.then_some(coverage.completed_unix_ms),
-            last_scrub_pass_duration_ms: completed.then_some(coverage.completed_duration_ms),
-            last_scrub_pass_chunks: completed.then_some(coverage.completed_chunks),
+            scrub_passes_completed: pass.completed,
+            last_scrub_pass_unix_ms: completed.then_some(pass.completed_unix_ms),
+            last_scrub_pass_duration_ms: completed.then_some(pass.completed_duration_ms),
+            last_scrub_pass_chunks: completed.then_some(pass.completed_chunks),
             bytes_per_s_max: self.options.bytes_per_s,
-            files_quarantined: set_aside.iter().map(|path| path.display().to_string()).collect(),
+            files_quarantined: quarantined
+                .iter()
+                .map(|path| path.display().to_string())
+                .collect(),
             last_error: state.last_error.clone(),
             metadata_check: self.metadata_check.lock().clone(),
             trouble: self.parts.consensus.trouble(),

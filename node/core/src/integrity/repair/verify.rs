@@ -10,7 +10,7 @@ use quorumfs_proto::{Attributes, ChunkId, FsError, InodeNumber, Member, Name, No
 use serde::Serialize;
 use tracing::debug;
 
-use super::{CopyCheck, Repair};
+use super::{LocalCheck, Repair};
 use crate::replication::ReplicaCheck;
 use crate::replication::peers::VERIFY_IDS_MAX;
 use quorumfs_metadata::{Failure, StorageFault};
@@ -32,7 +32,7 @@ const UP_TO_DATE_MS: u64 = 3_000;
 pub enum VerifyError {
     /// No file has this path.
     #[error("{0}")]
-    ReplicaCheck(FsError),
+    Rejected(FsError),
     /// The metadata cannot be read.
     #[error(transparent)]
     Fault(#[from] StorageFault),
@@ -44,7 +44,7 @@ pub enum VerifyError {
 impl From<Failure> for VerifyError {
     fn from(failure: Failure) -> VerifyError {
         match failure {
-            Failure::Rejected(verdict) => VerifyError::ReplicaCheck(verdict),
+            Failure::Rejected(verdict) => VerifyError::Rejected(verdict),
             Failure::Fault(fault) => VerifyError::Fault(fault),
         }
     }
@@ -193,17 +193,17 @@ impl Repair {
         let count = ids.len();
         let repair = Arc::clone(self);
         let looked = quorumfs_runtime::blocking(move || {
-            let look = |id: &ChunkId| match repair.check_copy(*id) {
-                CopyCheck::Healthy(_) => ReplicaCheck::Healthy,
-                CopyCheck::Missing => {
+            let look = |id: &ChunkId| match repair.check_replica(*id) {
+                LocalCheck::Healthy(_) => ReplicaCheck::Healthy,
+                LocalCheck::Missing => {
                     repair.parts.recovery.request_fetch(*id);
                     ReplicaCheck::Missing
                 }
-                CopyCheck::Bad(reason) => {
-                    repair.found_bad_blocking(*id, &reason);
+                LocalCheck::Bad(reason) => {
+                    repair.quarantine(*id, &reason);
                     ReplicaCheck::Corrupt(reason)
                 }
-                CopyCheck::Unknown(reason) => ReplicaCheck::Unknown(reason),
+                LocalCheck::Unknown(reason) => ReplicaCheck::Unknown(reason),
             };
             ids.iter().map(look).collect()
         });

@@ -42,7 +42,7 @@ pub struct WriteOffer {
 
 impl WriteOffer {
     pub(super) fn grant(self, table: &mut LeaseTable, session: SessionId, grant: &mut LeaseGrant, now: Time) {
-        for (inode, recorded_at, rooms) in self.inodes {
+        for (inode, recorded_at, spaces) in self.inodes {
             // A new file is leased even if its directory is not.
             let is_covered = grant.covers || table.is_leased_by(session, inode, now);
             if is_covered
@@ -50,14 +50,14 @@ impl WriteOffer {
                     session,
                     inode,
                     (grant.as_of, recorded_at),
-                    (&rooms, self.as_of),
+                    (&spaces, self.as_of),
                     now,
                 )
             {
                 grant.writes.push(inode.0);
                 grant
                     .write_quotas
-                    .push(rooms.first().map_or(0, |room| room.directory.0));
+                    .push(spaces.first().map_or(0, |space| space.directory.0));
             }
         }
         let allowance = table.allowance(session);
@@ -230,14 +230,15 @@ impl Leases {
         }
     }
 
-    /// Recalls the write leases whose allowances exceed the remaining quota in `rooms`, without waiting.
-    pub fn recall_uncovered(&self, rooms: &[QuotaSpace]) {
-        self.state.lock().recall_uncovered(rooms, self.now());
+    /// Recalls the write leases whose allowances exceed the remaining quota in `spaces`, without waiting.
+    pub fn recall_uncovered(&self, spaces: &[QuotaSpace]) {
+        self.state.lock().recall_uncovered(spaces, self.now());
     }
 
     /// Like [`Leases::recall_uncovered`], but waits until those leases have ended.
-    pub async fn wait_until_covered(&self, rooms: &[QuotaSpace]) {
-        self.wait(|state| state.recall_uncovered(rooms, self.now())).await;
+    pub async fn wait_until_covered(&self, spaces: &[QuotaSpace]) {
+        self.wait(|state| state.recall_uncovered(spaces, self.now()))
+            .await;
     }
 
     /// Records that the cluster works on a put or a command of `session`.
@@ -318,9 +319,9 @@ impl State {
         until
     }
 
-    fn recall_uncovered(&mut self, rooms: &[QuotaSpace], now: Time) -> Option<Time> {
+    fn recall_uncovered(&mut self, spaces: &[QuotaSpace], now: Time) -> Option<Time> {
         let mut recalls = Vec::new();
-        let must_wait = self.table.recall_uncovered(rooms, now, &mut recalls);
+        let must_wait = self.table.recall_uncovered(spaces, now, &mut recalls);
         self.send_all(recalls);
         must_wait.then_some(now + OPTIONS.length)
     }

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::observe::metrics::Metrics;
-use crate::observe::metrics::replication::{CopyPlace, ReplicationSpan};
+use crate::observe::metrics::replication::{ReplicaPlace, ReplicationSpan};
 use crate::replication::peers::STALL_TIME;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
@@ -44,7 +44,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a replica was not made.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum CopyError {
+pub(super) enum ReplicaError {
     #[error("{0}")]
     Own(ContentError),
     #[error("its disk did not store the chunk in {DISK_TIMEOUT:?}")]
@@ -53,11 +53,11 @@ pub(super) enum CopyError {
     Peer(#[from] PushError),
 }
 
-impl CopyError {
+impl ReplicaError {
     pub(super) fn is_full(&self) -> bool {
         matches!(
             self,
-            CopyError::Own(ContentError::NoSpace) | CopyError::Peer(PushError::NoSpace { .. })
+            ReplicaError::Own(ContentError::NoSpace) | ReplicaError::Peer(PushError::NoSpace { .. })
         )
     }
 }
@@ -90,7 +90,7 @@ pub(super) struct Replicator {
 enum Event {
     /// The transfer continues, but is too slow to wait for.
     Lagging,
-    Ended(Result<(), CopyError>),
+    Ended(Result<(), ReplicaError>),
 }
 
 /// Whether a node is forwarding the chunk to its successor in the chain.
@@ -153,9 +153,9 @@ impl Replicator {
         self: &Arc<Self>,
         chunk: Chunk,
         head: Head,
-    ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, CopyError)>> {
+    ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, ReplicaError)>> {
         let voter_sets = self.consensus.voter_sets();
-        let (targets, mut substitutes) = self.copy_targets(chunk.id());
+        let (targets, mut substitutes) = self.replica_targets(chunk.id());
         let mut open = targets.len();
         // The nodes that have a replica, or are expected to have one soon.
         let mut promising = BTreeSet::from_iter(targets.iter().map(|member| member.id));
@@ -193,7 +193,7 @@ impl Replicator {
                 && let Some(member) = substitutes.pop_front()
             {
                 self.suspects.add(node);
-                replication.span.goes_on_to_another();
+                replication.span.add_substitute();
                 promising.insert(member.id);
                 replication.begin(vec![member]);
                 open += 1;
@@ -207,7 +207,7 @@ impl Replicator {
     }
 
     /// Returns the nodes that should hold a new chunk, and those that can replace them, best first.
-    fn copy_targets(&self, id: ChunkId) -> (Vec<Member>, VecDeque<Member>) {
+    fn replica_targets(&self, id: ChunkId) -> (Vec<Member>, VecDeque<Member>) {
         let members = self.consensus.members();
         let snapshot = self.placement.snapshot();
         let Some(layout) = snapshot.newest().filter(|_| !snapshot.is_everywhere()) else {
@@ -307,7 +307,7 @@ impl Replica {
     /// Writes the replica, through `relay` if there is one. Otherwise the node is the first in its chain, followed by `rest`.
     async fn run(self, relay: Option<Relay>, rest: Vec<NodeId>) {
         let (place, result) = if self.is_own() {
-            (CopyPlace::Own, self.store().await)
+            (ReplicaPlace::Own, self.store().await)
         } else {
             let receipt = match relay {
                 Some(relay) => self.through(relay).await,
@@ -324,7 +324,7 @@ impl Replica {
                 }
                 Err(_) => self.of.head.unchained.add(self.member.id),
             }
-            (CopyPlace::Peer, receipt.map(drop).map_err(CopyError::from))
+            (ReplicaPlace::Peer, receipt.map(drop).map_err(ReplicaError::from))
         };
         self.of.span.copied(place, Ending::of(&result));
         let (of, node) = (Arc::clone(&self.of), self.member.id);
@@ -341,8 +341,8 @@ impl Replica {
         }
     }
 
-    async fn store(&self) -> Result<(), CopyError> {
-        let storing = self.of.head.recovery.take_copy(self.of.chunk.clone());
+    async fn store(&self) -> Result<(), ReplicaError> {
+        let storing = self.of.head.recovery.store_replica(self.of.chunk.clone());
         let hung = async {
             sleep(STALL_TIME).await;
             self.report_lag();
@@ -354,8 +354,8 @@ impl Replica {
         };
         tokio::select! {
             biased;
-            stored = storing => stored.map_err(CopyError::Own),
-            () = hung => Err(CopyError::HungDisk),
+            stored = storing => stored.map_err(ReplicaError::Own),
+            () = hung => Err(ReplicaError::HungDisk),
         }
     }
 

@@ -14,13 +14,13 @@ use super::{ChangeError, MembershipChanges};
 
 /// Time after one node gets permission during which no other node does. Two nodes that stopped together would both find the majority
 /// gone, and would have stopped for nothing.
-const GOING: Duration = Duration::from_secs(20);
+const REJOIN_SPACING: Duration = Duration::from_secs(20);
 
 impl MembershipChanges {
     /// Checks, on the leader, whether `node` may discard its state. `applied` is the entry that the node failed to apply, or 0.
-    pub async fn may_renounce(&self, node: NodeId, applied: u64) -> Result<(), ChangeError> {
+    pub async fn permit_rejoin(&self, node: NodeId, applied: u64) -> Result<(), ChangeError> {
         self.must_lead()?;
-        let mut let_go = self.renouncing.lock().await;
+        let mut let_go = self.rejoining.lock().await;
         let unavailable = ChangeError::Unavailable;
         let reached = self.metadata.position().index;
         if reached < applied {
@@ -30,7 +30,7 @@ impl MembershipChanges {
         }
         if let Some((before, at)) = *let_go
             && before != node
-            && at.elapsed() < GOING
+            && at.elapsed() < REJOIN_SPACING
             && self.consensus.voter_sets().contains(&before)
         {
             return Err(unavailable(format!(

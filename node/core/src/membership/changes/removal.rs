@@ -48,7 +48,7 @@ pub enum Removal {
 
 /// A pending removal.
 #[derive(Clone)]
-pub(super) struct Aim {
+pub(super) struct PendingRemoval {
     leaving: BTreeSet<NodeId>,
     /// Whether the removal has already changed the voters.
     voters_changed: bool,
@@ -84,7 +84,7 @@ impl MembershipChanges {
         }
         // Validate first, so that an impossible removal does not replace the pending one.
         self.remaining_without(&leaving)?;
-        let mut stage = self.aim_at(leaving);
+        let mut stage = self.begin_removal(leaving);
         let ended = tokio::time::timeout_at(
             deadline,
             stage.wait_for(|stage| !matches!(stage, Stage::Pending(_))),
@@ -127,10 +127,10 @@ impl MembershipChanges {
                 continue;
             }
             let aim = self.removal.lock().clone();
-            let Some(aim) = aim.filter(Aim::is_due) else {
+            let Some(aim) = aim.filter(PendingRemoval::is_due) else {
                 continue;
             };
-            let stage = match self.take_out(&aim).await {
+            let stage = match self.try_remove(&aim).await {
                 Ok(voters_changed) => {
                     info!(slots = ?slots_of(&aim.leaving), "nodes have left the cluster");
                     Stage::Out { voters_changed }
@@ -168,7 +168,7 @@ impl MembershipChanges {
     }
 
     /// Starts the removal of `leaving` unless it is already pending, and subscribes to its progress.
-    fn aim_at(&self, leaving: BTreeSet<NodeId>) -> watch::Receiver<Stage> {
+    fn begin_removal(&self, leaving: BTreeSet<NodeId>) -> watch::Receiver<Stage> {
         let mut removal = self.removal.lock();
         if let Some(aim) = removal.as_mut().filter(|aim| aim.leaving == leaving) {
             // A repeated request does not wait for the interval.
@@ -177,7 +177,7 @@ impl MembershipChanges {
         }
         info!(slots = ?slots_of(&leaving), "the removal of nodes has begun");
         let (stage, told) = watch::channel(Stage::Pending("it has just been requested".to_string()));
-        *removal = Some(Aim {
+        *removal = Some(PendingRemoval {
             leaving,
             voters_changed: false,
             looked: None,
@@ -187,7 +187,7 @@ impl MembershipChanges {
     }
 
     /// Records the stage of `aim`, if that removal is still the pending one.
-    fn reached(&self, aim: &Aim, stage: Stage) {
+    fn reached(&self, aim: &PendingRemoval, stage: Stage) {
         let mut removal = self.removal.lock();
         let Some(pursued) = removal.as_mut().filter(|pursued| pursued.leaving == aim.leaving) else {
             return;
@@ -229,16 +229,16 @@ impl MembershipChanges {
 
     /// Removes the nodes if the remaining ones hold what they will have to hold; returns whether that changed the
     /// voters.
-    async fn take_out(&self, aim: &Aim) -> Result<bool, ChangeError> {
+    async fn try_remove(&self, aim: &PendingRemoval) -> Result<bool, ChangeError> {
         let leaving = &aim.leaving;
         let members = self.consensus.members();
         let voters = self.consensus.voters();
         let mut voters_changed = aim.voters_changed;
         if let Some(remaining) = self.remaining_without(leaving)? {
             if leaving.contains(&self.consensus.id()) {
-                return Err(self.hand_on(&remaining).await);
+                return Err(self.transfer_leadership(&remaining).await);
             }
-            self.must_be_whole(&members, &remaining).await?;
+            self.require_complete(&members, &remaining).await?;
             let lacking = self.lacking(&members, &remaining).await;
             if let Some(id) = remaining.difference(&voters).find(|id| lacking.contains_key(id)) {
                 let reason = format!(
@@ -285,11 +285,11 @@ impl MembershipChanges {
         let mut may_return = None;
         for learner in members.iter().filter(|member| leaving.contains(&member.id)) {
             if self
-                .who_is_at(&learner.addresses.grpc)
+                .identify(&learner.addresses.grpc)
                 .await
                 .is_ok_and(|(found, _)| found.id == learner.id)
             {
-                return self.must_be_whole(members, voters).await;
+                return self.require_complete(members, voters).await;
             }
             if self.health.silence_of(learner.id) < SLOT_KEPT {
                 may_return = Some(learner.id.slot);
@@ -297,7 +297,7 @@ impl MembershipChanges {
         }
         if let Some(slot) = may_return
             && self.lacking(members, voters).await.values().any(Result::is_ok)
-            && let Err(error) = self.must_be_whole(members, voters).await
+            && let Err(error) = self.require_complete(members, voters).await
         {
             return Err(ChangeError::Unavailable(format!(
                 "node {slot} does not respond and may have the only replica of some data; start it, or wait until it has been \
@@ -309,7 +309,7 @@ impl MembershipChanges {
     }
 
     /// Transfers leadership to a remaining voter, because this leader is being removed.
-    async fn hand_on(&self, remaining: &BTreeSet<NodeId>) -> ChangeError {
+    async fn transfer_leadership(&self, remaining: &BTreeSet<NodeId>) -> ChangeError {
         if remaining.is_empty() {
             return ChangeError::Refused("the last voter cannot be removed".to_string());
         }
@@ -324,7 +324,11 @@ impl MembershipChanges {
     }
 
     /// Checks that enough `voters` are complete for every chunk to be on f + 1 of them. Incomplete voters start fetching.
-    async fn must_be_whole(&self, members: &[Member], voters: &BTreeSet<NodeId>) -> Result<(), ChangeError> {
+    async fn require_complete(
+        &self,
+        members: &[Member],
+        voters: &BTreeSet<NodeId>,
+    ) -> Result<(), ChangeError> {
         let lacking = self.lacking(members, voters).await;
         let needed = self.holders_needed(voters);
         let whole = voters.len() - lacking.len();
@@ -350,7 +354,7 @@ impl MembershipChanges {
         let settle = async {
             loop {
                 match self
-                    .must_be_whole(&self.consensus.members(), &self.consensus.voters())
+                    .require_complete(&self.consensus.members(), &self.consensus.voters())
                     .await
                 {
                     Ok(()) => return,
@@ -366,7 +370,7 @@ impl MembershipChanges {
     }
 }
 
-impl Aim {
+impl PendingRemoval {
     fn is_due(&self) -> bool {
         let watched = self.stage.receiver_count() > 0;
         let pause_ms = if watched {

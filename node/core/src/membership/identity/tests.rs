@@ -5,12 +5,12 @@ use super::*;
 #[test]
 fn a_folder_keeps_its_identity_and_refuses_another_slot() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataDirectory::open(dir.path(), 2).unwrap();
+    let directory = DataDirectory::open(dir.path(), 2).unwrap();
     assert!(matches!(
         DataDirectory::open(dir.path(), 2),
         Err(IdentityError::InUse(_))
     ));
-    let id = folder.id();
+    let id = directory.id();
     let member = Member {
         id,
         addresses: Addresses {
@@ -20,10 +20,10 @@ fn a_folder_keeps_its_identity_and_refuses_another_slot() {
     };
     let membership = Membership {
         cluster: ClusterId([7; 16]),
-        founders: vec![member],
+        initial_members: vec![member],
     };
-    folder.bind(membership.clone()).unwrap();
-    drop(folder);
+    directory.bind(membership.clone()).unwrap();
+    drop(directory);
     let again = DataDirectory::open(dir.path(), 2).unwrap();
     assert_eq!((again.id(), again.membership()), (id, Some(membership)));
     drop(again);
@@ -40,15 +40,15 @@ fn a_folder_keeps_its_identity_and_refuses_another_slot() {
 #[test]
 fn what_a_majority_contradicts_is_known_after_a_restart_until_the_node_is_made_anew() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataDirectory::open(dir.path(), 1).unwrap();
-    assert_eq!(folder.contradicted_at(), None);
-    folder.note_contradicted(17).unwrap();
-    drop(folder);
-    let folder = DataDirectory::open(dir.path(), 1).unwrap();
-    assert_eq!(folder.contradicted_at(), Some(17));
-    folder.renounce(&[]).unwrap();
-    assert_eq!(folder.contradicted_at(), None);
-    drop(folder);
+    let directory = DataDirectory::open(dir.path(), 1).unwrap();
+    assert_eq!(directory.contradicted_at(), None);
+    directory.note_contradicted(17).unwrap();
+    drop(directory);
+    let directory = DataDirectory::open(dir.path(), 1).unwrap();
+    assert_eq!(directory.contradicted_at(), Some(17));
+    directory.discard_state(&[]).unwrap();
+    assert_eq!(directory.contradicted_at(), None);
+    drop(directory);
     assert_eq!(
         DataDirectory::open(dir.path(), 1).unwrap().contradicted_at(),
         None
@@ -58,21 +58,21 @@ fn what_a_majority_contradicts_is_known_after_a_restart_until_the_node_is_made_a
 #[test]
 fn who_renounces_is_another_and_keeps_what_is_not_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataDirectory::open(dir.path(), 1).unwrap();
-    assert!(folder.is_fresh());
-    let first = folder.id();
-    folder
+    let directory = DataDirectory::open(dir.path(), 1).unwrap();
+    assert!(directory.is_fresh());
+    let first = directory.id();
+    directory
         .bind(Membership {
             cluster: ClusterId([7; 16]),
-            founders: vec![],
+            initial_members: vec![],
         })
         .unwrap();
     for name in ["wal", "content"] {
         std::fs::create_dir(dir.path().join(name)).unwrap();
         std::fs::write(dir.path().join(name).join("file"), name).unwrap();
     }
-    folder.renounce(&["wal", "metadata.redb"]).unwrap();
-    drop(folder);
+    directory.discard_state(&["wal", "metadata.redb"]).unwrap();
+    drop(directory);
     // A kill at this point leaves the new identity, and the next opening sets the old files aside.
     let text = std::fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
     let written = parse(&text).unwrap();

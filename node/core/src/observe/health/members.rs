@@ -113,12 +113,12 @@ pub struct NodeSummary {
 
 impl NodeView {
     /// Whether the member is unreachable and no new incarnation responds in its slot.
-    pub fn is_away(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         !self.replaced && self.problem.as_ref().is_some_and(|problem| problem != NOT_ASKED)
     }
 
     /// Whether the member is reachable, and is the leader or follows it.
-    pub fn takes_part(&self) -> bool {
+    pub fn participates(&self) -> bool {
         self.report
             .as_ref()
             .is_some_and(|report| report.not_participating.is_none())
@@ -127,7 +127,7 @@ impl NodeView {
     /// Whether the member participates and has not just returned with chunks to fetch.
     fn is_settled(&self) -> bool {
         let since = self.report.as_ref().and_then(|report| report.catches_up_since);
-        self.takes_part() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
+        self.participates() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
     }
 }
 
@@ -174,7 +174,7 @@ pub(super) struct Confirmation {
 impl HealthMonitor {
     /// Returns the pause before the next round of status requests.
     pub(super) fn status_interval(&self) -> Duration {
-        let is_calm = self.why_undecided().is_none() && self.members().iter().all(NodeView::is_settled);
+        let is_calm = self.why_no_leader().is_none() && self.members().iter().all(NodeView::is_settled);
         if is_calm { CALM_INTERVAL } else { TROUBLED_INTERVAL }
     }
 
@@ -194,11 +194,11 @@ impl HealthMonitor {
             }
         }
         let mut sound = self.members();
-        sound.retain(NodeView::takes_part);
+        sound.retain(NodeView::participates);
         let is_sound = |id: &NodeId| sound.iter().any(|member| member.id == *id);
         let looks_led =
             sound.iter().any(|member| member.leader) && self.consensus.voter_sets().is_quorum(is_sound);
-        if !looks_led || self.why_undecided().is_some() {
+        if !looks_led || self.why_no_leader().is_some() {
             self.confirm_leader().await;
         }
     }
@@ -223,7 +223,7 @@ impl HealthMonitor {
         committed.due
     }
 
-    /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_undecided`] returns the result.
+    /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns the result.
     pub async fn confirm_leader(&self) {
         let (began, term) = (Instant::now(), self.consensus.term());
         let failure = match self.consensus.why_aside() {
@@ -244,7 +244,7 @@ impl HealthMonitor {
     }
 
     /// Returns why commands cannot be committed through this node, or `None` if they can.
-    pub fn why_undecided(&self) -> Option<String> {
+    pub fn why_no_leader(&self) -> Option<String> {
         self.consensus.why_aside().or_else(|| {
             let now = self.consensus.status();
             let last = self.confirmation.lock();

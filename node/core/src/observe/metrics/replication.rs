@@ -8,7 +8,7 @@ use quorumfs_measure::{CallCounter, Distribution, Ending};
 
 /// The location of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CopyPlace {
+pub enum ReplicaPlace {
     /// On this node's disk.
     Own,
     /// On another node, over the network.
@@ -55,11 +55,11 @@ pub struct ReplicationSpan {
 
 impl ReplicationSpan {
     /// Records the result of one replica.
-    pub fn copied(&self, place: CopyPlace, ending: Ending) {
+    pub fn copied(&self, place: ReplicaPlace, ending: Ending) {
         let took = self.began.elapsed();
         let copies = match place {
-            CopyPlace::Own => &self.replication.own_replicas,
-            CopyPlace::Peer => &self.replication.peer_replicas,
+            ReplicaPlace::Own => &self.replication.own_replicas,
+            ReplicaPlace::Peer => &self.replication.peer_replicas,
         };
         copies.record(ending, self.bytes, took);
         if ending == Ending::Failed {
@@ -72,7 +72,7 @@ impl ReplicationSpan {
     }
 
     /// Records that a substitute node takes an additional replica.
-    pub fn goes_on_to_another(&self) {
+    pub fn add_substitute(&self) {
         self.left.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -92,11 +92,11 @@ mod tests {
     fn all_is_when_the_last_copy_is_there_and_none_failed() {
         let replication = Arc::new(Replication::default());
         let span = replication.begin(1000, 3);
-        span.copied(CopyPlace::Own, Ending::Done);
-        span.copied(CopyPlace::Peer, Ending::Done);
+        span.copied(ReplicaPlace::Own, Ending::Done);
+        span.copied(ReplicaPlace::Peer, Ending::Done);
         span.answered(Ending::Done);
         assert_eq!(replication.to_all.count(), 0);
-        span.copied(CopyPlace::Peer, Ending::Done);
+        span.copied(ReplicaPlace::Peer, Ending::Done);
         assert_eq!(replication.to_all.count(), 1);
         assert_eq!(replication.to_quorum.bytes(), 1000);
         assert_eq!(
@@ -104,8 +104,8 @@ mod tests {
             3000
         );
         let span = replication.begin(1000, 2);
-        span.copied(CopyPlace::Peer, Ending::Failed);
-        span.copied(CopyPlace::Own, Ending::Done);
+        span.copied(ReplicaPlace::Peer, Ending::Failed);
+        span.copied(ReplicaPlace::Own, Ending::Done);
         assert_eq!(replication.to_all.count(), 1, "one copy failed: never on all");
         assert_eq!(replication.peer_replicas.failures(), 1);
     }

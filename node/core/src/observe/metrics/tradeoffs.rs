@@ -209,7 +209,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         flush: true,
         inline_bytes_max: inputs.inline_bytes_max,
     };
-    let present = reckon(inputs, now, now, "as it is", "the current configuration");
+    let present = evaluate(inputs, now, now, "as it is", "the current configuration");
     let mut alternatives = Vec::new();
     for nodes in [1, 3, 5, 7].into_iter().filter(|nodes| *nodes != now.nodes) {
         let choice = Choice {
@@ -223,7 +223,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
             1 => "1 node".to_string(),
             _ => format!("{nodes} nodes"),
         };
-        alternatives.push(reckon(inputs, now, choice, &name, how));
+        alternatives.push(evaluate(inputs, now, choice, &name, how));
     }
     for replicas in 1..=u8::try_from(now.nodes).unwrap_or(u8::MAX) {
         let copies = replicas_among(now.nodes, replicas);
@@ -232,7 +232,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         }
         let how = format!("POST /membership/replicas with {{\"replicas\": {replicas}}}");
         let name = format!("each chunk on {copies} nodes");
-        alternatives.push(reckon(inputs, now, Choice { copies, ..now }, &name, &how));
+        alternatives.push(evaluate(inputs, now, Choice { copies, ..now }, &name, &how));
     }
     if now.nodes > 1 {
         let all = Choice {
@@ -241,14 +241,14 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
             ..now
         };
         let how = "not offered: one node that is down would stop all writes";
-        alternatives.push(reckon(inputs, now, all, "acknowledged by all nodes", how));
+        alternatives.push(evaluate(inputs, now, all, "acknowledged by all nodes", how));
         let one = Choice { quorum: 1, ..now };
         let how = "not offered: the loss of one node would lose acknowledged writes";
-        alternatives.push(reckon(inputs, now, one, "acknowledged by one node", how));
+        alternatives.push(evaluate(inputs, now, one, "acknowledged by one node", how));
     }
     let unflushed = Choice { flush: false, ..now };
     let how = "not offered: a power loss would lose acknowledged writes; with the mount option durability=fsync, applications wait only in fsync";
-    alternatives.push(reckon(inputs, now, unflushed, "without flushes", how));
+    alternatives.push(evaluate(inputs, now, unflushed, "without flushes", how));
     for inline_bytes_max in [0, 4 << 10, 128 << 10] {
         let choice = Choice {
             inline_bytes_max,
@@ -256,7 +256,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         };
         let name = format!("content of up to {} KiB inside commands", inline_bytes_max >> 10);
         let how = "a compile-time constant (INLINE_BYTES_MAX) that must be changed on all nodes and mounts";
-        alternatives.push(reckon(inputs, now, choice, &name, how));
+        alternatives.push(evaluate(inputs, now, choice, &name, how));
     }
     Tradeoffs {
         advice: advice(inputs, &present, &alternatives),
@@ -266,7 +266,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
     }
 }
 
-fn reckon(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -> Setting {
+fn evaluate(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str) -> Setting {
     let Choice {
         nodes,
         copies,

@@ -85,7 +85,7 @@ impl Recovery {
         }
         let response = PutChunkResponse {
             is_forwarding,
-            ..put_response(&self.take_copy(chunk).await)
+            ..put_response(&self.store_replica(chunk).await)
         };
         self.arrivals.arrived(id, &response);
         response

@@ -87,8 +87,8 @@ impl Recovery {
     /// Deletes excess replicas; never returns.
     pub(super) async fn run_excess_removal(self: Arc<Self>) {
         loop {
-            if self.surplus.count() == 0 {
-                self.surplus.added.notified().await;
+            if self.excess.count() == 0 {
+                self.excess.added.notified().await;
             }
             tokio::time::sleep(Duration::from_millis(GATHER_MS)).await;
             match self.drop_excess().await {
@@ -99,10 +99,10 @@ impl Recovery {
                 ),
                 Err(reason) => debug!(%reason, "excess replicas are kept until the next attempt"),
             }
-            if self.surplus.take_overflowed() {
+            if self.excess.take_overflowed() {
                 self.request_comparison(WalkReason::MoreMissing);
             }
-            if self.surplus.count() > 0 {
+            if self.excess.count() > 0 {
                 tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
             }
         }
@@ -112,13 +112,13 @@ impl Recovery {
     async fn drop_excess(self: &Arc<Self>) -> Result<u64, String> {
         let (mut after, mut freed) = (None, 0);
         loop {
-            let batch = self.surplus.after(after, BATCH_CHUNKS);
+            let batch = self.excess.after(after, BATCH_CHUNKS);
             let Some(last) = batch.last() else {
                 return Ok(freed);
             };
             after = Some(*last);
             let snapshot = self.placement.snapshot();
-            let surplus = self
+            let excess = self
                 .still_excess(batch, &snapshot)
                 .map_err(|error| error.to_string())?;
             // While voters change, and on a node that is not a voter, all replicas are kept.
@@ -126,7 +126,7 @@ impl Recovery {
             let Some(layout) = snapshot.stable().filter(|layout| layout.voters().contains(&own)) else {
                 return Err("the voters are changing".to_string());
             };
-            let confirmed = self.confirmed(surplus, layout, snapshot.epoch).await;
+            let confirmed = self.confirmed(excess, layout, snapshot.epoch).await;
             let (recovery, epoch) = (Arc::clone(self), snapshot.epoch);
             let dropping = quorumfs_runtime::blocking(move || {
                 let dropped = recovery
@@ -135,7 +135,7 @@ impl Recovery {
                 match dropped {
                     Some(Ok(_)) => {
                         let count = confirmed.len() as u64;
-                        recovery.surplus.remove(confirmed);
+                        recovery.excess.remove(confirmed);
                         count
                     }
                     Some(Err(error)) => {
@@ -158,14 +158,14 @@ impl Recovery {
     ) -> Result<Vec<ChunkId>, Failure> {
         let own = self.consensus.id();
         let view = self.metadata.view()?;
-        let (mut surplus, mut settled) = (Vec::new(), Vec::new());
+        let (mut excess, mut settled) = (Vec::new(), Vec::new());
         for id in batch {
             let is_excess =
                 !snapshot.should_hold(id, own) && self.content.contains(id) && view.chunk(id)?.is_some();
-            if is_excess { &mut surplus } else { &mut settled }.push(id);
+            if is_excess { &mut excess } else { &mut settled }.push(id);
         }
-        self.surplus.remove(settled);
-        Ok(surplus)
+        self.excess.remove(settled);
+        Ok(excess)
     }
 
     /// Returns those of `ids` that all their holders confirm under `epoch`.

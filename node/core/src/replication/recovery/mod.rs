@@ -64,7 +64,7 @@ pub struct Recovery {
     placement: Arc<Placement>,
     // Locked only for one chunk or a page of chunks; never during I/O.
     ledger: Mutex<Ledger>,
-    surplus: ExcessReplicas,
+    excess: ExcessReplicas,
     arrivals: Arrivals,
     pace: Mutex<Pacer>,
     rate: Mutex<RateMeter>,
@@ -105,7 +105,7 @@ impl Recovery {
             peers,
             placement,
             ledger: Mutex::new(Ledger::new()),
-            surplus: ExcessReplicas::default(),
+            excess: ExcessReplicas::default(),
             arrivals: Arrivals::default(),
             pace: Mutex::new(Pacer::new(bytes_per_s)),
             rate: Mutex::default(),
@@ -130,7 +130,7 @@ impl Recovery {
         if !self.placement.should_hold(id) {
             return;
         }
-        match self.length_if_named(id) {
+        match self.length_if_referenced(id) {
             Ok(Some(length)) => {
                 self.ledger.lock().add(id, length, FetchTime::Urgent);
                 self.fetch_wakeup.notify_one();
@@ -155,12 +155,12 @@ impl Recovery {
                     match (self.content.contains(*id), wanted) {
                         (true, true) | (false, false) => continue,
                         (true, false) => {
-                            self.surplus.add(*id);
+                            self.excess.add(*id);
                             continue;
                         }
                         (false, true) => {}
                     }
-                    match self.length_if_named(*id) {
+                    match self.length_if_referenced(*id) {
                         Ok(Some(length)) => self.ledger.lock().add(*id, length, FetchTime::NotBefore(due)),
                         Ok(None) => {}
                         Err(fault) => {
@@ -181,7 +181,7 @@ impl Recovery {
     }
 
     /// Stores a replica of a new chunk from the head of its chain, which may be this node.
-    pub async fn take_copy(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
+    pub async fn store_replica(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
         self.peers.note_foreground_work(chunk.payload().len());
         self.content.put(chunk).await?;
@@ -196,9 +196,9 @@ impl Recovery {
             return;
         }
         let recovery = Arc::clone(self);
-        let length = quorumfs_runtime::blocking(move || recovery.length_if_named(id));
+        let length = quorumfs_runtime::blocking(move || recovery.length_if_referenced(id));
         match length.await {
-            Ok(Ok(Some(_))) => self.surplus.add(id),
+            Ok(Ok(Some(_))) => self.excess.add(id),
             // The entry that refers to it is not applied yet and will find it here.
             Ok(Ok(None)) => {}
             Ok(Err(fault)) => {
@@ -370,7 +370,7 @@ impl Recovery {
                 named.add(record.length);
                 match (self.content.contains(*id), snapshot.should_hold(*id, own)) {
                     (false, true) => self.ledger.lock().add_from_walk(*id, record.length),
-                    (true, false) => self.surplus.add(*id),
+                    (true, false) => self.excess.add(*id),
                     (true, true) | (false, false) => {}
                 }
             }
@@ -390,7 +390,7 @@ impl Recovery {
         delayed.len() as u64
     }
 
-    fn length_if_named(&self, id: ChunkId) -> Result<Option<u32>, Failure> {
+    fn length_if_referenced(&self, id: ChunkId) -> Result<Option<u32>, Failure> {
         let record = self.metadata.view()?.chunk(id)?;
         Ok(record.map(|record| record.length))
     }

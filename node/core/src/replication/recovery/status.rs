@@ -150,7 +150,7 @@ impl Recovery {
             held_chunks,
             held_bytes,
             replica_count: self.placement.copies(),
-            excess_chunks: self.surplus.count(),
+            excess_chunks: self.excess.count(),
             missing_chunks: missing.chunks,
             missing_bytes: missing.bytes,
             lost_chunks: lost,

@@ -284,8 +284,8 @@ impl Pair {
     }
 
     async fn with(manner: Manner, chunks: PeerChunks) -> Pair {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Arc::new(open(folder.path()));
+        let directory = tempfile::tempdir().unwrap();
+        let store = Arc::new(open(directory.path()));
         let manner = Arc::new(Mutex::new(manner));
         let (serving, address) = serve(&store, &manner, "127.0.0.1:0");
         Pair {
@@ -303,7 +303,7 @@ impl Pair {
             store,
             manner,
             server: Some(serving),
-            _folder: folder,
+            _folder: directory,
         }
     }
 

@@ -89,7 +89,7 @@ pub(super) fn read(
             {
                 // The caller asks another node; this replica must be repaired.
                 let reason = bad.to_string();
-                quorumfs_runtime::spawn(async move { repair.found_bad(id, reason).await });
+                quorumfs_runtime::spawn(async move { repair.report_corrupt(id, reason).await });
             }
             wire::GetChunkResponse {
                 is_busy,

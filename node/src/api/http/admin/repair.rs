@@ -122,16 +122,16 @@ pub(super) async fn verify(
         .verify_file(path, &request.file_path, request.from)
         .await;
     verified.map(Json).map_err(|error| match error {
-        VerifyError::ReplicaCheck(FsError::NotFound | FsError::Stale) => ApiError::new(
+        VerifyError::Rejected(FsError::NotFound | FsError::Stale) => ApiError::new(
             StatusCode::NOT_FOUND,
             "not_found",
             format!("'{}' does not exist", request.file_path),
         ),
-        VerifyError::ReplicaCheck(FsError::InvalidArgument) => ApiError::conflict(
+        VerifyError::Rejected(FsError::InvalidArgument) => ApiError::conflict(
             "not_a_file",
             format!("'{}' is not a regular file", request.file_path),
         ),
-        VerifyError::ReplicaCheck(verdict) => verdict.into(),
+        VerifyError::Rejected(verdict) => verdict.into(),
         VerifyError::Fault(fault) => ApiError::unavailable(fault.to_string()),
         VerifyError::Internal(reason) => ApiError::internal(reason),
     })

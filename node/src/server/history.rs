@@ -75,7 +75,7 @@ fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation
         voters,
         away: members
             .iter()
-            .filter(|member| member.is_away())
+            .filter(|member| member.is_unreachable())
             .map(|member| member.slot)
             .collect(),
         missing_chunks: healing.collect(),

@@ -10,7 +10,7 @@ use quorumfs_node_core::node::Node;
 const DRAIN_TIMEOUT_MS: u64 = 2_000;
 
 /// Transfers leadership, stops the services through `stop`, and then stops Raft.
-pub(super) async fn leave(node: &Node, stop: &watch::Sender<bool>) {
+pub(super) async fn shut_down(node: &Node, stop: &watch::Sender<bool>) {
     let consensus = node.consensus().map(|(_, consensus)| consensus);
     if let Some(consensus) = consensus {
         consensus.resign().await;
