@@ -86,9 +86,10 @@ fn main() -> ExitCode {
         }
         Err(failed) => {
             // The log also goes to standard error, so print the error only once.
-            match tracing::enabled!(tracing::Level::ERROR) {
-                true => error!("{failed:#}"),
-                false => eprintln!("quorumfs-node: {failed:#}"),
+            if tracing::enabled!(tracing::Level::ERROR) {
+                error!("{failed:#}")
+            } else {
+                eprintln!("quorumfs-node: {failed:#}")
             }
             ExitCode::FAILURE
         }
@@ -121,17 +122,19 @@ fn run_recovery(settings: RecoverSettings) -> ExitCode {
         Ok(config) => config,
         Err(error) => return usage(&error),
     };
-    let consent = match settings.accept_loss {
-        true => Consent::AcceptLoss,
-        false => Consent::Look,
+    let consent = if settings.accept_loss {
+        Consent::AcceptLoss
+    } else {
+        Consent::Look
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let done = runtime
-        .context("cannot start the runtime")
-        .and_then(|runtime| match settings.rejoin {
-            true => runtime.block_on(rejoin(&config)),
-            false => runtime.block_on(recover(&config, consent)),
-        });
+    let done = runtime.context("cannot start the runtime").and_then(|runtime| {
+        if settings.rejoin {
+            runtime.block_on(rejoin(&config))
+        } else {
+            runtime.block_on(recover(&config, consent))
+        }
+    });
     match done {
         Ok(report) => {
             // Fails if the reader has gone, which does not undo the recovery.

@@ -531,9 +531,10 @@ async fn run_parts(
     {
         return Err(StartAgain::WithLessContent(stopped).into());
     }
-    let advice = match storage_failed {
-        true => "its storage failed: check the disk of its data directory, then start it again",
-        false => "start it again; if this recurs, report it as a bug",
+    let advice = if storage_failed {
+        "its storage failed: check the disk of its data directory, then start it again"
+    } else {
+        "start it again; if this recurs, report it as a bug"
     };
     anyhow::bail!("the node stops: {reason}; {advice}")
 }

@@ -149,11 +149,12 @@ pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     let shown = certificates
         .as_ref()
         .and_then(|certificates| certificates.first());
-    match shown.is_some_and(|shown| role_of(shown) == Role::Node) {
-        true => Ok(request),
-        false => Err(Status::permission_denied(format!(
+    if shown.is_some_and(|shown| role_of(shown) == Role::Node) {
+        Ok(request)
+    } else {
+        Err(Status::permission_denied(format!(
             "this is not a node certificate: it must have the URI {NODE_URI} among its subject alternative names"
-        ))),
+        )))
     }
 }
 

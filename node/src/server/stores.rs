@@ -22,9 +22,10 @@ type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<ContentStore>);
 pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     let data = config.data.clone();
     let content_options = ContentOptions {
-        unlisted: match has_others(config) {
-            true => Unlisted::Quarantine,
-            false => Unlisted::Refuse,
+        unlisted: if has_others(config) {
+            Unlisted::Quarantine
+        } else {
+            Unlisted::Refuse
         },
         ..ContentOptions::default()
     };

@@ -20,9 +20,10 @@ impl<const DEFAULT: u64, const MIN: u64, const MAX: u64> TryFrom<u64> for Number
     type Error = String;
 
     fn try_from(value: u64) -> Result<Self, String> {
-        match (MIN..=MAX).contains(&value) {
-            true => Ok(Number(value)),
-            false => Err(format!("{value} is not from {MIN} to {MAX}")),
+        if (MIN..=MAX).contains(&value) {
+            Ok(Number(value))
+        } else {
+            Err(format!("{value} is not from {MIN} to {MAX}"))
         }
     }
 }

@@ -202,9 +202,10 @@ impl ReadPath {
                 };
             }
         };
-        match is_referenced {
-            true => search.await,
-            false => timeout(UNREFERENCED_SEARCH_TIME, search).await.ok().flatten(),
+        if is_referenced {
+            search.await
+        } else {
+            timeout(UNREFERENCED_SEARCH_TIME, search).await.ok().flatten()
         }
     }
 }

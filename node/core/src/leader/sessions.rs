@@ -222,14 +222,15 @@ impl SessionTracker {
     pub fn admit_new(&self, session: SessionId) -> Result<(), Refusal> {
         let view = self.metadata.view().map_err(Refusal::unavailable)?;
         let is_known = view.session(session).map_err(Refusal::unavailable)?.is_some();
-        match is_known || view.living_count() < SESSIONS_LIVING_MAX {
-            true => Ok(()),
-            false => Err(Refusal::Invalid {
+        if is_known || view.living_count() < SESSIONS_LIVING_MAX {
+            Ok(())
+        } else {
+            Err(Refusal::Invalid {
                 reason: format!(
                     "the cluster has the maximum of {SESSIONS_LIVING_MAX} sessions of mounts and nodes: unmount some, or \
                      wait a minute if some have ended"
                 ),
-            }),
+            })
         }
     }
 
@@ -247,9 +248,10 @@ impl SessionTracker {
             inodes.extend(others.into_iter().take_while(|inode| *inode <= after));
         }
         if let Some(contact) = self.contacts.lock().get_mut(&session) {
-            contact.asked = match inodes.len() < HELD_ASKED_MAX {
-                true => InodeNumber(0),
-                false => inodes[inodes.len() - 1],
+            contact.asked = if inodes.len() < HELD_ASKED_MAX {
+                InodeNumber(0)
+            } else {
+                inodes[inodes.len() - 1]
             };
         }
         Ok(inodes)
@@ -419,9 +421,10 @@ impl SessionTracker {
     async fn run_reclaiming(self: Arc<Self>) {
         loop {
             let began = Instant::now();
-            let freed = match self.consensus.is_leader() {
-                true => self.reclaim_some().await,
-                false => Ok(Freed::Everything),
+            let freed = if self.consensus.is_leader() {
+                self.reclaim_some().await
+            } else {
+                Ok(Freed::Everything)
             };
             match freed {
                 Ok(Freed::Some) => tokio::time::sleep(began.elapsed()).await,
@@ -443,11 +446,11 @@ impl SessionTracker {
         let view = self.metadata.view()?;
         if view.feature_level() >= level::BOUNDED_WORK {
             let (work_max, entries_max) = (RECLAIM_WORK_MAX, COUNTED_ENTRIES_MAX);
-            let step = match view.has_reclaimable()? {
-                true => Some(LogBody::Reclaim { work_max }),
-                false => view
-                    .counts_for_quotas()
-                    .then_some(LogBody::CountForQuotas { entries_max }),
+            let step = if view.has_reclaimable()? {
+                Some(LogBody::Reclaim { work_max })
+            } else {
+                view.counts_for_quotas()
+                    .then_some(LogBody::CountForQuotas { entries_max })
             };
             if let Some(step) = step {
                 return Ok(match self.propose(step).await {

@@ -23,9 +23,10 @@ pub fn support_of(command: &Command, level: u32) -> Support {
         return Support::Full;
     }
     // Retry in a new cluster, which reaches its level within moments, and for locks, for which applications have no fallback.
-    match level == level::FIRST || missing.any(|needed| needed == level::LOCKS) {
-        true => Support::Later,
-        false => Support::None,
+    if level == level::FIRST || missing.any(|needed| needed == level::LOCKS) {
+        Support::Later
+    } else {
+        Support::None
     }
 }
 

@@ -156,15 +156,14 @@ impl WritePath {
         self.admit(id, length, place).await?;
         let term = self.consensus.term();
         let confirm = async |member: Member| {
-            let holds = match member.id == self.consensus.id() {
-                true => self.content.holds(id),
-                false => {
-                    let answer = tokio::time::timeout(
-                        self.peers.patience(VERIFY_TIMEOUT),
-                        self.peers.ask_for_receipt(&member, id, false),
-                    );
-                    matches!(answer.await, Ok(Ok(Some(_))))
-                }
+            let holds = if member.id == self.consensus.id() {
+                self.content.holds(id)
+            } else {
+                let answer = tokio::time::timeout(
+                    self.peers.patience(VERIFY_TIMEOUT),
+                    self.peers.ask_for_receipt(&member, id, false),
+                );
+                matches!(answer.await, Ok(Ok(Some(_))))
             };
             holds.then_some(member.id)
         };

@@ -277,9 +277,10 @@ async fn join(
             Err(refusal) => refusals.push(format!("{address}: {refusal}")),
         }
     }
-    match refusals.is_empty() {
-        true => Err("no leader is known".to_string()),
-        false => Err(refusals.join("; ")),
+    if refusals.is_empty() {
+        Err("no leader is known".to_string())
+    } else {
+        Err(refusals.join("; "))
     }
 }
 
@@ -313,13 +314,14 @@ fn decide(
     }
     if let Some((cluster, answer)) = heard.iter().find_map(|answer| Some((answer.cluster?, answer))) {
         let of_it = heard.iter().filter(|answer| answer.cluster == Some(cluster));
-        let reason = match config.bootstraps && directory_is_fresh {
-            true => format!(
+        let reason = if config.bootstraps && directory_is_fresh {
+            format!(
                 "this node's data directory is empty although its cluster {cluster} exists (node {} belongs to it); it may \
                  have lost its Raft state, so it must rejoin before it votes",
                 answer.node.addresses.grpc
-            ),
-            false => format!("this node does not belong to cluster {cluster} yet"),
+            )
+        } else {
+            format!("this node does not belong to cluster {cluster} yet")
         };
         return Decision::Join {
             cluster,

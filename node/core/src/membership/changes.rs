@@ -308,9 +308,10 @@ impl MembershipChanges {
         // Replacing an earlier incarnation with a complete node only adds replicas, so the other voters need no check. One of them
         // may be permanently lost, which must not block the replacement.
         let only_replaces = slots_of(&voters) == slots_of(&next);
-        let holders = match only_replaces {
-            true => next.clone(),
-            false => self.holders(&members, &next).await,
+        let holders = if only_replaces {
+            next.clone()
+        } else {
+            self.holders(&members, &next).await
         };
         if holders.len() < self.holders_needed(&next) {
             return Err(ChangeError::Unavailable(format!(
@@ -325,9 +326,10 @@ impl MembershipChanges {
     }
 
     pub(crate) fn must_lead(&self) -> Result<(), ChangeError> {
-        match self.consensus.is_leader() {
-            true => Ok(()),
-            false => Err(ChangeError::NotLeader(self.consensus.leader())),
+        if self.consensus.is_leader() {
+            Ok(())
+        } else {
+            Err(ChangeError::NotLeader(self.consensus.leader()))
         }
     }
 

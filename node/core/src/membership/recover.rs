@@ -212,8 +212,9 @@ async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Resu
     if ClusterId::from_bytes(&answer.cluster_id) != Some(cluster) {
         return Err("it belongs to another cluster".to_string());
     }
-    match answer.trouble.is_empty() {
-        true => Ok(()),
-        false => Err(format!("its state is unreliable ({})", answer.trouble)),
+    if answer.trouble.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("its state is unreliable ({})", answer.trouble))
     }
 }

@@ -172,9 +172,10 @@ impl RejoinRequest<'_> {
                 Err(refusal) => refusals.push(format!("{address}: {refusal}")),
             }
         }
-        match refusals.is_empty() {
-            true => Err("no other node leads".to_string()),
-            false => Err(refusals.join("; ")),
+        if refusals.is_empty() {
+            Err("no other node leads".to_string())
+        } else {
+            Err(refusals.join("; "))
         }
     }
 

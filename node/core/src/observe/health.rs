@@ -271,9 +271,10 @@ impl HealthMonitor {
             peer.probed_us = Some(Instant::now());
         }
         self.learn(&request.views);
-        let not_leading = match request.confirm_leader {
-            true => self.confirm_leadership().await.err().unwrap_or_default(),
-            false => String::new(),
+        let not_leading = if request.confirm_leader {
+            self.confirm_leadership().await.err().unwrap_or_default()
+        } else {
+            String::new()
         };
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         wire::ProbeResponse {

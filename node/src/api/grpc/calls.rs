@@ -289,9 +289,10 @@ async fn begin_lease_call(
     request: &wire::CallRequest,
 ) -> Result<Option<LeaseCall>, Refusal> {
     enter_term(node, parts).await?;
-    let lapse_in_ms = match request.lease_term == parts.consensus.term() {
-        true => request.earlier_leases_lapse_in_ms,
-        false => request.leases_lapse_in_ms,
+    let lapse_in_ms = if request.lease_term == parts.consensus.term() {
+        request.earlier_leases_lapse_in_ms
+    } else {
+        request.leases_lapse_in_ms
     };
     parts
         .leases
@@ -362,9 +363,10 @@ fn session_state(
     }
     let unlinked = parts.sessions.held_to_ask(&view, session)?;
     let may_ask = answers_unlinked && view.feature_level() >= level::BOUNDED_WORK;
-    let page = match may_ask {
-        true => view.unlinked_page(session, UNLINKED_ASKED_MAX)?,
-        false => None,
+    let page = if may_ask {
+        view.unlinked_page(session, UNLINKED_ASKED_MAX)?
+    } else {
+        None
     };
     let question = page.map(|page| wire::UnlinkedQuestion {
         from: page.from,

@@ -272,9 +272,12 @@ async fn put_chunk(node: &Node, request: wire::PutChunkRequest) -> wire::PutChun
             .write_path
             .verify_put(id.into(), length, place, &claimed)
             .await;
-        verified.map(|is_on_quorum| match is_on_quorum {
-            true => stored(),
-            false => put_status(ChunkStatus::NotFound, String::new()),
+        verified.map(|is_on_quorum| {
+            if is_on_quorum {
+                stored()
+            } else {
+                put_status(ChunkStatus::NotFound, String::new())
+            }
         })
     } else {
         let as_stand_in = request.as_stand_in;
@@ -282,16 +285,17 @@ async fn put_chunk(node: &Node, request: wire::PutChunkRequest) -> wire::PutChun
             Ok(chunk) => chunk,
             Err(malformed) => return put_status(malformed.status(), malformed.to_string()),
         };
-        match as_stand_in {
-            true => parts
+        if as_stand_in {
+            parts
                 .write_path
                 .stand_in(chunk)
                 .await
                 .map(|holders| wire::PutChunkResponse {
                     holders: holders.into_iter().map(Into::into).collect(),
                     ..stored()
-                }),
-            false => parts.write_path.put_chunk(chunk, place).await.map(|()| stored()),
+                })
+        } else {
+            parts.write_path.put_chunk(chunk, place).await.map(|()| stored())
         }
     };
     match result {

@@ -281,9 +281,10 @@ impl Peer for PeerService {
         let slots = slots
             .collect::<Result<_, _>>()
             .map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
-        let gone = match request.get_ref().repeated_request {
-            true => Gone::PassOver,
-            false => Gone::Refuse,
+        let gone = if request.get_ref().repeated_request {
+            Gone::PassOver
+        } else {
+            Gone::Refuse
         };
         let mut answer = wire::RemoveMembersResponse::default();
         match parts.membership_changes.remove(&slots, gone).await {

@@ -120,12 +120,13 @@ pub struct ClockFilter {
 impl ClockFilter {
     /// Returns the state before the first round. `off` means that no server is configured.
     pub fn new(off: bool) -> ClockFilter {
-        let (state, reason) = match off {
-            true => (ClockState::Off, None),
-            false => (
+        let (state, reason) = if off {
+            (ClockState::Off, None)
+        } else {
+            (
                 ClockState::Unsynchronized,
                 Some("no NTP server has been queried yet".to_string()),
-            ),
+            )
         };
         ClockFilter {
             state,

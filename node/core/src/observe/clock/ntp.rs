@@ -180,9 +180,10 @@ impl NtpServers {
 /// Returns `HOST:PORT`, and the address if it differs.
 fn label(name: &str, address: SocketAddr) -> String {
     let address = address.to_string();
-    match name == address {
-        true => address,
-        false => format!("{name} ({address})"),
+    if name == address {
+        address
+    } else {
+        format!("{name} ({address})")
     }
 }
 
@@ -195,9 +196,10 @@ async fn resolve(name: &str) -> Result<Vec<SocketAddr>, String> {
             let mut found: Vec<SocketAddr> = found.collect();
             found.dedup();
             found.truncate(ADDRESSES_PER_NAME_MAX);
-            match found.is_empty() {
-                true => Err("its name has no address".to_string()),
-                false => Ok(found),
+            if found.is_empty() {
+                Err("its name has no address".to_string())
+            } else {
+                Ok(found)
             }
         }
     }

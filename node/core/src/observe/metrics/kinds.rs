@@ -33,9 +33,10 @@ impl Origin {
 
     /// Derives the origin from a session's description.
     pub fn of_description(description: &str) -> Origin {
-        match description.starts_with(REST_DESCRIPTION) {
-            true => Origin::Rest,
-            false => Origin::Mount,
+        if description.starts_with(REST_DESCRIPTION) {
+            Origin::Rest
+        } else {
+            Origin::Mount
         }
     }
 }

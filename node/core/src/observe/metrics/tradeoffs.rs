@@ -279,16 +279,17 @@ fn evaluate(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str)
     let with_chunk = commit.plus(&to_quorum);
     let is_measured = |snapshot: &HistogramSnapshot, what: &str| {
         let measured = measured(snapshot, what);
-        match choice == now || measured.source == Source::Unknown {
-            true => measured,
-            false => LatencyMeasurement {
+        if choice == now || measured.source == Source::Unknown {
+            measured
+        } else {
+            LatencyMeasurement {
                 source: Source::Estimated,
                 basis: format!(
                     "as measured now ({}): a single node serves each read",
                     measured.basis
                 ),
                 ..measured
-            },
+            }
         }
     };
     let small_writes = if is_inline { nodes + copies } else { copies };
@@ -315,11 +316,10 @@ fn evaluate(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str)
             value: Some(small_writes as f64),
             unit: "factor",
             source: Source::Known,
-            basis: match is_inline {
-                true => {
-                    format!("{nodes} nodes write it to their log, and {copies} keep it in their chunk store")
-                }
-                false => format!("{copies} nodes write it to their chunk store"),
+            basis: if is_inline {
+                format!("{nodes} nodes write it to their log, and {copies} keep it in their chunk store")
+            } else {
+                format!("{copies} nodes write it to their chunk store")
             },
         },
         available: Measurement {
@@ -494,9 +494,10 @@ pub fn quorum_time(inputs: &Inputs, copies: usize, quorum: usize, quantile: f64)
     let (mut low, mut high) = (0, own.max().max(peer.max()));
     for _ in 0..SEARCH_STEPS {
         let middle = low + (high - low) / 2;
-        match reached(middle) >= quantile {
-            true => high = middle,
-            false => low = middle,
+        if reached(middle) >= quantile {
+            high = middle
+        } else {
+            low = middle
         }
     }
     Some(high)

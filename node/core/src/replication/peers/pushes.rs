@@ -200,9 +200,10 @@ impl PeerChunks {
     /// admitted until the returned guard is dropped.
     pub async fn wait_for_space(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
         let pushes = self.pushes(to).ok()?;
-        let turn = match chunk.payload().len() >= BULK_BYTES_MIN {
-            true => Some(Arc::clone(&pushes.queue.turns).lock_owned().await),
-            false => None,
+        let turn = if chunk.payload().len() >= BULK_BYTES_MIN {
+            Some(Arc::clone(&pushes.queue.turns).lock_owned().await)
+        } else {
+            None
         };
         loop {
             let shortened = pushes.queue.shortened.notified();

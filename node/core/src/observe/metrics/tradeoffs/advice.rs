@@ -34,20 +34,22 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
     if let Some(fewer) = fewer_replicas.or(of_nodes(fewer)) {
         advice.push(Advice {
             wish: "less disk for each byte".to_string(),
-            change: match fewer.nodes == present.nodes {
-                true => fewer.how.clone(),
-                false => format!("{} nodes instead of {}", fewer.nodes, present.nodes),
+            change: if fewer.nodes == present.nodes {
+                fewer.how.clone()
+            } else {
+                format!("{} nodes instead of {}", fewer.nodes, present.nodes)
             },
             gain: format!(
                 "{} times the disk instead of {}",
                 fewer.replica_count, present.replica_count
             ),
-            cost: match fewer.nodes == present.nodes {
-                true => "a chunk is read from fewer nodes in parallel".to_string(),
-                false => format!(
+            cost: if fewer.nodes == present.nodes {
+                "a chunk is read from fewer nodes in parallel".to_string()
+            } else {
+                format!(
                     "only {} instead of {} nodes may be down or permanently lost",
                     fewer.tolerates.down_for_writes, present.tolerates.down_for_writes
-                ),
+                )
             },
         });
     }
