@@ -96,7 +96,7 @@ fn add(json: &mut Value, parent: &str) {
         }
         Value::Array(required) if parent == "required" => {
             for (standard, released) in FIELDS.iter().chain(HEALTH) {
-                if required.iter().any(|name| name == standard) {
+                if required.contains(&(*standard).into()) && !required.contains(&(*released).into()) {
                     required.push((*released).into());
                 }
             }
