@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
 
 use std::path::PathBuf;
 
@@ -8,14 +8,14 @@ use quorumfs_proto::Durability;
 use quorumfs_proto::durability::WriteBackSettings;
 use serde::Serialize;
 
-/// Asks and changes a QuorumFS cluster.
+/// Administer a QuorumFS cluster and access its files.
 ///
-/// Exit code: 0 if all is well, 1 if `status` or `verify` found something that needs attention, 2 if the command failed or the
-/// cluster cannot be used. The manual is /usr/share/doc/quorumfs-node/administration.md on a node.
+/// Exit status: 0 on success; 1 if a check (`status`, `verify`, `audit`, `doctor`) found a problem that needs attention; 2 if the
+/// command failed or the cluster is unavailable. On a node, the manual starts at /usr/share/doc/quorumfs-node/README.md.
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs", version, max_term_width = 100)]
 pub struct Arguments {
-    /// HTTP addresses of nodes; the first that answers is used. By default the node of --config, or else localhost:8081.
+    /// HTTP addresses of nodes; the first reachable one is used. Defaults to the node in --config, or else localhost:8081.
     #[arg(
         long,
         global = true,
@@ -24,7 +24,7 @@ pub struct Arguments {
         value_delimiter = ','
     )]
     pub node: Vec<String>,
-    /// The settings file of the node on this machine, which has its address, its authority and the way to its token.
+    /// Config file of the local node; supplies its address, CA certificate and token path.
     #[arg(
         long,
         global = true,
@@ -35,23 +35,22 @@ pub struct Arguments {
     pub config: PathBuf,
     #[command(flatten)]
     pub identity: Identity,
-    /// Print JSON.
+    /// Print JSON instead of text.
     #[arg(long, global = true)]
     pub json: bool,
-    /// What to do.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// Who asks, and whom to trust.
+/// The client's credentials, and the CA that it trusts.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Identity {
-    /// File with the token to show, such as admin-token in the data folder of a node.
+    /// File containing an API token, such as admin-token in a node's data directory.
     ///
-    /// The variable QUORUMFS_TOKEN may hold the token itself.
+    /// Alternatively, put the token itself in the QUORUMFS_TOKEN environment variable.
     #[arg(long, global = true, env = "QUORUMFS_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// The token itself, only as a variable: arguments can be seen by every user of the machine.
+    /// The token itself. The flag is hidden in favor of the variable, because every local user can see a process's arguments.
     #[arg(
         env = "QUORUMFS_TOKEN",
         hide = true,
@@ -60,265 +59,269 @@ pub struct Identity {
         global = true
     )]
     pub token: Option<String>,
-    /// PEM file of the authority of the cluster; with it nodes are asked over HTTPS.
+    /// The cluster's CA certificate (PEM); enables HTTPS.
     #[arg(long, global = true, env = "QUORUMFS_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// PEM file of a certificate to show instead of a token.
+    /// Client certificate (PEM) to authenticate with instead of a token.
     #[arg(long, global = true, env = "QUORUMFS_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
-    /// PEM file of its private key.
+    /// Private key (PEM) of the client certificate.
     #[arg(long, global = true, env = "QUORUMFS_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 }
 
-/// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show how the cluster is: nodes, space, healing, mounts.
+    /// Show cluster health, nodes, disk usage and mounts.
     Status,
-    /// Show, add and remove nodes.
+    /// List the cluster's nodes (the default), or change its members, leader or replica count.
     Members {
-        /// What to do; shows the members by default.
         #[command(subcommand)]
         action: Option<MembersAction>,
     },
-    /// Limit what a directory may hold.
+    /// Show, set or remove directory quotas.
     Quota {
-        /// What to do.
         #[command(subcommand)]
         action: QuotaAction,
     },
-    /// Show or set when the changes of mounts are durable, and how they are deferred.
+    /// Show or set the default durability mode of mounts and the write-back settings.
     Durability(DurabilityChange),
-    /// Make, show and revoke the tokens of the REST interface.
+    /// Create, list or revoke API tokens.
     Token {
-        /// What to do.
         #[command(subcommand)]
         action: TokenAction,
     },
-    /// Make an authority for the cluster, and certificates for nodes, mounts and administrators.
+    /// Create a certificate authority (CA), and issue certificates for nodes, mounts and administrators.
     ///
-    /// To renew a certificate, give its command again with --renew, and copy the new NAME.pem over the old one. The key stays.
-    /// Nodes and mounts read it within seconds, without a restart.
+    /// To renew a certificate, repeat the command that issued it with --renew, then copy the new NAME.pem over the old one. The
+    /// private key does not change. Nodes and mounts reload the certificate within seconds, without a restart.
     Tls {
-        /// The folder of the authority.
-        #[arg(long, default_value = "quorumfs-tls", value_name = "FOLDER", global = true)]
+        /// Directory for the CA and the certificates it issues.
+        #[arg(long, default_value = "quorumfs-tls", value_name = "DIR", global = true)]
         dir: PathBuf,
-        /// Days for which a certificate is valid.
+        /// Validity period of the certificate, in days.
         #[arg(long, default_value_t = 3650, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
         days: u32,
-        /// Replace a certificate that exists by one with the same key and names.
+        /// Renew an existing certificate, keeping its key and host names.
         #[arg(long, global = true)]
         renew: bool,
-        /// What to make.
         #[command(subcommand)]
         action: TlsAction,
     },
-    /// Let every node read its copies of a file, and repair bad ones.
+    /// Verify a file's replicas on every node, and repair corrupt ones.
     Verify {
         /// Path from the root of the filesystem.
         path: String,
     },
-    /// List files: on a terminal one directory in columns, else all paths below it, one a line.
+    /// List files.
+    ///
+    /// On a terminal, lists one directory in columns. Otherwise, lists all matching paths recursively, one per line.
     Ls(Listing),
-    /// Show how much is below a directory and each of its sub-directories, the largest last.
+    /// Show the disk usage of a directory and its subdirectories, largest last.
     Du {
-        /// The directory; the whole filesystem by default.
+        /// Directory to show; defaults to the root of the filesystem.
         #[arg(default_value = "")]
         directory: String,
-        /// Count everything now; else the figures of large directories may be a minute old.
+        /// Bypass the cache, in which totals for large directories can be up to a minute old.
         #[arg(long)]
         fresh: bool,
     },
-    /// Copy a file or a directory from the cluster.
+    /// Download a file or directory.
     Get {
         /// Path from the root of the filesystem.
         path: String,
-        /// The path of the copy, or a folder to put it in; `-`, the default, is standard output, where a directory is a tar archive.
+        /// Local destination, or an existing directory to download into. The default, `-`, writes to standard output (a directory
+        /// as a tar archive).
         file: Option<PathBuf>,
     },
-    /// Copy a file or a directory to the cluster.
+    /// Upload a file or directory.
     Put {
-        /// The file or directory; `-` for standard input.
+        /// Local file or directory; `-` reads standard input.
         file: PathBuf,
-        /// The path of the copy, from the root of the filesystem; after a final `/` the name is added. Missing directories are made.
+        /// Destination path from the root of the filesystem. If it ends in `/`, the source's name is appended. Missing directories
+        /// are created.
         path: String,
     },
     /// Remove files, links and directories.
     Rm {
-        /// Remove directories with all that they have; each goes as a whole.
+        /// Remove directories and their contents. Each directory is removed atomically.
         #[arg(short, long)]
         recursive: bool,
         /// Paths from the root of the filesystem.
         #[arg(required = true)]
         paths: Vec<String>,
     },
-    /// Make, show and delete snapshots of everything; set their schedule; make backups of them.
+    /// List snapshots (the default), or create, delete, schedule and back them up.
     ///
-    /// Each directory of a mount has its snapshots in .snapshots/NAME, which `ls -a` does not list.
+    /// A snapshot covers the entire filesystem. In a mount, every directory exposes its snapshots under .snapshots/NAME, which is
+    /// hidden even from `ls -a`.
     Snapshot {
-        /// What to do; lists the snapshots by default.
         #[command(subcommand)]
         action: Option<SnapshotAction>,
     },
-    /// Show the earlier versions of a file or directory, and what was deleted in a directory.
+    /// List earlier versions of a file or directory, and the entries deleted from a directory.
     History {
-        /// Path from the root of the filesystem; it need not exist any more.
+        /// Path from the root of the filesystem; may refer to a deleted file or directory.
         #[arg(default_value = "")]
         path: String,
     },
-    /// Bring a file or a directory back as it was. What it replaces is kept in a snapshot.
+    /// Restore a file or directory from a snapshot. Anything it replaces is first saved in a new snapshot.
     Restore {
-        /// Path from the root of the filesystem; it need not exist any more. The root itself is `/`, for which a terminal asks first.
+        /// Path from the root of the filesystem; may refer to a deleted file or directory. `/` restores everything, after
+        /// confirmation if run on a terminal.
         path: String,
-        /// The name of a snapshot, or a local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A day alone means
-        /// its beginning. By default the last version that differs from the present one.
+        /// Snapshot name or local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A date without a time
+        /// means 00:00. Defaults to the newest version that differs from the current one; required for a directory that still
+        /// exists.
         #[arg(long, value_name = "TIME")]
         at: Option<String>,
-        /// A new path for it, so that nothing is replaced; after a final `/` its name is added.
+        /// Restore to this new path instead of replacing the original. If it ends in `/`, the original name is appended.
         #[arg(long, value_name = "PATH")]
         to: Option<String>,
-        /// Change nothing, and list what the restore would add, replace and remove.
+        /// List what would be added, replaced and removed, without changing anything.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Show the status and what programs do, again and again; `q` ends it.
+    /// Show live cluster status and I/O activity. Press `q` to quit.
     Top {
-        /// Seconds between two looks.
+        /// Refresh interval, in seconds.
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
         interval: f64,
     },
-    /// Compare the metadata of all nodes, now; or show how the last comparison ended.
+    /// Check that all nodes have identical metadata.
     Audit {
-        /// Only show.
+        /// Show the result of the last audit instead of starting a new one.
         #[arg(long)]
         last: bool,
     },
-    /// Check this machine before a node or a mount starts on it.
+    /// Check whether this machine is ready to run a node or a mount.
     Doctor,
-    /// Measure how fast a directory is, on any filesystem.
+    /// Benchmark a directory on any filesystem.
     Bench {
-        /// The directory. Nothing is left there.
+        /// Directory to benchmark. The test files are removed afterwards.
         directory: PathBuf,
-        /// Seconds for each kind of work.
+        /// Duration of each timed workload, in seconds.
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
         time: f64,
-        /// Size of the large file, in MiB.
+        /// Size of the large test file, in MiB.
         #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = clap::value_parser!(u16).range(1..))]
         size: u16,
     },
-    /// Collect what a bug report needs.
+    /// Collect diagnostics for a bug report.
     Debug {
-        /// What to make.
         #[command(subcommand)]
         action: DebugAction,
     },
-    /// Print the completions for a shell.
+    /// Print a shell completion script.
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Print the manual page, in the form of man(7).
+    /// Print the man page, in man(7) format.
     Man {
-        /// Write it into this folder instead, with a page for each command.
-        #[arg(long, value_name = "FOLDER")]
+        /// Write one page per command into this directory instead.
+        #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
 }
 
-/// What `ls` lists, and how.
+/// The arguments of `ls`.
 #[derive(Debug, clap::Args)]
 pub struct Listing {
-    /// A directory, or the beginning of paths; the root by default.
+    /// Directory or path prefix to list; defaults to the root.
     #[arg(default_value = "")]
     pub prefix: String,
-    /// Show size, time and owner.
+    /// Also show mode, owner, size and modification time.
     #[arg(short, long)]
     pub long: bool,
-    /// List all paths below, also on a terminal.
+    /// List recursively, even on a terminal.
     #[arg(short = 'R', long)]
     pub recursive: bool,
-    /// List one directory in columns, also elsewhere than on a terminal.
+    /// List one directory in columns, even if the output is not a terminal.
     #[arg(short = 'C', long, conflicts_with = "recursive")]
     pub columns: bool,
 }
 
-/// What to do with snapshots.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotAction {
-    /// Make a snapshot that stays until it is deleted, and print its name.
+    /// Create a snapshot and print its name. It is kept until you delete it.
     Create {
-        /// Its name; the local time by default.
+        /// Snapshot name; defaults to the current time in the schedule's time zone.
         name: Option<String>,
     },
-    /// Show all snapshots, the newest last.
+    /// List all snapshots, oldest first.
     List,
-    /// Show one snapshot.
+    /// Show the details of a snapshot.
     Show {
-        /// Its name.
+        /// Snapshot name.
         name: String,
     },
-    /// Delete snapshots. Their space comes back in the background.
+    /// Delete snapshots. Their space is reclaimed in the background.
     Delete {
-        /// Their names.
+        /// Snapshot names.
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Show or change how far back automatic snapshots reach.
+    /// Show or change the retention schedule of automatic snapshots.
     Schedule(ScheduleChanges),
-    /// Write a snapshot, or what has changed in it, as a tar stream to standard output.
+    /// Write a full or incremental backup of a snapshot to standard output, as a tar stream.
     Send {
-        /// Its name.
+        /// Snapshot name.
         name: String,
-        /// The snapshot that the receiver has; with --to, by default the one in that folder.
-        #[arg(long, value_name = "OTHER")]
+        /// Send only the changes since this snapshot, which the receiver must have. With --to, defaults to the snapshot in that backup.
+        #[arg(long, value_name = "BASE")]
         since: Option<String>,
-        /// Bring the backup in this folder of this machine up to date instead, as `receive` does.
-        #[arg(long, value_name = "FOLDER")]
+        /// Update the backup in this local directory, as `receive` does, instead of writing to standard output.
+        #[arg(long, value_name = "DIR")]
         to: Option<PathBuf>,
-        /// Send only what has changed within files, and nothing of renamed ones; --to does so by itself. tar cannot unpack such a stream.
+        /// Send only the changed ranges of files, and no data for renamed files. Plain tar cannot unpack such a stream. --to does
+        /// this automatically when it can.
         #[arg(long, requires = "since", conflicts_with = "to")]
         reuse: bool,
-        /// As for `receive`.
+        /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed files may be
+        /// missing from the backup.
         #[arg(long, requires = "to")]
         remove_first: bool,
     },
-    /// Take a stream of `send` from standard input: FOLDER/files is like the snapshot afterwards. Needs no cluster.
+    /// Update a local backup from a `send` stream on standard input.
+    ///
+    /// Afterwards, DIR/files matches the snapshot. This command does not connect to a cluster.
     Receive {
-        /// The folder of the backup; new or empty for the first stream.
+        /// Backup directory; must be new or empty for the first stream.
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
-        /// Delete removed and replaced files at once, to save space. After an interruption, renamed files may then be missing.
+        /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed files may be
+        /// missing from the backup.
         #[arg(long)]
         remove_first: bool,
     },
 }
 
-/// What to change of the schedule; the rest stays.
+/// Changes to the snapshot schedule. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 pub struct ScheduleChanges {
-    /// Keep one for each of so many minutes.
+    /// Keep one snapshot per minute for this many minutes.
     #[arg(long, value_name = "COUNT")]
     pub minutes: Option<u16>,
-    /// Keep one for each of so many hours.
+    /// Keep one snapshot per hour for this many hours.
     #[arg(long, value_name = "COUNT")]
     pub hours: Option<u16>,
-    /// Keep one for each of so many days.
+    /// Keep one snapshot per day for this many days.
     #[arg(long, value_name = "COUNT")]
     pub days: Option<u16>,
-    /// The time zone of their names and days, such as Europe/Berlin; empty for that of the leader's machine.
+    /// Time zone for snapshot names and day boundaries, such as Europe/Berlin. An empty value selects the leader's system time zone.
     #[arg(long, value_name = "ZONE")]
     pub time_zone: Option<String>,
-    /// Make no more. Those that there are stay.
+    /// Disable automatic snapshots. Existing snapshots are kept.
     #[arg(long, conflicts_with_all = ["minutes", "hours", "days"])]
     pub off: bool,
 }
 
-/// What to collect.
 #[derive(Debug, Subcommand)]
 pub enum DebugAction {
-    /// Write an archive with the reports of all nodes, and the log and the settings of the one on this machine.
+    /// Write an archive with status reports from all nodes, plus the local node's log and config file.
     Bundle {
-        /// The archive.
+        /// Archive to create.
         #[arg(default_value = "quorumfs-debug.tar.gz")]
         file: PathBuf,
     },
@@ -329,77 +332,75 @@ fn seconds(text: &str) -> Result<f64, String> {
         .parse()
         .ok()
         .filter(|seconds| (0.1..=3600.0).contains(seconds));
-    seconds.ok_or_else(|| String::from("not a number from 0.1 to 3600"))
+    seconds.ok_or_else(|| String::from("expected a number from 0.1 to 3600"))
 }
 
-/// What to do with the members.
 #[derive(Debug, Subcommand)]
 pub enum MembersAction {
-    /// Add a node that waits for membership.
+    /// Add a node that is waiting to join.
     Add {
-        /// The address of its gRPC service.
+        /// The node's gRPC address.
         #[arg(value_name = "HOST:PORT")]
         address: String,
     },
-    /// Remove nodes. The others fetch first what they will have to hold.
+    /// Remove nodes, after re-replicating their data to the remaining ones.
     Remove {
-        /// Their slots.
+        /// Node IDs (slots).
         #[arg(required = true)]
         slots: Vec<u16>,
     },
-    /// Set on how many nodes each piece of content lies.
+    /// Set the number of replicas of file data.
     Replicas {
-        /// The number of copies.
+        /// Number of replicas. The effective number is at least a majority of the voters, and at most all of them.
         #[arg(value_parser = clap::value_parser!(u8).range(1..=9))]
         count: u8,
     },
-    /// Make another node the leader. Automatic transfers for priority or latency then pause for an hour.
+    /// Transfer leadership to another node. Automatic transfers for priority or latency then pause for an hour.
     TransferLeader {
-        /// The slot of the new leader; by default, the best other voter.
+        /// Node ID (slot) of the new leader; defaults to the most suitable other voter.
         slot: Option<u16>,
     },
 }
 
-/// What to do with a quota.
 #[derive(Debug, Subcommand)]
 pub enum QuotaAction {
-    /// Show the limits of a directory and what is used.
+    /// Show a directory's quota and usage.
     Get {
-        /// The directory; the whole filesystem by default.
+        /// Directory to show; defaults to the root of the filesystem.
         #[arg(default_value = "")]
         path: String,
     },
-    /// Limit a directory with everything below it. A limit that is not given is none.
+    /// Set the quota of a directory tree. An omitted limit means unlimited.
     Set {
         /// The directory; `/` for the whole filesystem.
         path: String,
-        /// Most bytes, such as 100GiB.
+        /// Maximum total size, such as 100GiB.
         #[arg(long)]
         bytes: Option<ByteSize>,
-        /// Most files and directories.
+        /// Maximum number of files and directories.
         #[arg(long)]
         inodes: Option<u64>,
     },
-    /// Remove the limits.
+    /// Remove a directory's quota.
     Remove {
         /// The directory; `/` for the whole filesystem.
         path: String,
     },
 }
 
-/// What a token permits; each scope has those before it.
+/// The permissions of a token. Each scope includes the preceding ones.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Scope {
-    /// Read files, and the state of the cluster.
+    /// Read files and cluster status.
     Read,
-    /// Change files.
+    /// Also modify files.
     Write,
-    /// Change the cluster.
+    /// Also administer the cluster.
     Admin,
 }
 
 impl Scope {
-    /// Its name in the REST interface.
+    /// The name in the REST API.
     pub fn name(self) -> &'static str {
         match self {
             Scope::Read => "read",
@@ -409,50 +410,48 @@ impl Scope {
     }
 }
 
-/// What to do with tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenAction {
-    /// Print a new token. It cannot be shown again.
+    /// Create a token and print it. It cannot be displayed again.
     Create {
-        /// What it is for.
+        /// A label that describes the token's purpose.
         name: String,
-        /// What it permits.
+        /// Permissions to grant.
         #[arg(long, value_enum, default_value_t = Scope::Read)]
         scope: Scope,
-        /// The only directory that it permits; everything by default.
+        /// Restrict the token to this directory tree. By default, it is unrestricted.
         #[arg(long)]
         directory: Option<String>,
-        /// Days until it ends; never by default.
+        /// Number of days until the token expires. By default, it never expires.
         #[arg(long = "valid-days", value_name = "DAYS")]
         days: Option<u32>,
     },
-    /// Show all tokens, without their secrets.
+    /// List all tokens, without their secrets.
     List,
-    /// Make tokens invalid.
+    /// Revoke tokens.
     Revoke {
-        /// Their ids, as `list` shows them.
+        /// Token IDs, as shown by `token list`.
         #[arg(required = true)]
         ids: Vec<String>,
     },
 }
 
-/// What to make for TLS.
 #[derive(Debug, Subcommand)]
 pub enum TlsAction {
-    /// Make the authority that signs all certificates.
+    /// Create the cluster's CA.
     Init,
-    /// Make the certificate of a node.
+    /// Issue a node certificate.
     Node {
-        /// All names and addresses by which others reach it.
+        /// All host names and IP addresses that are used to reach the node.
         #[arg(required = true, value_name = "HOST")]
         hosts: Vec<String>,
     },
-    /// Make the certificate of a machine that mounts. It cannot act as a node.
+    /// Issue a client certificate for mounting. It cannot be used to run a node.
     Mount {
-        /// Name of the machine.
+        /// Name of the client machine.
         name: String,
     },
-    /// Make the certificate of an administrator.
+    /// Issue a client certificate for an administrator.
     Admin {
         /// Name of the administrator.
         name: String,
@@ -462,16 +461,16 @@ pub enum TlsAction {
 /// The settings that `quorumfs durability` changes; serialized as the body of `PUT /durability`.
 #[derive(Debug, Args, Serialize)]
 pub struct DurabilityChange {
-    /// For mounts that do not choose. `close`: when close, mkdir or rename returns. `fsync`: with fsync or within a second, as on a
-    /// local disk, which is several times as fast.
+    /// Default mode for mounts without the `durability` option. With `close`, a change is durable when close, mkdir or rename
+    /// returns. With `fsync`, which is several times faster, it is durable after fsync or within a second.
     #[arg(value_name = "close|fsync", value_parser = |text: &str| text.parse::<Durability>().map_err(|expected| format!("expected {expected}")))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<Durability>,
-    /// How long a mount with deferred changes may be silent before other mounts go on without it: 3 to 60 seconds.
+    /// How long a mount with deferred changes may be unresponsive before it is evicted so that other mounts can proceed (3 to 60).
     #[arg(long = "eviction-time", value_name = "SECONDS", value_parser = parse_eviction_time)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eviction_s: Option<u32>,
-    /// Whether mounts with the durability `fsync` may defer small O_APPEND writes, which makes log files much faster.
+    /// Whether mounts in `fsync` mode may defer small O_APPEND writes, which makes logging much faster.
     #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub defer_appends: Option<bool>,

@@ -1,4 +1,4 @@
-//! The comparison of all nodes' metadata.
+//! `quorumfs audit`: checks that all nodes have identical metadata.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::ATTENTION;
 use crate::node::Node;
 use crate::output::say;
 
-/// Between two looks at a comparison that is not over.
+/// The polling interval while an audit is running.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// The outcome if a majority has the same metadata as the node that is asked.
+/// The outcome when the queried node's metadata matches the majority's.
 const AGREED: &str = "agreed";
 
 /// The part of `GET /repair/audit` that is shown.
@@ -27,7 +27,7 @@ struct Report {
     different: Vec<u16>,
 }
 
-/// Has the metadata of all nodes compared, unless only the `last` comparison is wanted, and prints the result.
+/// Runs an audit and prints its result. With `last`, prints the previous result instead.
 pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
     let mut answer: Value = node.get("/repair/audit")?;
     if !last {
@@ -38,13 +38,14 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
             answer = node.get("/repair/audit")?;
         }
     }
-    let report: Option<Report> = Deserialize::deserialize(&answer).context("the comparison")?;
+    let report: Option<Report> =
+        Deserialize::deserialize(&answer).context("cannot parse the audit report")?;
     if json {
         say!("{answer}");
     }
     let Some(report) = report else {
         if !json {
-            say!("The nodes were not compared since this one started.");
+            say!("No audit has run since this node started.");
         }
         return Ok(ExitCode::SUCCESS);
     };
@@ -60,7 +61,7 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
     }
     if !json {
         say!(
-            "Nodes with other metadata: {}; they make theirs anew.",
+            "Nodes with different metadata: {}. A node that differs from the majority rebuilds its metadata from its peers.",
             slots(&report.different)
         );
     }

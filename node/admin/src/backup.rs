@@ -1,7 +1,8 @@
-//! A backup in a local folder: `files` is like a snapshot, and `snapshot.json` says like which.
+//! Maintains a backup in a local directory: `files` mirrors a snapshot, and `snapshot.json` identifies that snapshot.
 //!
-//! A stream of changes fits only the snapshot that it was made against. While one is taken, `receiving.json` describes it; if that
-//! is interrupted, `files` is a mixture, and only the same changes, with whole files, make it whole.
+//! An incremental stream applies only to its base snapshot. While a stream is being applied, `receiving.json` describes it. After
+//! an interruption, `files` is a mix of both snapshots; only the same stream, sent with complete files instead of deltas, can
+//! finish it.
 
 mod base;
 mod metadata;
@@ -24,10 +25,10 @@ use crate::tar_members::TarStream;
 
 const COMPLETE: &str = "snapshot.json";
 const IN_FLIGHT: &str = "receiving.json";
-/// The format in which each file is whole, and the one in which files may build on their earlier versions.
+/// The stream formats: format 1 carries complete files, while format 2 may carry deltas against their earlier versions.
 const FORMAT_WHOLE: u32 = 1;
 const FORMAT_REUSING: u32 = 2;
-const NO_STREAM: &str = "this is no stream of `quorumfs snapshot send`";
+const NO_STREAM: &str = "the input is not a stream from `quorumfs snapshot send`";
 
 /// The first member of a stream.
 #[derive(Deserialize, Serialize)]
@@ -35,12 +36,13 @@ struct About {
     format: u32,
     snapshot: Identity,
     since: Option<Identity>,
-    /// The number in the name of the staging directory. The receiver chooses it after the snapshot was made, so that no file has that name.
+    /// The suffix of the staging directory's name. The receiver picks it after the snapshot was taken, so that no file in the
+    /// snapshot has that name.
     #[serde(default)]
     staging: Option<u64>,
 }
 
-/// A name can be given again, so the time belongs to it.
+/// Identifies a snapshot. The time is included because names can be reused.
 #[derive(PartialEq, Eq, Deserialize, Serialize)]
 struct Identity {
     name: String,
@@ -49,7 +51,12 @@ struct Identity {
 
 impl std::fmt::Display for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "'{}' of {}", self.name, crate::local_time::shown(&self.time))
+        write!(
+            f,
+            "'{}' (created {})",
+            self.name,
+            crate::local_time::shown(&self.time)
+        )
     }
 }
 
@@ -61,17 +68,17 @@ fn read_about(file: &Path) -> anyhow::Result<Option<About>> {
     about.with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// Returns the name of the snapshot that `folder` had completely last.
+/// Returns the name of the last snapshot that was completely received into `folder`.
 pub fn last_received(folder: &Path) -> anyhow::Result<Option<String>> {
     Ok(read_about(&folder.join(COMPLETE))?.map(|about| about.snapshot.name))
 }
 
-/// Returns the name of the snapshot that `folder` has in part.
+/// Returns the name of the snapshot whose transfer into `folder` was interrupted, if any.
 pub fn interrupted(folder: &Path) -> anyhow::Result<Option<String>> {
     Ok(read_about(&folder.join(IN_FLIGHT))?.map(|about| about.snapshot.name))
 }
 
-/// Makes the backup in `folder` like the snapshot of `stream`. It is on the disk when this returns.
+/// Applies `stream` to the backup in `folder`. The result is durable when this returns.
 pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Result<()> {
     let mut archive = TarStream::new(io::BufReader::new(stream));
     let mut members = archive.members()?;
@@ -83,15 +90,15 @@ pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Re
         serde_json::from_reader(first.context(NO_STREAM)?.take(TEXT_BYTES_MAX)).context(NO_STREAM)?;
     ensure!(
         [FORMAT_WHOLE, FORMAT_REUSING].contains(&about.format),
-        "the stream has format {}; a newer `quorumfs` takes it",
+        "stream format {} is not supported; upgrade `quorumfs` on this machine",
         about.format
     );
     ensure!(
         about.format == FORMAT_WHOLE || removal == Removal::Last,
-        "--remove-first deletes the earlier versions that this stream builds on; send it without --reuse"
+        "--remove-first deletes the earlier versions that this stream depends on; send it without --reuse"
     );
-    let locked =
-        begin(&mut about, folder).with_context(|| format!("{} cannot take the stream", folder.display()))?;
+    let locked = begin(&mut about, folder)
+        .with_context(|| format!("cannot receive the stream into {}", folder.display()))?;
     let unpack = || {
         let staging = format!(".quorumfs-receiving-{}", about.staging.unwrap_or_default());
         let mut tree = Tree::new(folder, &staging, removal)?;
@@ -102,47 +109,47 @@ pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Re
             }
             tree.take(member)?;
         }
-        bail!("the stream ends too early")
+        bail!("the stream is truncated")
     };
     unpack().map_err(|error| {
         let cause = error.root_cause().downcast_ref().map(io::Error::kind);
         let is_full = matches!(cause, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
         let remedy = match is_full && removal == Removal::Last {
-            true => " (with more free space, or with --remove-first)",
+            true => " (free some space first, or use --remove-first)",
             false => "",
         };
         let folder = folder.display();
         error.context(format!(
-            "the backup in {folder} is not whole until the same is sent again{remedy}"
+            "the backup in {folder} is incomplete; send the same snapshot again to finish it{remedy}"
         ))
     })?;
     fs::rename(folder.join(IN_FLIGHT), folder.join(COMPLETE))?;
-    // So that the sender does not find its pipe closed.
+    // Drain the stream, so that the sender does not fail with a broken pipe.
     io::copy(&mut archive.into_rest(), &mut io::sink())?;
     Ok(locked.sync_all()?)
 }
 
-/// Checks that the stream fits, and notes that it is being taken. Returns the folder, locked.
+/// Checks that the stream applies to the backup, and records that it is in progress. Returns the locked backup directory.
 fn begin(about: &mut About, folder: &Path) -> anyhow::Result<File> {
-    // It has the set-id programs and the devices of other machines.
+    // Keep other users out: the backup contains setuid programs and device nodes from other machines.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let locked = File::open(folder)?;
     locked
         .try_lock()
         .ok()
-        .context("another one is being received there")?;
+        .context("another stream is already being received there")?;
     let interrupted = read_about(&folder.join(IN_FLIGHT))?;
     match &interrupted {
         Some(interrupted) => ensure!(
             (&interrupted.snapshot, &interrupted.since) == (&about.snapshot, &about.since),
-            "the snapshot {} was received in part; send the same again first, or begin in a new folder",
+            "snapshot {} was only partly received; send it again first, or start over in a new directory",
             interrupted.snapshot
         ),
         None => check_fit(about, folder)?,
     }
     ensure!(
         about.format == FORMAT_WHOLE || interrupted.is_none(),
-        "after an interruption the earlier versions may be gone; send the same without --reuse"
+        "the interrupted transfer may have replaced earlier versions of files; send the same snapshot without --reuse"
     );
     about.staging = interrupted.and_then(|interrupted| interrupted.staging);
     if about.staging.is_none() {
@@ -156,7 +163,7 @@ fn begin(about: &mut About, folder: &Path) -> anyhow::Result<File> {
     Ok(locked)
 }
 
-/// Checks that the stream builds on what `folder` has.
+/// Checks that the stream's base snapshot is the one in `folder`.
 fn check_fit(about: &About, folder: &Path) -> anyhow::Result<()> {
     match (
         read_about(&folder.join(COMPLETE))?.map(|has| has.snapshot),
@@ -164,14 +171,14 @@ fn check_fit(about: &About, folder: &Path) -> anyhow::Result<()> {
     ) {
         (None, None) => ensure!(
             folder.join("files").symlink_metadata().is_err(),
-            "its `files` is no backup; name a new folder"
+            "it contains `files`, which is not a backup; choose a new directory"
         ),
         (None, Some(since)) => bail!(
-            "it has no backup, and these are only the changes since {since}; send without --since first"
+            "it contains no backup, and the stream has only the changes since {since}; send without --since first"
         ),
         (Some(has), since) => ensure!(
             since.as_ref() == Some(&has),
-            "it has the snapshot {has}; send --since that one, or without --since into a new folder"
+            "it contains snapshot {has}; pass that snapshot to --since, or send a full backup to a new directory"
         ),
     }
     Ok(())

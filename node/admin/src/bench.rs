@@ -1,6 +1,6 @@
-//! How fast a directory is: a few kinds of work that programs do, each for a few seconds.
+//! `quorumfs bench`: runs a few common workloads in a directory.
 //!
-//! It knows no cluster: the directory may be on any filesystem, so that two can be compared.
+//! It uses only ordinary system calls, so it works on any filesystem and the results can be compared.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -14,12 +14,11 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _};
 use serde::Serialize;
 
-/// A small file, and a block of a large one.
+/// The size of a small file and of a random read or write.
 const SMALL: usize = 4096;
-/// A request to write or read a large file.
+/// The size of a sequential read or write.
 const LARGE: usize = 1 << 20;
 
-/// What was measured.
 #[derive(Serialize)]
 struct Row {
     what: &'static str,
@@ -27,7 +26,7 @@ struct Row {
     unit: &'static str,
 }
 
-/// The folder in which all is done; removed at the end.
+/// The temporary directory for the workloads; removed on drop.
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {
@@ -38,12 +37,12 @@ impl Drop for Scratch {
     }
 }
 
-/// Measures the directory `directory`, each kind of work for `time`, with a large file of `mib` MiB, and prints the figures.
+/// Benchmarks `directory` and prints the results. Each timed workload runs for `time`, and the large file has `mib` MiB.
 pub fn run(directory: &Path, time: Duration, mib: usize, json: bool) -> anyhow::Result<()> {
     let scratch = Scratch(directory.join(format!(".quorumfs-bench-{}", std::process::id())));
-    fs::create_dir(&scratch.0).with_context(|| format!("cannot make {}", scratch.0.display()))?;
-    let rows =
-        measure(&scratch.0, time, mib).with_context(|| format!("measuring {}", directory.display()))?;
+    fs::create_dir(&scratch.0).with_context(|| format!("cannot create {}", scratch.0.display()))?;
+    let rows = measure(&scratch.0, time, mib)
+        .with_context(|| format!("the benchmark of {} failed", directory.display()))?;
     if json {
         say!("{}", serde_json::to_string(&rows)?);
         return Ok(());
@@ -58,7 +57,7 @@ fn measure(folder: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row
     let row = |what, value, unit| Row { what, value, unit };
     let per_s = |what, value| row(what, value, "per s");
     let large = folder.join("large");
-    // Bytes that no filesystem can compress or share.
+    // Random data defeats compression and deduplication.
     let mut random: SmallRng = rand::make_rng();
     let mut block = vec![0; LARGE];
     let mut rows = Vec::new();
@@ -125,7 +124,7 @@ fn measure(folder: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row
     Ok(rows)
 }
 
-/// Repeats `work` for about `time`, and returns how often it was done in a second. `work` gets the number of the round.
+/// Calls `work` with the iteration number for about `time`, and returns the iterations per second.
 fn repeat(time: Duration, mut work: impl FnMut(u64) -> std::io::Result<()>) -> std::io::Result<f64> {
     let begin = Instant::now();
     let mut rounds = 0;

@@ -1,6 +1,6 @@
-//! A compressed archive of all that a bug report needs: what each node says of itself, and the log and settings here.
+//! `quorumfs debug bundle`: writes a compressed archive with each node's status reports and this machine's log and configuration.
 //!
-//! Nothing secret is asked for: the settings name files with keys, and do not contain them; tokens are left out.
+//! It collects no secrets: the config file contains only the paths of keys, and tokens are not requested.
 
 use std::fs::File;
 use std::io::Write;
@@ -18,7 +18,7 @@ use serde::Deserialize;
 use crate::node::Node;
 use crate::output::say;
 
-/// What is asked of each node, and the names of the files.
+/// The endpoints to query on each node, and their file names in the archive.
 const REPORTS: [(&str, &str); 8] = [
     ("/status", "status.json"),
     ("/health/status", "health.json"),
@@ -30,7 +30,7 @@ const REPORTS: [(&str, &str); 8] = [
     ("/metrics/tradeoffs", "tradeoffs.json"),
 ];
 
-/// What this machine is asked.
+/// The local commands whose output is collected.
 const COMMANDS: [(&str, &[&str]); 6] = [
     ("uname", &["-a"]),
     ("df", &["-hT"]),
@@ -43,10 +43,10 @@ const COMMANDS: [(&str, &[&str]); 6] = [
     ),
 ];
 
-/// Longest time for an answer of this machine: that of a log with many lines.
+/// The timeout for a local command; long enough for `journalctl` to print a large log.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Files of this machine.
+/// The local files to include.
 const FILES: [&str; 2] = [crate::settings::DEFAULT_FILE, "/proc/mounts"];
 
 #[derive(Deserialize)]
@@ -55,9 +55,8 @@ struct Member {
     http_address: String,
 }
 
-/// Writes the archive `file`.
 pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
-    let output = File::create_new(file).with_context(|| format!("cannot make {}", file.display()))?;
+    let output = File::create_new(file).with_context(|| format!("cannot create {}", file.display()))?;
     let mut archive = Archive::new(output);
     let mut members: Vec<Member> = match node.get("/nodes") {
         Ok(members) => members,
@@ -75,7 +74,7 @@ pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
                 .and_then(|answer| Ok(answer.bytes()?));
             match said {
                 Ok(said) => archive.add(&format!("node-{slot}/{name}"), &said)?,
-                // One that does not answer would be waited for with each report.
+                // Skip the remaining reports, because an unreachable node would time out on each.
                 Err(error) => {
                     archive.add(&format!("node-{slot}/{name}"), format!("{error:#}\n").as_bytes())?;
                     break;
@@ -98,22 +97,22 @@ pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns what a program says, or why it says nothing. One that hangs is left alone: `df` waits for a mount that does not answer, and
-/// cannot even be killed then.
+/// Returns a program's output, or the reason why there is none. A program that hangs is abandoned: `df` blocks on an unresponsive
+/// mount, where it may not even be killable.
 fn answer_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u8> {
     let (sender, answer) = mpsc::channel();
     std::thread::spawn(move || {
-        // Nobody waits any more if it took too long.
+        // The receiver is gone if the command timed out.
         let _ = sender.send(Command::new(program).args(arguments).output());
     });
     match answer.recv_timeout(REPLY_TIMEOUT) {
         Ok(Ok(output)) => [output.stdout, output.stderr].concat(),
         Ok(Err(error)) => format!("{error}\n").into_bytes(),
-        Err(_) => format!("no answer within {} s\n", REPLY_TIMEOUT.as_secs()).into_bytes(),
+        Err(_) => format!("timed out after {} s\n", REPLY_TIMEOUT.as_secs()).into_bytes(),
     }
 }
 
-/// A tar archive in gzip.
+/// A gzip-compressed tar archive.
 struct Archive<W: Write>(tar::Builder<GzEncoder<W>>);
 
 impl<W: Write> Archive<W> {

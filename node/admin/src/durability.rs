@@ -1,4 +1,4 @@
-//! The durability of mounts that do not choose one, and the settings of the cluster for deferred changes.
+//! `quorumfs durability`: shows or sets the default durability mode of mounts and the cluster's write-back settings.
 
 use quorumfs_proto::Durability;
 use reqwest::Method;
@@ -32,15 +32,15 @@ pub fn run(node: &Node, change: &DurabilityChange, json: bool) -> anyhow::Result
     }
     let meaning = match settings.durability {
         Durability::Close => "a change is durable when close, mkdir or rename returns",
-        Durability::Fsync => "a change is durable with fsync, or within a second",
+        Durability::Fsync => "a change is durable after fsync, or within a second",
     };
     say!("{}: {meaning}", settings.durability);
     if change.durability.is_some() {
-        say!("it counts for mounts that are made from now on without the option durability");
+        say!("this applies to new mounts that do not set the `durability` option");
     }
     if let Some(seconds) = settings.eviction_s {
         say!(
-            "eviction time: {seconds} s (how long other mounts wait for a silent mount with deferred changes)"
+            "eviction time: {seconds} s (how long other mounts wait for an unresponsive mount with deferred changes)"
         );
     }
     match settings.defer_appends {

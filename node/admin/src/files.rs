@@ -1,4 +1,4 @@
-//! Files and directories: copy, remove.
+//! `quorumfs get`, `put` and `rm`.
 
 mod save;
 mod unpack;
@@ -18,10 +18,10 @@ use crate::node::{Node, encoded, is_refusal};
 use crate::output::complain;
 use crate::progress;
 
-/// Uploads at once: each small file waits for a commit, and several share one.
+/// The number of concurrent uploads. Each small file waits for a commit, and concurrent uploads share commits.
 const UPLOADS_MAX: usize = 8;
 
-/// Copies `path` of the cluster to `to`, or to standard output.
+/// Downloads `path` to `to`, or to standard output.
 pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
     let to = to.filter(|to| to.as_os_str() != "-");
     if path.is_empty() || path.ends_with('/') {
@@ -35,10 +35,10 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
         None => return print(response),
         Some(folder) if folder.is_dir() => {
             let file = folder.join(path.rsplit('/').next().unwrap_or_default());
-            // An earlier copy of the directory may have left it, with a target that somebody else chose.
+            // An earlier download of a directory may have created a link here, with a target chosen by another user.
             ensure!(
                 !file.is_symlink(),
-                "{} is a symbolic link; name its target, or remove it",
+                "{} is a symbolic link; specify its target instead, or remove it",
                 file.display()
             );
             file
@@ -56,23 +56,23 @@ fn print(mut response: Response) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Like `cp -r`: `to` is the copy, or if it is a directory, has it afterwards.
+/// Like `cp -r`: downloads into `to` if it is an existing directory, and otherwise creates `to` as the copy.
 fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
     let response = node.send(&Method::GET, &format!("/archive/{}", encoded(path)))?;
     let Some(to) = to else {
         ensure!(
             !io::stdout().is_terminal(),
-            "'{path}' is a directory: say where its copy goes, or pipe it into tar"
+            "'{path}' is a directory; specify a destination, or pipe the output into tar"
         );
         return print(response);
     };
     let bar = progress::of_bytes(None);
     let unpacked = unpack::unpack(bar.wrap_read(response), to);
     bar.finish_and_clear();
-    unpacked.with_context(|| format!("copying to {}", to.display()))
+    unpacked.with_context(|| format!("cannot copy to {}", to.display()))
 }
 
-/// Copies `from` to the path `to` of the cluster.
+/// Uploads the local path `from` to the cluster path `to`.
 pub fn put(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
     let mut to = encoded(to);
     if from.as_os_str() == "-" {
@@ -127,12 +127,12 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
                     files.push(pair);
                 }
                 _ => {
-                    bar.suspend(|| complain!("{} is left out", pair.0.display()));
+                    bar.suspend(|| complain!("skipping {}", pair.0.display()));
                     left_out += 1;
                 }
             }
         }
-        // An upload makes those on its way.
+        // Uploads create their parent directories, so only empty directories need a request of their own.
         if files.len() + directories.len() == found_before {
             make_directory(node, &to)?;
         }
@@ -140,19 +140,20 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
     put_files(node, &files, bar)?;
     ensure!(
         left_out == 0,
-        "all is copied but links and special files ({left_out}); `cp -a` into a mount keeps those too"
+        "symbolic links and special files were skipped ({left_out}); everything else was copied. Use `cp -a` into a \
+         mount to preserve them"
     );
     Ok(())
 }
 
-/// Stops at the first failure.
+/// Uploads `files` concurrently, stopping at the first failure.
 fn put_files(node: &Node, files: &[(PathBuf, String)], bar: &ProgressBar) -> anyhow::Result<()> {
     let next = AtomicUsize::new(0);
     let work = || {
         while let Some((file, to)) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
             let copied =
                 put_file(node, file, to, bar).inspect_err(|_| next.store(files.len(), Ordering::Relaxed));
-            copied.with_context(|| format!("stopped at {}", file.display()))?;
+            copied.with_context(|| format!("cannot upload {}", file.display()))?;
         }
         Ok(())
     };
@@ -164,7 +165,7 @@ fn put_files(node: &Node, files: &[(PathBuf, String)], bar: &ProgressBar) -> any
     })
 }
 
-/// Makes the directory at the percent-encoded `path` and those above it, as far as they are missing.
+/// Creates the directory at the percent-encoded `path` and any missing parents.
 fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
     match node.send(&Method::GET, &format!("/files?limit=1&dir={path}")) {
         Err(error) if is_refusal(&error, "not_found") => {}
@@ -177,12 +178,15 @@ fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
         .map(drop)
 }
 
-/// Removes these paths; tries all, and fails if one cannot be removed.
+/// Removes `paths`. Continues after a failure, and returns the first error.
 pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<()> {
     let mut removed = Ok(());
     for path in paths {
         let path = encoded(path.trim_end_matches('/'));
-        ensure!(!path.is_empty(), "the root cannot be removed; name what is in it");
+        ensure!(
+            !path.is_empty(),
+            "the root cannot be removed; specify the entries to remove"
+        );
         let done = match node.send(&Method::DELETE, &format!("/upload/{path}")) {
             Err(error) if recursive && is_refusal(&error, "directory_not_empty") => {
                 node.send(&Method::DELETE, &format!("/dav/{path}/"))

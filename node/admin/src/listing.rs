@@ -1,4 +1,4 @@
-//! What directories have: `ls` and `du`.
+//! `quorumfs ls` and `quorumfs du`.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -13,7 +13,7 @@ use crate::node::{Node, encoded, is_refusal};
 use crate::output::{columns, for_stdout, printable};
 use crate::status::size;
 
-/// The header with the beginning of the next page.
+/// The response header with the cursor of the next page.
 const NEXT: &str = "x-next-after";
 
 #[derive(Deserialize)]
@@ -28,7 +28,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Returns its line, with `name` for it.
+    /// Formats the entry as a line of output, displayed as `name`.
     fn line(&self, name: &str, long: bool) -> String {
         let Entry {
             mode,
@@ -48,7 +48,7 @@ impl Entry {
     }
 }
 
-/// Prints files. Programs get all paths that begin with the prefix, people one directory.
+/// Lists files. By default, a terminal gets one directory, and a pipe gets every path that starts with the prefix.
 pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
     let mut output = io::stdout().lock();
     let all_below = format!("prefix={}", encoded(&wanted.prefix));
@@ -78,7 +78,7 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the lines for a directory; if there is none, for the names that begin so.
+/// Returns the output lines for a directory or, if no such directory exists, for the names that start with the prefix.
 fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
     let lines = |query: &str| -> anyhow::Result<Vec<String>> {
         let line = |entry: anyhow::Result<Value>| {
@@ -110,7 +110,9 @@ fn entries(node: &Node, query: String) -> impl Iterator<Item = anyhow::Result<Va
         );
         Some(asked.and_then(|response| {
             next = next_page(response.headers());
-            response.json::<Vec<Value>>().context("the list of files")
+            response
+                .json::<Vec<Value>>()
+                .context("cannot read the file listing")
         }))
     });
     pages.flat_map(|page| match page {
@@ -124,7 +126,7 @@ fn next_page(headers: &HeaderMap) -> Option<String> {
     Some(format!("&after={next}"))
 }
 
-/// What is below a directory, as in `GET /usage`.
+/// The totals of a directory tree, from `GET /usage`.
 #[derive(Deserialize)]
 struct Usage {
     name: String,
@@ -132,7 +134,7 @@ struct Usage {
     files: u64,
 }
 
-/// Prints how much is below `directory` and its sub-directories.
+/// Prints the disk usage of `directory` and its subdirectories.
 pub fn usage(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::Result<()> {
     let asked = node.send_with(
         &Method::GET,
@@ -152,5 +154,5 @@ pub fn usage(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::R
     for below in Vec::<Usage>::deserialize(&report["largest"])?.iter().rev() {
         row(below, &format!("{}/", printable(&below.name)))?;
     }
-    Ok(row(&Usage::deserialize(&report["total"])?, "in all")?)
+    Ok(row(&Usage::deserialize(&report["total"])?, "total")?)
 }

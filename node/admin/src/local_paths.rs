@@ -1,10 +1,11 @@
-//! Catches arguments that name a place in a mount on this machine, where a command expects a path from the root of the filesystem.
+//! Detects local paths into a mount that were passed where a command expects a path from the root of the filesystem.
 //!
-//! Such a path is rejected with the one that was probably meant. It is not translated, because the mount may belong to another cluster
-//! and its directory may have been renamed.
+//! Such a path is rejected with a suggested correction. It is not translated automatically, because the mount may belong to another
+//! cluster and the mounted directory may have been renamed.
 //!
-//! Invariants: a plain relative path always begins at the root, as scripts expect. An absolute one does so if the cluster has a directory
-//! at the path of the mount point. Only a mount with the option `fsname` is ever accessed, so other mounts that hang stop no command.
+//! Invariants: a plain relative path is always resolved from the filesystem's root, as scripts expect. So is an absolute path, if
+//! the cluster has a directory with the same path as the mount point. Only mounts with the `fsname` option are ever accessed, so
+//! any other mount can hang without blocking the command.
 
 use std::io::{self, IsTerminal as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -24,20 +25,20 @@ const LINKS_MAX: usize = 40;
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     point: PathBuf,
-    /// The directory of the cluster that it shows; `None` if the option `fsname` hides that.
+    /// The cluster directory that is mounted; `None` if the `fsname` option hides it.
     directory: Option<PathBuf>,
 }
 
 /// A local path that leads into a mount.
 struct Inside<'a> {
     mount: &'a Mount,
-    /// The beginning of the path that reaches the mount.
+    /// The prefix of the path that leads to the mount.
     entrance: PathBuf,
-    /// Its path from the mount point.
+    /// The path relative to the mount point.
     below: PathBuf,
 }
 
-/// Checks all paths of the cluster in `command`.
+/// Checks every argument of `command` that is a cluster path.
 pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyhow::Result<()> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mounts = Vec::from_iter(String::from_utf8_lossy(&table).lines().filter_map(Mount::parse));
@@ -66,11 +67,11 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
         let advice = match directory.map(|directory| normalized(&directory.join(below))) {
             Some(meant) if meant == from_root && !path.starts_with("../") => continue,
             Some(meant) => format!("you probably mean '{}'", meant.display()),
-            None => format!("{} shows another directory", mount.point.display()),
+            None => format!("{} is a mount of a different directory", mount.point.display()),
         };
         let literal = from_root.strip_prefix("/")?.display();
-        let warning = format!("'{path}' means '/{literal}' of the filesystem; {advice}.");
-        // A token may be for a directory that does not exist yet, and changes no file.
+        let warning = format!("'{path}' means '/{literal}' in the cluster; {advice}.");
+        // Only warn: a token may name a directory that does not exist yet, and creating it modifies no files.
         if path.starts_with('/') && matches!(command, Command::Token { .. }) {
             complain!("{warning}");
             continue;
@@ -79,8 +80,8 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
             is_plain
                 || (path.starts_with('/')
                     && is_or_was_there(&node()?, entrance.to_string_lossy().trim_start_matches('/'))?),
-            "'{path}' is in a mount, but paths begin at the root of the filesystem, not at the current directory or the root of this \
-             machine; {advice} (for '/{literal}' of the filesystem, write '{literal}')"
+            "'{path}' is in a mount, but paths begin at the root of the filesystem, not at the current directory or \
+             the root of this machine; {advice} (for '/{literal}' in the cluster, write '{literal}')"
         );
         let destroys = matches!(
             command,
@@ -187,7 +188,7 @@ fn locate<'a>(mounts: &'a [Mount], path: &Path, links_left: usize) -> Option<Ins
     })
 }
 
-/// Returns `path` from the root, with `.` and `..` resolved by their text.
+/// Makes `path` absolute and resolves `.` and `..` lexically.
 fn normalized(path: &Path) -> PathBuf {
     let mut result = PathBuf::from("/");
     for component in path.components() {

@@ -1,10 +1,10 @@
-//! Times as people read and write them, in the zone of this machine.
+//! Formats and parses human-readable times in the local time zone.
 
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
 
-/// Returns a time of the REST interface for a table.
+/// Formats a timestamp from the REST API as local time.
 pub fn shown(rfc3339: &str) -> String {
     let local = |time: Timestamp| {
         time.to_zoned_datetime(TimeZone::system())
@@ -14,10 +14,10 @@ pub fn shown(rfc3339: &str) -> String {
     rfc3339.parse().map_or_else(|_| rfc3339.to_string(), local)
 }
 
-/// Reads a time in the past of `now`.
+/// Parses an absolute or relative time. A time of day or a duration is taken to lie before `now`.
 pub fn parse(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let (text, zone) = (text.trim(), now.time_zone().clone());
-    // A number alone could be an hour as well as a span.
+    // Require minutes, because a bare number could be either an hour or a duration.
     let time_of_day = |text: &str| {
         Time::strptime("%H:%M", text)
             .or_else(|_| Time::strptime("%H:%M:%S", text))

@@ -1,7 +1,8 @@
-//! `quorumfs`: asks and changes a cluster from the command line, through the REST interface of any node.
+//! `quorumfs`, the command-line client for administering a cluster and accessing its files through any node's REST API.
 //!
-//! `arguments` has the command line, `node` the calls, the other files one subject each. This program must not know how a
-//! node works: it knows what `GET /openapi.json` says.
+//! `arguments` defines the command line and `node` is the HTTP client; most other modules implement one subcommand. The client
+//! relies only on the public HTTP API (`GET /openapi.json`), not on a node's internals, and must also work with nodes of earlier
+//! releases.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "see `output`")]
 
@@ -44,13 +45,13 @@ use output::complain;
 
 /// Exit code if the cluster works but something needs attention.
 const ATTENTION: u8 = 1;
-/// Exit code if the command failed, or the cluster cannot be used.
+/// Exit code if the command failed or the cluster is unavailable.
 const FAILED: u8 = 2;
 
 fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
-        // The message repeats an argument, which may be a file name that the shell has expanded.
+        // Sanitize the message: it quotes an argument, which may be a shell-expanded file name with control characters.
         Err(error)
             if error.use_stderr()
                 && std::env::args_os().any(|word| word.to_string_lossy().contains(char::is_control)) =>
@@ -70,7 +71,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether the reader of the output has ended, like `head`.
+/// Whether the process reading the output has exited, as `head` does.
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
     let cause = error.downcast_ref::<std::io::Error>();
     cause.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
@@ -135,7 +136,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             action: DebugAction::Bundle { file },
         } => bundle::write(&node()?, file)?,
         Command::Completions { shell } => {
-            // It panics if it cannot write.
+            // Generate into a buffer, because `generate` panics on write errors.
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Arguments::command(), "quorumfs", &mut script);
             std::io::stdout().write_all(&script)?;

@@ -1,4 +1,4 @@
-//! The members of the cluster.
+//! `quorumfs members`: lists and changes the cluster's membership.
 
 use anyhow::Context as _;
 use reqwest::Method;
@@ -31,7 +31,6 @@ struct Transfer {
     previous_leader: u16,
 }
 
-/// Shows or changes the members.
 pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::Result<()> {
     let change = |path: &str, body: Value| node.send_json(&Method::POST, path, Some(&body));
     let answer = match action {
@@ -45,7 +44,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
             change("/membership/transfer-leader", json!({"slot": slot}))?
         }
     };
-    let answer: Value = answer.json().context("the members")?;
+    let answer: Value = answer.json().context("cannot parse the membership response")?;
     if json {
         say!("{answer}");
         return Ok(());
@@ -54,7 +53,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
         let Transfer {
             leader,
             previous_leader,
-        } = serde_json::from_value(answer).context("the new leader")?;
+        } = serde_json::from_value(answer).context("cannot parse the leadership transfer response")?;
         if leader == previous_leader {
             say!("Node {leader} is already the leader.");
         } else {
@@ -62,8 +61,8 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
         }
         return Ok(());
     }
-    let shown: Membership = serde_json::from_value(answer).context("the members")?;
-    say!("{:<5} {:<8} {:<28} HTTP", "SLOT", "VOTES", "GRPC");
+    let shown: Membership = serde_json::from_value(answer).context("cannot parse the membership response")?;
+    say!("{:<5} {:<8} {:<28} HTTP", "NODE", "VOTER", "GRPC");
     for Member {
         slot,
         grpc_address,
@@ -75,7 +74,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
         say!("{slot:<5} {votes:<8} {grpc_address:<28} {http_address}");
     }
     say!(
-        "{} of them may fail at the same time; content lies on {}",
+        "Node failures tolerated: {}; replicas of file data: {}",
         shown.failures_tolerated,
         shown.copies
     );

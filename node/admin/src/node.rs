@@ -1,4 +1,4 @@
-//! Calls to a node over HTTP: the first one that answers, and its refusals in words.
+//! The HTTP client: sends each request to the first reachable node, and turns error responses into messages.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::arguments::{Arguments, Identity};
 use crate::output::complain;
 use crate::settings::{DEFAULT_FILE, Settings};
 
-/// Time for a connection. Calls themselves may take long: a file is copied, or a node fetches what it will have to hold.
+/// Only connecting has a timeout. A request, such as a file transfer or a node removal, can take arbitrarily long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const DEFAULT_ADDRESS: &str = "localhost:8081";
 
-/// What a path may have as it is: the unreserved characters of RFC 3986, section 2.3, and slashes.
+/// The bytes to percent-encode in a path: all except slashes and the unreserved characters of RFC 3986, section 2.3.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -27,7 +27,7 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~')
     .remove(b'/');
 
-/// The body of a refusal.
+/// The body of an error response.
 #[derive(Debug, Deserialize)]
 struct Refusal {
     code: String,
@@ -38,14 +38,14 @@ struct Refusal {
 impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let hint = match self.code.as_str() {
-            // The node's hint is for those who write requests.
+            // The node's hints for these errors describe HTTP requests, so replace them with command-line advice.
             "token_required" => Some(
-                "give --token-file FILE or QUORUMFS_TOKEN; on a node, root finds its own in admin-token of the data folder",
+                "use --token-file FILE or set QUORUMFS_TOKEN; on a node, root can use admin-token in the data directory",
             ),
             "token_refused" => {
-                Some("`quorumfs token create`, as root on a node, makes a token that all nodes accept")
+                Some("run `quorumfs token create` as root on a node to get a token that all nodes accept")
             }
-            "https_required" => Some("give --tls-ca FILE, the authority of the cluster"),
+            "https_required" => Some("pass the cluster's CA certificate with --tls-ca FILE"),
             _ => self.hint.as_deref(),
         };
         f.write_str(&self.message)?;
@@ -55,14 +55,14 @@ impl std::fmt::Display for Refusal {
 
 impl std::error::Error for Refusal {}
 
-/// Whether `error` is a refusal of a node with this code.
+/// Whether `error` is an error response with this code.
 pub fn is_refusal(error: &anyhow::Error, code: &str) -> bool {
     error
         .downcast_ref::<Refusal>()
         .is_some_and(|refusal| refusal.code == code)
 }
 
-/// A request was sent, and may have taken effect.
+/// A request was sent but got no response, so it may or may not have taken effect.
 #[derive(Debug)]
 pub struct Unanswered(String);
 
@@ -72,7 +72,7 @@ impl std::fmt::Display for Unanswered {
     }
 }
 
-/// The nodes that may be asked.
+/// A client for a list of nodes, which are tried in order.
 #[derive(Clone)]
 pub struct Node {
     client: Client,
@@ -82,10 +82,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Makes a client for the nodes that the arguments name, or for the one on this machine.
-    ///
-    /// # Errors
-    /// If a file cannot be used.
+    /// Creates a client for the nodes given by `--node`, or for the local node. Fails if a config or credential file is unusable.
     pub fn of(arguments: &Arguments) -> anyhow::Result<Node> {
         let (mut addresses, mut identity) = (arguments.node.clone(), arguments.identity.clone());
         let file = &arguments.config;
@@ -93,15 +90,15 @@ impl Node {
             Ok(Some(own)) => own,
             _ if !addresses.is_empty() => Settings::default(),
             Ok(None) if file == DEFAULT_FILE => Settings::default(),
-            Ok(None) => bail!("--config: there is no {}", file.display()),
+            Ok(None) => bail!("--config: {} does not exist", file.display()),
             Err(error) => {
-                complain!("{error:#}; {DEFAULT_ADDRESS} is asked (run as root, or give --node and a token)");
+                complain!("{error:#}; trying {DEFAULT_ADDRESS} (run as root, or pass --node and a token)");
                 Settings::default()
             }
         };
         let is_own = own.http.is_some() && (addresses.is_empty() || addresses == own.http.as_slice());
         if addresses.is_empty() {
-            // Behind address translation a node does not reach itself as others do.
+            // Also try the listen address: behind NAT, a node's advertised address may be unreachable from its own machine.
             addresses.extend(own.http.iter().chain(&own.listen_http).cloned());
         }
         if addresses.is_empty() {
@@ -115,13 +112,13 @@ impl Node {
         {
             identity.tls_ca = identity.tls_ca.or(own.tls_ca);
         }
-        // The node's token is shown to no other.
+        // Never send the local node's admin token to another node.
         if is_own {
             let token = own.data.map(|data| data.join("admin-token"));
             let token = token.filter(|file| identity.tls_cert.is_none() && std::fs::File::open(file).is_ok());
             identity.token_file = identity.token_file.or(token);
         }
-        // A proxy would see the token, and cannot reach this machine's own addresses.
+        // Bypass proxies for a local node: a proxy would see the token, and cannot reach this machine's loopback addresses.
         let is_local = is_own || addresses.iter().any(|address| is_loopback(address));
         Node::new(&addresses, &identity, is_local)
     }
@@ -146,7 +143,7 @@ impl Node {
                 let papers = [read(certificate)?, read(key)?].concat();
                 let papers = reqwest::Identity::from_pem(&papers).with_context(|| {
                     format!(
-                        "{} and {} are no certificate and key",
+                        "{} and {} are not a valid certificate and private key",
                         certificate.display(),
                         key.display()
                     )
@@ -154,7 +151,7 @@ impl Node {
                 client = client.identity(papers);
             }
             (None, None) => {}
-            _ => bail!("--tls-cert and --tls-key go together; give both"),
+            _ => bail!("--tls-cert and --tls-key must be used together"),
         }
         let token = match (&identity.token, &identity.token_file) {
             (Some(token), _) => Some(token.clone()),
@@ -167,7 +164,7 @@ impl Node {
             "http"
         };
         Ok(Node {
-            client: client.build().context("cannot make an HTTP client")?,
+            client: client.build().context("cannot create the HTTP client")?,
             scheme,
             addresses: addresses.to_vec(),
             token: token.map(|token| token.trim().to_string()),
@@ -210,7 +207,7 @@ impl Node {
         })
     }
 
-    /// Like [`Node::send`]; `complete` adds to the request.
+    /// Like [`Node::send`], but lets `complete` add headers or a body.
     pub fn send_with(
         &self,
         method: &Method,
@@ -222,31 +219,31 @@ impl Node {
         for address in &self.addresses {
             match complete(self.request(method, address, path)).send() {
                 Ok(response) => return accepted(response),
-                // A request that has reached a node may have taken effect.
+                // Fail over only after a connection error, because a request that reached a node may have taken effect.
                 Err(error) if error.is_connect() => {
                     problems.push(format!("{address}: {}", innermost(&error)))
                 }
                 Err(error) => bail!(Unanswered(format!(
-                    "no answer from {address}, which must be the HTTP port of a node: {}",
+                    "no response from {address} (check that this is the HTTP port of a node): {}",
                     innermost(&error)
                 ))),
             }
         }
         bail!(
-            "no node can be reached: {}\n(--node HOST:PORT or QUORUMFS_NODE names the HTTP addresses of nodes)",
+            "no node can be reached: {}\n(specify the nodes' HTTP addresses with --node HOST:PORT or QUORUMFS_NODE)",
             problems.join("; ")
         )
     }
 
-    /// Sends a body that can be read once, to the first node that answers.
+    /// Uploads `body`. It cannot be replayed, so a reachable node is chosen first.
     pub fn upload(&self, path: &str, body: Body) -> anyhow::Result<Response> {
         refuse_dots(path)?;
         let address = self.reachable()?;
         let request = self.request(&Method::PUT, address, path).body(body);
         match request.send() {
             Ok(response) => accepted(response),
-            // A node refuses a path before it has read the body, and then its reason may not arrive. It refuses a download of the
-            // path for the same reason.
+            // If the node rejects the path before reading the body, its response may be lost. A GET of the same path fails for the
+            // same reason, so use one to obtain the error.
             Err(error) => {
                 let asked = self.request(&Method::GET, address, path).send();
                 match asked
@@ -264,34 +261,33 @@ impl Node {
         let answers = |address: &&String| self.request(&Method::GET, address, "/healthz").send().is_ok();
         match self.addresses.iter().find(answers) {
             Some(address) => Ok(address),
-            // Says why.
+            // Try again through `send`, whose error explains why each node is unreachable.
             None => self
                 .send(&Method::GET, "/healthz")
                 .map(|_| self.addresses[0].as_str()),
         }
     }
 
-    /// Returns what `GET` of `path` answers.
+    /// Sends a GET request and decodes the JSON response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         let response = self.send(&Method::GET, path)?;
-        response
-            .json()
-            .map_err(reqwest::Error::without_url)
-            .context("the answer of the node is not what this version expects")
+        response.json().map_err(reqwest::Error::without_url).context(
+            "cannot parse the node's response; check that the node and this command have compatible versions",
+        )
     }
 }
 
-/// The HTTP library would resolve `..`, and the request would go to another file or another endpoint.
+/// Rejects `..`, which the HTTP library would resolve, sending the request to a different file or endpoint.
 fn refuse_dots(path: &str) -> anyhow::Result<()> {
     let mut names = path.split('?').next().unwrap_or_default().split('/');
     anyhow::ensure!(
         !names.any(|name| name == ".."),
-        "a path in the cluster begins at its root, and has no `..`"
+        "paths begin at the root of the filesystem and must not contain `..`"
     );
     Ok(())
 }
 
-/// Returns a response, or the refusal in it.
+/// Converts an unsuccessful response into an error.
 fn accepted(response: Response) -> anyhow::Result<Response> {
     let status = response.status();
     if status.is_success() {
@@ -299,7 +295,7 @@ fn accepted(response: Response) -> anyhow::Result<Response> {
     }
     match response.json::<Refusal>() {
         Ok(refusal) => Err(refusal.into()),
-        Err(_) => bail!("the node answers {status}"),
+        Err(_) => bail!("the node responded with {status}"),
     }
 }
 
@@ -316,7 +312,7 @@ fn innermost(error: &dyn std::error::Error) -> String {
 }
 
 fn is_loopback(address: &str) -> bool {
-    // The parser of URLs knows other spellings of an address, such as `127.1`.
+    // Use the URL parser, because it accepts alternative spellings such as `127.1`.
     let url = reqwest::Url::parse(&format!("http://{address}")).ok();
     let host = url.as_ref().and_then(reqwest::Url::host_str).unwrap_or_default();
     let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
@@ -324,7 +320,7 @@ fn is_loopback(address: &str) -> bool {
         || ip.is_ok_and(|ip| ip.to_canonical().is_loopback() || ip.is_unspecified())
 }
 
-/// Returns a path of the filesystem as part of a URL; a leading slash is left out.
+/// Percent-encodes a filesystem path for a URL, without leading slashes.
 pub fn encoded(path: impl AsRef<[u8]>) -> String {
     percent_encode(path.as_ref(), PATH)
         .to_string()

@@ -1,5 +1,5 @@
-//! Standard output and standard error. Their reader may have gone, which makes `println!` panic, or be a terminal, to which names chosen by
-//! users must not send commands.
+//! Writes to standard output and standard error. Unlike `println!`, these functions do not panic on a closed pipe, and they replace
+//! control characters so that file names cannot inject escape sequences into a terminal.
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
@@ -12,7 +12,7 @@ macro_rules! say {
 }
 pub(crate) use say;
 
-/// Prints a line to standard error, after the name of the program.
+/// Prints a line to standard error, prefixed with the program's name.
 macro_rules! complain {
     ($($words:tt)*) => { $crate::output::print_error(&format!($($words)*)) };
 }
@@ -31,7 +31,7 @@ pub fn confirm(warning: &str) -> std::io::Result<bool> {
     Ok(answer.trim().eq_ignore_ascii_case("yes"))
 }
 
-/// Returns `text` for standard output: unchanged for a program, and without control characters for a terminal.
+/// Replaces the control characters in `text` if standard output is a terminal.
 pub fn for_stdout(text: &str) -> Cow<'_, str> {
     static IS_TERMINAL: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::io::stdout().is_terminal());
@@ -48,7 +48,7 @@ fn printable_lines(text: &str) -> String {
     )
 }
 
-/// Prints `text`. If nobody reads any more, as after `| head -1`, the command goes on to its exit code.
+/// Prints `text`. A closed pipe, as after `| head -1`, is ignored so that the command still returns its own exit code.
 pub fn print(text: &str) {
     if let Err(error) = std::io::stdout().write_all(for_stdout(text).as_bytes())
         && error.kind() != ErrorKind::BrokenPipe
@@ -58,7 +58,7 @@ pub fn print(text: &str) {
     }
 }
 
-/// Returns a name that cannot send commands to a terminal.
+/// Replaces all control characters in `name`, including line breaks.
 pub fn printable(name: &str) -> String {
     name.replace(char::is_control, "?")
 }

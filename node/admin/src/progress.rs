@@ -1,13 +1,13 @@
-//! How far something is that takes long: a line on the terminal, and nothing where standard error is none.
+//! Progress bars, which are drawn only if standard error is a terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Returns a bar for so many bytes; `None` if nobody knows how many there will be.
+/// Returns a progress bar for `total` bytes, or a spinner if the total is unknown.
 pub fn of_bytes(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (
             ProgressBar::new(total),
-            "{bytes} of {total_bytes} {wide_bar} {bytes_per_sec}, {eta} to go",
+            "{bytes} of {total_bytes} {wide_bar} {bytes_per_sec}, {eta} remaining",
         ),
         None => (ProgressBar::no_length(), "{bytes} {spinner} {bytes_per_sec}"),
     };

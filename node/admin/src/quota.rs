@@ -1,4 +1,4 @@
-//! Quotas of directories.
+//! `quorumfs quota`: shows, sets and removes directory quotas.
 
 use reqwest::Method;
 use serde::Deserialize;
@@ -18,7 +18,6 @@ struct Quota {
     counting: bool,
 }
 
-/// Shows or changes a quota.
 pub fn run(node: &Node, action: &QuotaAction, json: bool) -> anyhow::Result<()> {
     let url = |path: &str| format!("/quota/{}", encoded(path));
     match action {

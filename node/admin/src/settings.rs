@@ -1,4 +1,4 @@
-//! The settings file of the node on this machine.
+//! Reads the local node's config file.
 
 use std::path::{Path, PathBuf};
 
@@ -6,10 +6,10 @@ use anyhow::Context as _;
 use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
-/// Where the package has it.
+/// The path at which the package installs the config file.
 pub const DEFAULT_FILE: &str = "/etc/quorumfs/node.toml";
 
-/// The settings that this command uses, as in the file of a node.
+/// The subset of the node's settings that this command uses.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Settings {
@@ -27,7 +27,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads `file`; `None` if there is none.
+    /// Reads `file`; returns `None` if it does not exist.
     pub fn read(file: &Path) -> anyhow::Result<Option<Settings>> {
         let read = || match std::fs::read(file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -36,7 +36,7 @@ impl Settings {
         read().with_context(|| file.display().to_string())
     }
 
-    /// Returns the gRPC addresses of the nodes that it names.
+    /// Returns the gRPC addresses in `members` and `join`.
     pub fn nodes(&self) -> impl Iterator<Item = &String> {
         self.members.iter().chain(&self.join)
     }

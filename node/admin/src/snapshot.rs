@@ -1,4 +1,4 @@
-//! `quorumfs snapshot`.
+//! `quorumfs snapshot`: manages snapshots and their schedule, and sends and receives backups.
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
@@ -29,7 +29,7 @@ struct Schedule {
     time_zone: Option<String>,
 }
 
-/// The answer of `GET /snapshots`.
+/// The response of `GET /snapshots`.
 #[derive(Deserialize)]
 struct All {
     snapshots: Vec<ListedSnapshot>,
@@ -40,7 +40,7 @@ fn url_of(name: &str) -> String {
     format!("/snapshots/{}", encoded(name).replace('/', "%2F"))
 }
 
-/// Does what `action` says; `node` is asked only by those that need one.
+/// Runs `action`. The client is created lazily, because `receive` needs no cluster.
 pub fn run(
     node: impl Fn() -> anyhow::Result<Node>,
     action: Option<&SnapshotAction>,
@@ -63,7 +63,7 @@ pub fn run(
         SnapshotAction::List if json => say!("{}", node()?.get::<Value>("/snapshots")?),
         SnapshotAction::List => {
             let all: All = node()?.get("/snapshots")?;
-            say!("{:<19}  {:<14}  NAME", "MADE", "KIND");
+            say!("{:<19}  {:<14}  NAME", "CREATED", "KIND");
             for ListedSnapshot { name, time, kind } in all.snapshots {
                 say!("{}  {kind:<14}  {name}", local_time::shown(&time));
             }
@@ -73,14 +73,14 @@ pub fn run(
             let ListedSnapshot { name, time, kind } = node()?.get(&url_of(name))?;
             let stays = match kind.as_str() {
                 "manual" => "until it is deleted",
-                "automatic" => "as the schedule says, or until its space is needed",
+                "automatic" => "according to the schedule, or until its space is needed",
                 _ => "for a week, or until its space is needed",
             };
             say!(
-                "name:  {name}\nmade:  {} ({kind})\nstays: {stays}",
+                "name:    {name}\ncreated: {} ({kind})\nkept:    {stays}",
                 local_time::shown(&time)
             );
-            say!("files: .snapshots/{name}/ in every directory");
+            say!("files:   .snapshots/{name}/ in every directory");
         }
         SnapshotAction::Delete { names } => {
             let node = node()?;
@@ -127,7 +127,7 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
             .or(before.time_zone.clone())
             .filter(|zone| !zone.is_empty()),
     };
-    // A cluster without a schedule is about to get the usual one.
+    // Always send `--off`: a cluster with no schedule yet looks the same, but is about to get the default schedule.
     if now != before || changes.off {
         node.send_json(&Method::PUT, "/snapshot-schedule", Some(&json!(now)))?;
     }
@@ -138,15 +138,16 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
             hours: 0,
             days: 0,
             ..
-        } => say!("No automatic snapshots are made."),
+        } => say!("Automatic snapshots are disabled."),
         Schedule {
             minutes,
             hours,
             days,
             time_zone,
         } => say!(
-            "A snapshot is kept of each of the last {minutes} minutes, {hours} hours and {days} days, if something has changed.\nTime zone: {}",
-            time_zone.as_deref().unwrap_or("that of the leader's machine")
+            "One snapshot is kept for each of the last {minutes} minutes, {hours} hours and {days} days, if anything \
+             changed.\nTime zone: {}",
+            time_zone.as_deref().unwrap_or("the leader's system time zone")
         ),
     }
     Ok(())
@@ -172,14 +173,14 @@ fn send(
             if let Some(earlier) =
                 backup::interrupted(folder)?.filter(|earlier| earlier != name && since.is_none())
             {
-                send(node, &earlier, None, to, false, removal).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot is gone, begin in a new folder"))?;
+                send(node, &earlier, None, to, false, removal).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot was deleted, start over in a new directory"))?;
             }
             since = since.or(backup::last_received(folder)?);
             reuses = removal == backup::Removal::Last && backup::interrupted(folder)?.is_none();
         }
         None => ensure!(
             !io::stdout().is_terminal(),
-            "the stream is a tar archive: give --to FOLDER, or pipe it into `quorumfs snapshot receive`"
+            "refusing to write a tar stream to a terminal; use --to DIR, or pipe it into `quorumfs snapshot receive`"
         ),
     }
     if let Some(since) = &since
@@ -188,7 +189,7 @@ fn send(
             .is_err_and(|error| is_refusal(&error, "no_snapshot"))
     {
         bail!(
-            "there is no snapshot '{since}', on which this backup builds; send all, without --since, into a new folder"
+            "the base snapshot '{since}' does not exist; send a full backup, without --since, to a new directory"
         );
     }
     let query = since
@@ -198,7 +199,7 @@ fn send(
     match transfer(node, &url, to, reuses, removal) {
         Err(error) if reuses && error.is::<backup::Unusable>() => {
             complain!(
-                "the backup cannot use its earlier version of a file ({}); the changed files are sent whole",
+                "the backup cannot use its earlier version of a file ({}); resending the changed files in full",
                 error.root_cause()
             );
             transfer(node, &url, to, false, removal)
@@ -214,7 +215,7 @@ fn transfer(
     reuses: bool,
     removal: backup::Removal,
 ) -> anyhow::Result<()> {
-    // An older node ignores this, and sends whole files.
+    // An older node ignores this header and sends complete files.
     let response = node.send_with(&Method::GET, url, |request| match reuses {
         true => request.header("accept", "application/x-tar; format=2"),
         false => request,
@@ -223,11 +224,11 @@ fn transfer(
     let mut stream = bar.wrap_read(response);
     let sent = match to {
         Some(folder) => backup::receive(stream, folder, removal),
-        // As text: a receiver that has gone is a failure here.
+        // Convert the error to text: `main` treats a broken pipe as success, but here it means that the backup failed.
         None => io::copy(&mut stream, &mut io::stdout().lock())
             .map(drop)
             .map_err(|error| anyhow::Error::msg(error.to_string()))
-            .context("the stream is not complete"),
+            .context("the stream is incomplete"),
     };
     bar.finish_and_clear();
     sent

@@ -1,6 +1,6 @@
-//! How the cluster is, on one screen: what works and what does not in one sentence, then the nodes, the content, the mounts.
+//! `quorumfs status`: prints a one-line health summary, followed by the nodes, disk usage, mounts and any problems.
 //!
-//! The node judges; this file prints.
+//! The node assesses the cluster's health. This module only formats the result, unless the node is too old to provide one.
 
 use std::process::ExitCode;
 
@@ -71,14 +71,15 @@ enum State {
 }
 
 impl ClusterHealth {
-    /// Stands in for that of a node whose program makes none. It promises nothing: such a node does not tell who stands aside.
+    /// Estimates the health for a node that is too old to report it. The estimate omits how many failures are tolerated, because
+    /// such a node does not report which members are out of sync.
     fn of_older_node(own: &Own, members: &[Member], health: &Value, recovery: &Value) -> ClusterHealth {
         let texts = |field| Vec::<String>::deserialize(&health[field]).unwrap_or_default();
         let (mut reasons, clocks) = (texts("problems"), texts("clock_problems"));
         reasons.retain(|problem| !clocks.contains(problem));
         reasons.extend(own.reason.clone());
         let lost = recovery["lost_chunks"].as_u64().filter(|lost| *lost > 0);
-        reasons.extend(lost.map(|lost| format!("{lost} chunks are on no node that answers")));
+        reasons.extend(lost.map(|lost| format!("{lost} chunks have no replica on any reachable node")));
         let answering = members.iter().filter(|member| member.says.is_some()).count();
         ClusterHealth {
             state: match (
@@ -92,14 +93,14 @@ impl ClusterHealth {
             sentence: format!("{answering} of {} nodes answer.", members.len()),
             reasons,
             notices: vec![
-                "this node is older than this command; an upgraded one tells how many may fail".to_string(),
+                "this node is older than this command; upgrade it to see how many node failures the cluster tolerates".to_string(),
             ],
             removed: false,
         }
     }
 }
 
-/// What the nodes say at one moment.
+/// The reports from which the status is printed.
 pub struct Status {
     judgement: ClusterHealth,
     space: Option<Space>,
@@ -108,17 +109,15 @@ pub struct Status {
     members: Vec<Member>,
     health: Value,
     recovery: Value,
-    /// The status of repair, if content is lost.
+    /// The response of `GET /repair/status`; fetched only if data was lost.
     repair: Value,
 }
 
 impl Status {
-    /// Asks the nodes.
-    ///
-    /// # Errors
-    /// If none can be reached, or it refuses to answer.
+    /// Fetches the reports. Fails if no node is reachable or the request is rejected.
     pub fn ask(node: &Node) -> anyhow::Result<Status> {
-        // First, so that the judgement rests on these answers. A node that is starting has only a status.
+        // Request `/nodes` first: it polls all members, so the health in `/status` is then current. A node that is still starting
+        // serves only `/status`.
         let nodes: Value = node.get("/nodes").unwrap_or_else(|_| json!([]));
         let members: Vec<Member> = Deserialize::deserialize(&nodes)?;
         let mut own: Own = node.get("/status")?;
@@ -143,7 +142,7 @@ impl Status {
         })
     }
 
-    /// Returns the HTTP address of the leader, if it answers.
+    /// Returns the HTTP address of the leader, if it is reachable.
     pub fn leader(&self) -> Option<&str> {
         let leader = self
             .members
@@ -157,9 +156,7 @@ impl Status {
         let judgement = &self.judgement;
         let mut lines = vec![judgement.sentence.clone(), String::new()];
         if !judgement.removed && !self.members.is_empty() {
-            lines.push(row([
-                "NODE", "ROLE", "HTTP", "CONTENT", "FREE", "CALLS/S", "VERSION",
-            ]));
+            lines.push(row(["NODE", "ROLE", "HTTP", "DATA", "FREE", "OPS/S", "VERSION"]));
             lines.extend(
                 self.members
                     .iter()
@@ -169,7 +166,7 @@ impl Status {
             lines.push(String::new());
             lines.extend(self.space_line());
             lines.extend(self.snapshots_line());
-            // The leader hears from all.
+            // Only the leader knows all mounts.
             let leader = self.members.iter().filter(|member| member.leader);
             lines.extend(
                 leader
@@ -190,23 +187,25 @@ impl Status {
 
     fn lost_file_lines(&self) -> Vec<String> {
         let paths = Vec::<String>::deserialize(&self.repair["unrepairable_files"]).unwrap_or_default();
-        // The paths of files in snapshots begin with `.snapshots/NAME`; a file whose name is unknown has a description.
+        // The paths of files in snapshots begin with `.snapshots/NAME`; a file whose name is unknown is listed by inode.
         let is_present = |path: &&String| !path.starts_with("(inode ") && !path.starts_with(".snapshots/");
         let earlier = paths.iter().filter(|path| !is_present(path)).count();
         let mut lines = Vec::from_iter(
             paths
                 .iter()
                 .filter(is_present)
-                .map(|path| format!("lost content in: /{}", printable(path))),
+                .map(|path| format!("lost data in: /{}", printable(path))),
         );
         if earlier > 0 {
             lines.push(format!(
-                "lost content in {earlier} removed or earlier versions of files; this problem ends when the snapshots from before the loss are deleted"
+                "lost data in {earlier} removed or earlier versions of files; to clear this problem, delete the \
+                 snapshots taken before the loss"
             ));
         }
         if self.repair["unrepairable_files_complete"] == false {
             lines.push(
-                "lost content in more files, which are listed when these are restored or removed".to_string(),
+                "lost data in more files, which will be listed once the files above are restored or removed"
+                    .to_string(),
             );
         }
         lines
@@ -218,7 +217,7 @@ impl Status {
             self.snapshots["kept_bytes"].as_u64()?,
         );
         Some(format!(
-            "snapshots: {count}; they alone keep {} of what is used",
+            "snapshots: {count}; space used only by snapshots: {}",
             size(kept_bytes)
         ))
     }
@@ -230,7 +229,7 @@ impl Status {
         } = *self.space.as_ref()?;
         let (files, copies) = (self.recovery["total_files"].as_u64()?, &self.recovery["copies"]);
         Some(format!(
-            "{} used, {} free; files and folders: {files}; copies of each: {copies}",
+            "{} used, {} free; files and directories: {files}; replicas: {copies}",
             size(capacity_bytes.saturating_sub(available_bytes)),
             size(available_bytes)
         ))
@@ -241,11 +240,11 @@ impl Member {
     fn row(&self) -> String {
         let slot = self.slot.to_string();
         let Some(says) = &self.says else {
-            return row([&slot, "away", &self.http_address, "", "", "", ""]);
+            return row([&slot, "unreachable", &self.http_address, "", "", "", ""]);
         };
         let role = match (self.voter, &says.aside, self.leader) {
             (false, ..) => "joining",
-            (true, Some(_), _) => "aside",
+            (true, Some(_), _) => "out-of-sync",
             (true, None, true) => "leader",
             (true, None, false) => "follower",
         };
@@ -263,11 +262,11 @@ impl Member {
 }
 
 fn row([slot, role, address, held, free, calls, version]: [&str; 7]) -> String {
-    let row = format!("{slot:<5} {role:<9} {address:<24} {held:>10} {free:>10} {calls:>8}  {version}");
+    let row = format!("{slot:<5} {role:<11} {address:<24} {held:>10} {free:>10} {calls:>8}  {version}");
     row.trim_end().to_string()
 }
 
-/// Prints the status. The exit code says whether something needs attention.
+/// Prints the status, and returns the exit code that corresponds to the cluster's health.
 pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     let status = Status::ask(node)?;
     if json {
@@ -286,7 +285,7 @@ pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Returns a number of bytes as people read it.
+/// Formats a byte count in binary units, such as `1.5 GiB`.
 pub fn size(bytes: u64) -> String {
     ByteSize(bytes).display().iec().to_string()
 }

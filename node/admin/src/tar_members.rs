@@ -1,4 +1,4 @@
-//! Reads the members of a tar stream with a limit on their headers.
+//! Reads the members of a tar stream while limiting the size of their headers.
 //!
 //! The `tar` crate keeps long names, pax records and the map of a sparse file in memory, whatever size the stream declares for them.
 
@@ -11,7 +11,6 @@ use tar::{Archive, Entry};
 /// The maximum size of the headers of one member: enough for thousands of large extended attributes, or ten million holes.
 const HEADER_BYTES_MAX: u64 = 256 << 20;
 
-/// A tar stream.
 pub struct TarStream<R: Read> {
     archive: Archive<Limited<R>>,
     read_bytes: Rc<Cell<u64>>,
@@ -30,7 +29,7 @@ impl<R: Read> Read for Limited<R> {
         let left = self.end.get().saturating_sub(self.read_bytes.get());
         if left == 0 {
             return Err(io::Error::other(format!(
-                "the stream is corrupt: the headers of an entry have more than {} MiB",
+                "the stream is corrupt: the headers of an entry exceed {} MiB",
                 HEADER_BYTES_MAX >> 20
             )));
         }
@@ -71,7 +70,7 @@ impl<R: Read> TarStream<R> {
         }))
     }
 
-    /// Returns what has not been read.
+    /// Returns the unread remainder of the stream.
     pub fn into_rest(self) -> R {
         self.archive.into_inner().stream
     }

@@ -1,6 +1,6 @@
-//! An authority for one cluster, and the certificates that it signs.
+//! `quorumfs tls`: creates a cluster's certificate authority (CA), and issues and renews certificates.
 //!
-//! Roles are URIs in the certificates; nodes check them (`node/core/src/connection_info.rs`).
+//! Each certificate carries its holder's role as a URI in the subject alternative names, which nodes check when they accept a connection.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -23,27 +23,27 @@ use crate::output::say;
 const PRIVATE: u32 = 0o600;
 /// The mode of a certificate, which the daemon must read too.
 const PUBLIC: u32 = 0o644;
-/// Files of the authority, in the folder of certificates.
+/// The file names of the CA's certificate and private key.
 const AUTHORITY: &str = "ca.pem";
 const AUTHORITY_KEY: &str = "ca-key.pem";
-/// Names a program that has no address: a mount, or an administrator.
+/// The host list of certificates that do not identify a server.
 const NO_HOSTS: &[String] = &[];
 
-/// Where and how a certificate is made.
+/// The options that all `tls` subcommands share.
 pub struct Order<'a> {
-    /// The folder of the authority.
+    /// The directory that contains the CA.
     pub folder: &'a Path,
-    /// Days for which it is valid.
+    /// The validity period.
     pub days: u32,
-    /// Whether it replaces one, whose key and names it keeps.
+    /// Whether to renew an existing certificate, keeping its key and host names.
     pub renews: bool,
 }
 
-/// Makes the authority, or a certificate.
+/// Creates the CA, or issues a certificate.
 pub fn run(order: &Order<'_>, action: &TlsAction) -> anyhow::Result<()> {
     let (name, role, hosts) = match action {
         TlsAction::Init if order.renews => {
-            bail!("the authority that this command makes does not end, and is not renewed")
+            bail!("a CA created by this command does not expire, so it needs no renewal")
         }
         TlsAction::Init => return init(order.folder),
         TlsAction::Node { hosts } => (&hosts[0], "quorumfs:node", &hosts[..]),
@@ -55,7 +55,7 @@ pub fn run(order: &Order<'_>, action: &TlsAction) -> anyhow::Result<()> {
     let flags = format!("--tls-ca {AUTHORITY} --tls-cert {name}.pem --tls-key {name}-key.pem");
     match action {
         _ if order.renews => {
-            say!("Copy {name}.pem over the old one. Its key stays, and nothing needs a restart.")
+            say!("Copy {name}.pem over the old certificate. The key is unchanged, and no restart is needed.")
         }
         TlsAction::Node { .. } => say!("{copy} the node, and start it with\n  {flags}"),
         TlsAction::Mount { .. } => {
@@ -68,23 +68,22 @@ pub fn run(order: &Order<'_>, action: &TlsAction) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes the authority.
 fn init(folder: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(folder)
-        .with_context(|| format!("cannot make the folder {}", folder.display()))?;
+        .with_context(|| format!("cannot create the directory {}", folder.display()))?;
     let key = KeyPair::generate()?;
     let certificate = authority()?.self_signed(&key)?;
     write(folder, AUTHORITY_KEY, &key.serialize_pem(), PRIVATE)?;
     write(folder, AUTHORITY, &certificate.pem(), PUBLIC)?;
     say!(
-        "{} signs the certificates of this cluster: keep it secret, and keep a copy.\n\
-         quorumfs tls node HOST makes the certificate of a node",
+        "{} is the private key of the cluster's CA: keep it secret, and back it up.\nNext, issue a certificate for \
+         each node: quorumfs tls node HOST",
         folder.join(AUTHORITY_KEY).display()
     );
     Ok(())
 }
 
-/// The authority's certificate but for its key.
+/// Returns the parameters of the CA certificate.
 fn authority() -> anyhow::Result<CertificateParams> {
     let mut authority = CertificateParams::new(NO_HOSTS)?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -95,40 +94,40 @@ fn authority() -> anyhow::Result<CertificateParams> {
     Ok(authority)
 }
 
-/// Makes a key and its certificate.
+/// Issues a certificate with a new key, or renews an existing one.
 fn sign(order: &Order<'_>, name: &str, role: &str, hosts: &[String]) -> anyhow::Result<()> {
     let Order { folder, days, renews } = *order;
     ensure!(
         !name.is_empty() && !name.starts_with('.') && !name.contains(['/', ',']),
-        "{name:?} cannot be the name of a file"
+        "{name:?} cannot be used as a file name: it must not be empty, start with '.', or contain '/' or ','"
     );
     let file = folder.join(AUTHORITY_KEY);
     let authority_key = std::fs::read_to_string(&file).with_context(|| {
         format!(
-            "cannot read {}: quorumfs tls init makes an authority",
+            "cannot read {} (create a CA with `quorumfs tls init`)",
             file.display()
         )
     })?;
     let authority_key = KeyPair::from_pem(&authority_key)
         .with_context(|| format!("{} is not a private key", file.display()))?;
-    // Its name is in every certificate; it may be one's own authority.
+    // Read the issuer's name from the CA certificate, because users may supply their own CA.
     let file = folder.join(AUTHORITY);
     let authority = std::fs::read_to_string(&file)
-        .with_context(|| format!("cannot read {}, the certificate of the authority", file.display()))?;
+        .with_context(|| format!("cannot read the CA certificate {}", file.display()))?;
     let authority = Issuer::from_ca_cert_pem(&authority, authority_key)
-        .with_context(|| format!("{} is not the certificate of an authority", file.display()))?;
-    let mut certificate = CertificateParams::new(hosts).context("not a name or address of a machine")?;
+        .with_context(|| format!("{} is not a CA certificate", file.display()))?;
+    let mut certificate = CertificateParams::new(hosts).context("invalid host name or IP address")?;
     certificate.distinguished_name.push(DnType::CommonName, name);
     certificate.subject_alt_names.push(SanType::URI(role.try_into()?));
     certificate.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    // Whoever holds a server's certificate for the name of a node can impersonate that node.
+    // Only node certificates allow server authentication; otherwise a client certificate with a node's name could impersonate that node.
     if !hosts.is_empty() {
         certificate
             .extended_key_usages
             .push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     let now = OffsetDateTime::now_utc();
-    // The clocks of the machines may differ.
+    // Backdate the certificate to allow for clock skew.
     certificate.not_before = now - Duration::days(1);
     certificate.not_after = now + Duration::days(days.into());
     let (own, own_key) = (format!("{name}.pem"), format!("{name}-key.pem"));
@@ -137,14 +136,18 @@ fn sign(order: &Order<'_>, name: &str, role: &str, hosts: &[String]) -> anyhow::
         let renewed = renew(&file, certificate, role, &authority);
         return renewed.with_context(|| format!("cannot renew {}", file.display()));
     }
-    ensure!(!file.exists(), "{} exists; --renew replaces it", file.display());
+    ensure!(
+        !file.exists(),
+        "{} already exists; use --renew to replace it",
+        file.display()
+    );
     let key = KeyPair::generate()?;
     let certificate = certificate.signed_by(&key, &authority)?;
     write(folder, &own_key, &key.serialize_pem(), PRIVATE)?;
     write(folder, &own, &certificate.pem(), PUBLIC)
 }
 
-/// Replaces the certificate in `file` by `next`, with its public key and all its names. The private key need not be here.
+/// Replaces the certificate in `file` with `next`, keeping its public key and host names. The private key is not needed.
 fn renew(
     file: &Path,
     mut next: CertificateParams,
@@ -171,7 +174,7 @@ fn renew(
             next.subject_alt_names.push(kept);
         }
     }
-    // By default it follows from the key, and browsers refuse two certificates with one number.
+    // The default serial number is derived from the key, and browsers reject two certificates with the same serial number.
     next.serial_number = Some(rand::random::<u64>().into());
     let next = next.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, authority)?;
     let beside = file.with_extension("new");
@@ -180,12 +183,12 @@ fn renew(
     Ok(std::fs::rename(&beside, file)?)
 }
 
-/// Writes a file. One that is there already stays as it is: it may be in use.
+/// Creates a file. Fails if it already exists, because it may be in use.
 fn write(folder: &Path, name: &str, text: &str, mode: u32) -> anyhow::Result<()> {
     let path = folder.join(name);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(mode).open(&path);
-    let mut file = file.with_context(|| format!("cannot make {}", path.display()))?;
+    let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;
     file.write_all(text.as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! The tokens of the REST interface.
+//! `quorumfs token`: creates, lists and revokes API tokens.
 
 use anyhow::Context as _;
 use reqwest::Method;
@@ -23,7 +23,6 @@ struct NewToken {
     token: String,
 }
 
-/// Shows or changes the tokens.
 pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> {
     match action {
         TokenAction::List if json => say!("{}", node.get::<Value>("/tokens")?),
@@ -32,11 +31,11 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 "{:<17} {:<6} {:<21} {:<20} NAME",
                 "ID",
                 "SCOPE",
-                "ENDS",
+                "EXPIRES",
                 "DIRECTORY"
             );
             for token in node.get::<Vec<Token>>("/tokens")? {
-                // The day and the minute of an RFC 3339 time.
+                // Truncate the RFC 3339 timestamp to minutes.
                 let ends = token.expires.as_deref().and_then(|time| time.get(..16));
                 say!(
                     "{:<17} {:<6} {:<21} {:<20} {}",
@@ -58,7 +57,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             let made: Value = node
                 .send_json(&Method::POST, "/tokens", Some(&wanted))?
                 .json()
-                .context("the new token")?;
+                .context("cannot parse the response with the new token")?;
             if let Some(warning) = made["warning"].as_str() {
                 complain!("{warning}");
             }

@@ -1,4 +1,4 @@
-//! The status again and again, with what the cluster does at the moment.
+//! `quorumfs top`: a continuously refreshed view of the cluster's status and I/O activity.
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Read as _, Write as _, stdin};
@@ -34,14 +34,14 @@ struct Latency {
     p99_us: u64,
 }
 
-/// Shows the status every `interval`, until `q` is pressed or it is interrupted.
+/// Refreshes the screen every `interval` until the user quits.
 pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
     end_at_q();
     let mut output = std::io::stdout().lock();
     loop {
         let shown = match Status::ask(node) {
             Ok(status) => format!("{}{}", status.screen(), doing(node, &status)),
-            // A node that restarts is what one wants to watch.
+            // Keep running, so that the user can watch a node restart.
             Err(error) => format!("{error:#}\n"),
         };
         write!(
@@ -54,9 +54,9 @@ pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
     }
 }
 
-/// Ends the program at `q`, also while a node is waited for. Ctrl-C is a key too, so that the terminal is left as it was.
+/// Exits when `q` is pressed, even during a request. Ctrl-C is also read as a key, so that the terminal settings are restored.
 fn end_at_q() {
-    // A job in the background would be stopped for touching its terminal.
+    // A background job would be stopped (SIGTTOU) if it changed the terminal settings.
     let is_in_front = std::io::stdout().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp());
     let (Ok(before), true) = (tcgetattr(stdin()), is_in_front) else {
         return;
@@ -76,19 +76,19 @@ fn end_at_q() {
     });
 }
 
-/// Returns what the leader counts: it decides all changes.
+/// Returns the activity table. The metrics come from the leader, which handles all changes.
 fn doing(node: &Node, status: &Status) -> String {
     let Some(leader) = status.leader() else {
         return String::new();
     };
     match node.at(leader).get("/metrics?format=json") {
         Ok(metrics) => busiest(&metrics),
-        // The token may be that of another node.
-        Err(error) => format!("\nwhat programs do is not known: the leader says: {error:#}\n"),
+        // For example, another node's admin token is not valid on the leader.
+        Err(error) => format!("\ncannot get the I/O activity from the leader: {error:#}\n"),
     }
 }
 
-/// Returns a table of the kinds of operations that happen now, the most frequent first.
+/// Formats the currently active operation types as a table, most frequent first.
 fn busiest(metrics: &Value) -> String {
     let rows = metrics.get("operations").cloned().unwrap_or_default();
     let mut rows: Vec<Operation> = serde_json::from_value(rows).unwrap_or_default();
@@ -96,7 +96,7 @@ fn busiest(metrics: &Value) -> String {
     rows.sort_by(|one, other| other.per_s.total_cmp(&one.per_s));
     let mut table = format!(
         "\n{:<8} {:<12} {:>8} {:>12} {:>10} {:>10}\n",
-        "BY", "OPERATION", "PER S", "BYTES/S", "HALF, MS", "99 %, MS"
+        "ORIGIN", "OPERATION", "OPS/S", "BYTES/S", "P50 MS", "P99 MS"
     );
     for row in rows {
         let [half, most] = [row.latency.p50_us, row.latency.p99_us].map(|us| us as f64 / 1000.0);

@@ -75,7 +75,7 @@ impl Restored {
     /// Describes the result of a dry run, with at most `changes_max` of its changes.
     fn describe(&self, changes_max: usize) -> String {
         let mut text = format!(
-            "/{} would be as it was at {} (snapshot {}): {} with {} to restore, {} to remove. The first changes:",
+            "/{} would be restored to its state at {} (snapshot {}): {} with {} to restore, {} to remove. The first changes:",
             printable(&self.path),
             shown(&self.snapshot.time),
             self.snapshot.name,
@@ -93,7 +93,7 @@ impl Restored {
     }
 }
 
-/// Prints the past of `path`, the latest last.
+/// Prints the versions of `path`, oldest first.
 pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
     let past: Value = node.get(&format!("/versions/{}", encoded(path)))?;
     if json {
@@ -102,8 +102,8 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
     }
     let past = Past::deserialize(past)?;
     match past.versions.is_empty() {
-        true => say!("No snapshot has it yet."),
-        false => say!("{:<19}  {:<19}  {:>13}  SNAPSHOT", "AS OF", "CHANGED", "SIZE"),
+        true => say!("No snapshot contains this path yet."),
+        false => say!("{:<19}  {:<19}  {:>13}  SNAPSHOT", "AS OF", "MODIFIED", "SIZE"),
     }
     for Version {
         snapshot,
@@ -111,7 +111,7 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
         is_present,
     } in past.versions.iter().rev()
     {
-        let now = if *is_present { "  (as it is now)" } else { "" };
+        let now = if *is_present { "  (current)" } else { "" };
         say!(
             "{}  {}  {:>13}  {}{now}",
             shown(&snapshot.time),
@@ -125,7 +125,7 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
     }
     if past.deleted_total > past.deleted.len() {
         say!(
-            "({} earlier ones are not shown)",
+            "({} older entries are not shown)",
             past.deleted_total - past.deleted.len()
         );
     }
@@ -139,12 +139,12 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
         );
     }
     if !past.exists || !past.deleted.is_empty() {
-        say!("\n`quorumfs restore PATH` brings back what is gone.");
+        say!("\nUse `quorumfs restore PATH` to recover a deleted file or directory.");
     }
     Ok(())
 }
 
-/// For a path through `.snapshots/NAME`: the path in the present, that name, and the number of names before the two.
+/// Splits a path that contains `.snapshots/NAME` into the live path, the snapshot's name, and the number of preceding components.
 fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
     let mut names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
     let depth = names.iter().rposition(|name| *name == ".snapshots")?;
@@ -153,7 +153,7 @@ fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
     Some((names.join("/"), (snapshot, depth)))
 }
 
-/// Whether the first `count` names of `path`, of which the last is `.snapshots`, lead to a real directory.
+/// Whether the first `count` components of `path`, which end in `.snapshots`, name a real directory rather than the virtual one.
 fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
     let names = path.split('/').filter(|name| !name.is_empty()).take(count);
     // The HTTP library drops `.` from the path of a URL, but not from its query.
@@ -162,8 +162,8 @@ fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
     is_or_was_there(node, &names.join("/"))
 }
 
-/// Whether `path` is listed in its directory or is in a snapshot. Also true if the token may not look there, so that callers
-/// take the path literally.
+/// Whether `path` is listed in its directory or is in a snapshot. Also true if the token has no access to it, so that callers take
+/// the path literally.
 pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
     let listed = node.get::<Vec<Entry>>(&format!(
         "/files?recursive=false&limit=100&prefix={}",
@@ -182,19 +182,19 @@ pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
     }
 }
 
-/// Asks whether the whole filesystem is really to go back; `preview` is missing if the node is too old to make one.
+/// Asks for confirmation before restoring the entire filesystem. `preview` is `None` if the node does not support dry runs.
 fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
     if let Some(preview) = preview {
         complain!("{}", preview.describe(CONFIRMED_CHANGES_MAX));
     }
     ensure!(
-        confirm("this restores every file of every user, and removes all that was added since.")?,
+        confirm("this restores every file of every user, and removes everything that was added since.")?,
         "nothing was restored"
     );
     Ok(())
 }
 
-/// Restores `path`, and says what was done; with `dry_run` it only says what would be done.
+/// Restores `path` and prints a summary. With `dry_run`, only prints what would change.
 pub fn restore(
     node: &Node,
     path: &str,
@@ -213,21 +213,21 @@ pub fn restore(
     let is_root = to.is_none() && path.split('/').all(|name| matches!(name, "" | "."));
     ensure!(
         is_absolute || !is_root,
-        "paths begin at the root of the filesystem, not at the current directory: name the directory, or `/` to restore everything"
+        "paths begin at the root of the filesystem, not at the current directory; specify the directory, or `/` to restore everything"
     );
     let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let to = to.map(|to| format!("{to}{}", if to.ends_with('/') { name } else { "" }));
-    // Fixed once, so that "10 minutes ago" means the same in the preview and after the confirmation.
+    // Read the clock once, so that "10 minutes ago" means the same in the preview and after the confirmation.
     let now = ZonedDateTime::now();
     let request = |dry_run: bool| {
         let ask = |mut body: Value| {
-            // Older nodes refuse the field.
+            // Older nodes reject the field.
             if dry_run {
                 body["dry_run"] = true.into();
             }
             node.send_json(&Method::POST, &format!("/restore/{}", encoded(path)), Some(&body))
         };
-        // A name first, which a token for one directory cannot look up beforehand.
+        // Try `at` as a snapshot name first. A token that is restricted to a directory cannot list snapshots to check this in advance.
         match (
             ask(json!({"snapshot": at.or(named), "depth": depth, "to": to})),
             at,
@@ -243,13 +243,13 @@ pub fn restore(
             (answer, _) => answer,
         }
     };
-    // Without a version the node refuses.
+    // If no version is given, the node rejects the request, so there is nothing to confirm.
     if is_root && !dry_run && at.or(named).is_some() && std::io::stdin().is_terminal() {
         confirm_root(request(true).ok().and_then(|answer| answer.json().ok()))?;
     }
     let answer = request(dry_run).map_err(|error| match error.is::<Unanswered>() && !dry_run {
         false => error,
-        true => error.context("if the restore has begun, it is done in part: repeat it with --at (`quorumfs history` has the names)"),
+        true => error.context("the restore may be incomplete; repeat it with --at SNAPSHOT (`quorumfs history` lists the snapshots)"),
     });
     let done: Value = answer?.json()?;
     if json {
@@ -262,20 +262,17 @@ pub fn restore(
         return Ok(());
     }
     say!(
-        "/{} is as it was at {} (snapshot {}).",
+        "/{} was restored to its state at {} (snapshot {}).",
         printable(&done.path),
         shown(&done.snapshot.time),
         done.snapshot.name
     );
     say!("Restored: {}, {}.", entries(done.entries), size(done.bytes));
     if done.removed > 0 {
-        say!(
-            "Removed, because that snapshot does not have them: {}.",
-            entries(done.removed)
-        );
+        say!("Removed (not in that snapshot): {}.", entries(done.removed));
     }
     if let Some(ListedSnapshot { name, .. }) = done.replaced_in {
-        say!("To undo this, restore it --at {name}");
+        say!("To undo this, restore the same path with --at {name}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The check of a file: every node reads its copies.
+//! `quorumfs verify`: has every node verify its replicas of a file.
 
 use std::process::ExitCode;
 
@@ -20,7 +20,7 @@ struct VerifyResult {
     nodes: Vec<Replicas>,
 }
 
-/// The state of a file; the later one is worse.
+/// The state of a file's replicas, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
@@ -40,20 +40,21 @@ struct Replicas {
     repaired: u64,
 }
 
-/// Lets all nodes check their copies of the file `path`, and prints what they found.
+/// Verifies the file at `path` and prints each node's results.
 pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
     let (mut from, mut worst) = (0, State::Healthy);
     let mut totals: Vec<Replicas> = Vec::new();
     let bar = progress::of_bytes(None);
-    // A long file takes several requests.
+    // A large file takes several requests.
     loop {
         let body = json!({"file_path": path, "from": from});
         let answer = node.send_json(&Method::POST, "/repair/verify", Some(&body))?;
-        let answer: Value = answer.json().context("the verdict")?;
+        let answer: Value = answer.json().context("cannot parse the verification result")?;
         if json {
             say!("{answer}");
         }
-        let verdict: VerifyResult = serde_json::from_value(answer).context("the verdict")?;
+        let verdict: VerifyResult =
+            serde_json::from_value(answer).context("cannot parse the verification result")?;
         worst = worst.max(verdict.state);
         add(&mut totals, verdict.nodes);
         if verdict.verified_to >= verdict.size || verdict.verified_to <= from {
@@ -92,16 +93,16 @@ fn add(totals: &mut Vec<Replicas>, nodes: Vec<Replicas>) {
 
 fn line(copies: &Replicas) -> String {
     let counts = [
-        (copies.healthy, "good"),
-        (copies.corrupt, "damaged"),
+        (copies.healthy, "healthy"),
+        (copies.corrupt, "corrupt"),
         (copies.missing, "missing"),
-        (copies.unknown, "not examined"),
+        (copies.unknown, "not checked"),
         (copies.repaired, "repaired"),
     ];
     let shown = counts.iter().filter(|(count, _)| *count > 0);
     let shown: Vec<String> = shown.map(|(count, what)| format!("{count} {what}")).collect();
     let shown = if shown.is_empty() {
-        String::from("nothing to hold")
+        String::from("no replicas assigned")
     } else {
         shown.join(", ")
     };
@@ -110,10 +111,10 @@ fn line(copies: &Replicas) -> String {
 
 fn sentence(state: State) -> &'static str {
     match state {
-        State::Healthy => "Every copy is good.",
-        State::Repaired => "Some copies were bad; good ones are in their place.",
-        State::Degraded => "Some copies are bad or missing still; the others are good.",
-        State::Damaged => "For a part of the file no node that answered has a good copy.",
+        State::Healthy => "All replicas are healthy.",
+        State::Repaired => "Some replicas were corrupt or missing, and have been repaired.",
+        State::Degraded => "Some replicas are still corrupt or missing; the others are healthy.",
+        State::Damaged => "Part of the file has no healthy replica on any reachable node.",
     }
 }
 

@@ -1,9 +1,12 @@
-//! Files over HTTP: the REST interface and WebDAV, from a [`quorumfs_fs::Filesystem`], and the connections on which a node serves
-//! them and everything else.
+//! A node's HTTP gateway, which serves a [`quorumfs_fs::Filesystem`] over REST and WebDAV.
 //!
-//! This crate knows neither the parts of a node nor who may do what: the daemon adds its own routes and the authorization, and says
-//! what the certificate of a client means. `quorumfs_node=debug` in a log filter covers this crate, too, because its name begins the
-//! same.
+//! - [`connections`] accepts HTTP and HTTPS connections, and enforces limits and timeouts.
+//! - [`files`] contains the REST handlers, and the WebDAV handlers in [`files::dav`].
+//! - [`webdav`] parses and generates WebDAV headers and XML.
+//!
+//! This crate does not depend on the node's components and does not authenticate clients: the daemon adds its own routes and the
+//! authorization layer, and interprets client certificates. The log filter `quorumfs_node=debug` also matches this crate, by
+//! prefix.
 
 pub mod connections;
 pub mod files;

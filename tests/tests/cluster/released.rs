@@ -1,7 +1,7 @@
-//! What programs, scripts and settings of earlier versions rely on is still there.
+//! Checks that every released route, field, error code, metric, option and command still exists.
 //!
-//! `released/VERSION.list` has a line for each thing that this version offered, by its kind. Nothing is taken out of these lists; a release
-//! adds one with what is new. That the things still do the same, other tests show.
+//! `released/VERSION.list` has one line per name, prefixed with its kind. Lines are never removed; each release adds a list of its
+//! new names. Other tests check that the behavior is unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,7 +16,7 @@ use serde_json::Value;
 /// The programs, whose `--help` names their options and variables.
 const PROGRAMS: [&str; 3] = ["quorumfs-node", "quorumfs-mount", "quorumfs"];
 
-/// What a node says of its REST interface: the requests with their parameters, and the names of all fields.
+/// Extracts the requests, their parameters and all field names from the OpenAPI document.
 fn described(document: &Value) -> (BTreeSet<String>, BTreeSet<String>) {
     let mut requests = BTreeSet::new();
     for (path, methods) in document["paths"].as_object().expect("an object") {
@@ -47,7 +47,7 @@ fn collect_fields(value: &Value, fields: &mut BTreeSet<String>) {
     }
 }
 
-/// Returns what `program` says of itself or of its command; nothing if it does not know the command.
+/// Returns the `--help` output of a program or subcommand, or an empty string if the subcommand does not exist.
 fn help(words: &[&str]) -> String {
     let output = Command::new(binary(words[0]))
         .args(&words[1..])
@@ -99,7 +99,7 @@ fn what_programs_of_earlier_versions_use_is_there() {
             let is_there = match kind {
                 "request" => requests.contains(what),
                 "field" => fields.contains(what),
-                // They are in an answer only when something happens.
+                // These appear in responses only under specific conditions, so search the sources.
                 "code" | "metric" => strings.contains(what),
                 "variable" => has_word(&variables, what),
                 "option" => {

@@ -1,6 +1,6 @@
-//! The earlier version of a file, from which a stream of format 2 takes what has not changed.
+//! The base of a delta: the earlier version of a file, which supplies the unchanged ranges in a format 2 stream.
 //!
-//! The pax records of such a member are described in `node/docs/snapshots.md`. A base that is not as the sender believes is never used.
+//! `node/docs/backup.md` describes the pax records. A base is used only if its size and modification time are what the sender expects.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek as _, SeekFrom};
@@ -15,7 +15,7 @@ use tar::Entry;
 /// Some filesystems round times to two seconds.
 const MTIME_ERROR_S: u64 = 2;
 
-/// The backup lacks a file that the stream builds on, or cannot use it. A stream with whole files repairs that.
+/// A base file is missing from the backup or cannot be used. Resending with complete files fixes this.
 #[derive(Debug)]
 pub struct Unusable(pub(super) String);
 
@@ -23,19 +23,19 @@ impl std::fmt::Display for Unusable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "the earlier version in {} cannot be used; send the same without --reuse",
+            "the earlier version in {} cannot be used; send the same snapshot without --reuse",
             self.0
         )
     }
 }
 
-/// What a member takes from an earlier version.
+/// A tar member's reference to an earlier version of its file.
 pub(super) struct Base {
-    /// Its path in the stream of the earlier snapshot.
+    /// The path in the stream of the earlier snapshot.
     pub(super) path: Vec<u8>,
     size: u64,
     mtime_s: i64,
-    /// The ranges that are copied; `None` if the content has not changed.
+    /// The ranges to copy from the base; `None` if all of the file's data is unchanged.
     pub(super) kept: Option<Vec<Range<u64>>>,
 }
 
@@ -76,7 +76,7 @@ impl Base {
             found.is_file()
                 && found.len() == self.size
                 && found.mtime().abs_diff(self.mtime_s) <= MTIME_ERROR_S,
-            "it has been changed"
+            "the file in the backup has been modified"
         );
         Ok(())
     }
@@ -103,7 +103,7 @@ pub(super) fn copy_ranges(mut from: &File, mut to: &File, ranges: &[Range<u64>])
     Ok(())
 }
 
-/// Copies a whole file to an empty one, and keeps its holes.
+/// Copies a file into an empty one, preserving holes.
 pub(super) fn copy_sparse(from: &File, to: &File) -> io::Result<()> {
     use rustix::fs::{
         SeekFrom::{Data, Hole},

@@ -1,4 +1,4 @@
-//! The mode, owner, time and extended attributes of a member of a snapshot's stream.
+//! Parses the mode, owner, modification time and extended attributes of a backup stream's entries, and compares them with local files.
 
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt as _;
@@ -9,7 +9,6 @@ use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use rustix::fs::Timespec;
 use tar::Entry;
 
-/// What an entry has besides its content.
 pub(super) struct Metadata {
     /// `None` for a symbolic link.
     mode: Option<u32>,
@@ -49,19 +48,20 @@ impl Metadata {
         Ok(metadata)
     }
 
-    /// Returns the mode that the copy gets. Without its owner, a set-ID program would run as whoever makes the backup.
+    /// Returns the mode for the local copy. Only root can preserve ownership, so other users drop the setuid and setgid bits;
+    /// otherwise the file would run as the user who makes the backup.
     pub(super) fn mode_for(&self, is_root: bool) -> Option<u32> {
         self.mode.map(|mode| if is_root { mode } else { mode & 0o1777 })
     }
 
-    /// Whether the file at `path` has all of this that the user can give it.
+    /// Whether the file at `path` already has this metadata, ignoring anything that the current user cannot set.
     pub(super) fn is_at(&self, path: &Path, is_root: bool) -> io::Result<bool> {
         let found = path.symlink_metadata()?;
         let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| {
             let mut value = vec![0; XATTR_VALUE_BYTES_MAX];
             match rustix::fs::lgetxattr(path, &name[..], &mut value[..]) {
                 Ok(length) => value[..length] == *wanted,
-                // An attribute that cannot be set or read here makes no difference.
+                // Ignore attributes that cannot be set or read here.
                 Err(error) => {
                     error != rustix::io::Errno::NODATA
                         || !(is_root || name.starts_with(b"user.") || name.starts_with(b"system."))
@@ -78,8 +78,8 @@ impl Metadata {
     }
 }
 
-/// Returns the names of the extended attributes at `path` that come from an earlier snapshot or are inherited from its directory. The
-/// others are labels of this machine.
+/// Returns the names of the extended attributes at `path` that come from an earlier snapshot or are inherited from its directory.
+/// Other attributes, such as local security labels, are left alone.
 pub(super) fn replaceable_xattrs(path: &Path) -> Vec<Vec<u8>> {
     let mut names = [0; XATTR_LIST_BYTES_MAX];
     let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);

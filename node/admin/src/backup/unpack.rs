@@ -1,10 +1,11 @@
-//! Writes the members of a snapshot's stream into a folder. Taking one twice does no harm, unless it has a [`Base`].
+//! Applies the members of a backup stream to a local directory. Applying a member is idempotent, unless it has a [`Base`].
 //!
-//! The crate `tar` unpacks too, but not devices, nanoseconds, holes, or an entry in the place of one of another kind. Nothing
-//! outside `files` and the staging directory is touched, whatever paths and links the stream has.
+//! The `tar` crate's unpacker does not handle devices, nanosecond timestamps, holes, or entries that change type, so this module
+//! has its own. It touches nothing outside `files` and the staging directory, whatever paths and links the stream contains.
 //!
-//! Invariant: an interrupted backup has every file that it had before. An entry is complete before it replaces another, and nothing
-//! is removed before the end of the stream, because it may have been renamed. Only [`Removal::First`] gives that up.
+//! Invariant: an interrupted backup still contains every file that it had before. An entry is written completely before it replaces
+//! another. Removals wait until the end of the stream, because a removed file may reappear under a new name. Only
+//! [`Removal::First`] gives up this guarantee.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -25,13 +26,13 @@ use super::base::{Base, Unusable, copy_ranges, copy_sparse};
 use super::metadata::{Metadata, replaceable_xattrs};
 use crate::output::complain;
 
-/// Zeros of this length, at a multiple of it, become a hole.
+/// An aligned block of this many zeros is stored as a hole.
 const BLOCK_BYTES: usize = 64 << 10;
-/// The maximum size of the description of a stream, and of a removed path.
+/// The maximum size of `snapshot.json`, and of each path in a removal list.
 pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// The name of the entry that is being received, in the staging directory.
 const INCOMING: &str = "incoming";
-/// What a directory permits while it is changed.
+/// The permissions that a directory needs while it is being updated.
 const OWNER_ALL: u32 = 0o700;
 
 /// When the files that a stream removes or replaces are deleted.
@@ -43,20 +44,21 @@ pub enum Removal {
     First,
 }
 
-/// The folder of a backup while it is changed.
+/// A backup directory to which a stream is being applied.
 pub struct Tree {
     folder: PathBuf,
-    /// Holds the entry that is being received and those that were replaced. It is beside `files`, unless that is a mount point.
+    /// Holds the entry that is being received and those that were replaced. Located next to `files`, or inside it if `files` is a
+    /// mount point.
     staging: PathBuf,
-    /// The time of `files`, if the staging directory is in it and so changes that time.
+    /// The original mtime of `files`, saved if the staging directory is inside it and therefore changes it.
     top_mtime: Option<SystemTime>,
     removal: Removal,
     is_root: bool,
-    /// They get their times and permissions when nothing is put into them any more.
+    /// Directories whose timestamps and permissions are set at the end, once all their entries are written.
     directories: Vec<(PathBuf, Metadata)>,
-    /// The paths of the stream that are removed at its end.
+    /// The paths to remove at the end of the stream.
     removed: Vec<Vec<u8>>,
-    /// Devices, extended attributes and long paths that this user, or this filesystem, cannot have.
+    /// The number of devices, extended attributes and long paths that were skipped because this user or filesystem cannot create them.
     left_out: u64,
 }
 
@@ -65,7 +67,7 @@ impl Tree {
     pub fn new(folder: &Path, staging: &str, removal: Removal) -> io::Result<Tree> {
         let folder = folder.canonicalize()?;
         let files = folder.join("files");
-        // The kernel compares the mounts before it looks for the name, which no entry has.
+        // rename(2) reports EXDEV before it looks up the source, so renaming a nonexistent file detects a mount point.
         let absent = format!("{staging}.absent");
         let is_mount_point = fs::rename(files.join(&absent), folder.join(&absent))
             .is_err_and(|error| error.kind() == ErrorKind::CrossesDevices);
@@ -88,7 +90,7 @@ impl Tree {
         })
     }
 
-    /// Takes an entry, or a list of removed ones.
+    /// Applies one member: either an entry or a list of removed paths.
     pub fn take(&mut self, mut member: Entry<'_, impl Read>) -> anyhow::Result<()> {
         if !member.path_bytes().starts_with(b"removed/") {
             let first_name = member
@@ -103,14 +105,14 @@ impl Tree {
             let path = self.inside(&member.path_bytes())?;
             return self
                 .write(&path, &mut member)
-                .with_context(|| format!("writing {}", path.display()));
+                .with_context(|| format!("cannot write {}", path.display()));
         }
         let (mut list, mut line) = (io::BufReader::new(member), Vec::new());
         while (&mut list).take(TEXT_BYTES_MAX).read_until(0, &mut line)? > 0 {
-            // The beginning of a path may be the path of something that stays.
+            // Never act on a truncated path: it could name a file that must be kept.
             let path = line
                 .strip_suffix(&[0])
-                .context("the stream ends too early, or has a path of more than 1 MiB")?;
+                .context("the stream is truncated, or contains a path longer than 1 MiB")?;
             if !self.is_too_long(path) {
                 self.removed.push(path.to_vec());
             }
@@ -125,32 +127,32 @@ impl Tree {
     fn remove_listed(&mut self) -> anyhow::Result<()> {
         for path in std::mem::take(&mut self.removed) {
             let path = self.inside(&path)?;
-            remove(&path).with_context(|| format!("removing {}", path.display()))?;
+            remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         }
         Ok(())
     }
 
     pub fn finish(mut self) -> anyhow::Result<()> {
-        // A power failure must not keep the removal of an old name and lose the content under the new one.
+        // Sync before removing. Otherwise a power failure could persist the removal of a renamed file's old name but lose its new copy.
         let disk = File::open(self.folder.join("files")).or_else(|_| File::open(&self.folder))?;
         rustix::fs::syncfs(&disk)?;
         self.remove_listed()?;
-        remove(&self.staging).with_context(|| format!("removing {}", self.staging.display()))?;
+        remove(&self.staging).with_context(|| format!("cannot remove {}", self.staging.display()))?;
         if let Some(mtime) = self.top_mtime {
             disk.set_modified(mtime)?;
         }
         while let Some((path, metadata)) = self.directories.pop() {
             ensure!(
                 path.canonicalize()? == path,
-                "{} has become a link",
+                "{} was replaced by a symbolic link",
                 path.display()
             );
             self.set(&path, &metadata)
-                .with_context(|| format!("writing {}", path.display()))?;
+                .with_context(|| format!("cannot write {}", path.display()))?;
         }
         if self.left_out > 0 {
             complain!(
-                "{} devices, extended attributes or paths of over 4,095 bytes are left out: this user or filesystem cannot have them",
+                "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create",
                 self.left_out
             );
         }
@@ -161,15 +163,19 @@ impl Tree {
         self.folder.as_os_str().len() + 1 + path.len() >= nix::libc::PATH_MAX as usize
     }
 
-    /// Returns the place of a path of the stream.
+    /// Maps a path in the stream to a local path, and checks that it is inside the backup.
     fn inside(&self, path: &[u8]) -> anyhow::Result<PathBuf> {
         let path = plain(path)?;
-        // Without a slash at its end, which would follow a link.
+        // Rebuilding the path drops any trailing slash, which would make system calls follow a symbolic link.
         let place: PathBuf = self.folder.components().chain(path.components()).collect();
         let is_inside = place
             .parent()
             .is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above));
-        ensure!(is_inside, "{} is in no directory of the backup", path.display());
+        ensure!(
+            is_inside,
+            "{} is not inside a directory of the backup",
+            path.display()
+        );
         Ok(place)
     }
 
@@ -177,7 +183,7 @@ impl Tree {
         let (metadata, kind) = (Metadata::of(member)?, member.header().entry_type());
         ensure!(
             kind.is_dir() || path != self.folder.join("files"),
-            "the top of a snapshot must be a directory"
+            "the root of a snapshot must be a directory"
         );
         let found = path.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
@@ -198,10 +204,11 @@ impl Tree {
         let incoming = self.staged(INCOMING)?;
         remove(&incoming)?;
         let created = self.create(&incoming, member, &metadata, found.is_some());
-        // A part of a file is of no use, and may have filled the disk.
+        // Remove a partial file: it is useless, and may have filled the disk.
         let is_created = created.inspect_err(|_| drop(remove(&incoming)))?;
         if found.is_some() && !was_directory {
-            // The old content may belong to a name that comes later, as after the rotation of logs. Not every filesystem has links.
+            // The old file may reappear under another name later in the stream, as after log rotation. Fall back to a rename on
+            // filesystems without hard links.
             self.keep(path, |from, to| {
                 fs::hard_link(from, to).or_else(|_| fs::rename(from, to))
             })?;
@@ -215,7 +222,7 @@ impl Tree {
         Ok(remove(&incoming)?)
     }
 
-    /// Returns the path of `name` in the staging directory, which exists afterwards.
+    /// Returns the path of `name` in the staging directory, creating that directory if necessary.
     fn staged(&self, name: &str) -> io::Result<PathBuf> {
         let mut directories = fs::DirBuilder::new();
         directories
@@ -225,7 +232,7 @@ impl Tree {
         Ok(self.staging.join(name))
     }
 
-    /// Keeps the entry at `path` until the end of the stream, unless an earlier attempt has kept what was there.
+    /// Saves the entry at `path` in the staging directory until the stream ends, unless an earlier attempt already saved that path.
     fn keep(&self, path: &Path, transfer: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
         if self.removal == Removal::First {
             return Ok(());
@@ -249,7 +256,7 @@ impl Tree {
             .join(path.file_name().unwrap_or_default())
     }
 
-    /// Returns where `base` is now: it, or a directory above it, may have been replaced by this stream.
+    /// Locates `base`, which is in the staging directory if this stream has replaced it or one of its ancestors.
     fn find(&self, base: &Base) -> anyhow::Result<PathBuf> {
         let mut place = self.folder.clone();
         let mut original = self.folder.clone();
@@ -262,16 +269,19 @@ impl Tree {
                 place.join(name)
             };
         }
-        ensure!(place.canonicalize()? == place, "its path has a link");
+        ensure!(
+            place.canonicalize()? == place,
+            "its path contains a symbolic link"
+        );
         base.verify(&place)?;
         Ok(place)
     }
 
-    /// Creates a file at `path` with the content of `base`, to which `metadata` will be given.
+    /// Creates a file at `path` with the data of `base`. The caller applies `metadata` afterwards.
     fn reuse(&self, base: &Base, path: &Path, metadata: &Metadata) -> anyhow::Result<()> {
         let place = self.find(base)?;
         let found = place.metadata()?;
-        // Its other names may be in older generations of the backup, made by `cp -al`, which must not change.
+        // The base may be hard-linked into older generations of the backup (`cp -al`), which must not change.
         if found.nlink() > 1 && !metadata.is_at(&place, self.is_root)? {
             let copy = write_file(path, 0, &mut io::empty())?;
             copy_sparse(&open_own(&place)?, &copy)?;
@@ -305,7 +315,7 @@ impl Tree {
         let earlier = earlier.transpose()?;
         let file = match member.header().entry_type() {
             EntryType::GNUSparse => {
-                // Only this way of reading skips the holes.
+                // Only `unpack` seeks over holes; reading the member would expand them to zeros.
                 member.unpack(path)?;
                 fs::set_permissions(path, Permissions::from_mode(0o600))?;
                 File::options().write(true).open(path)?
@@ -321,7 +331,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Creates `member`, which is not a directory, at `path`. Returns `false` if this user cannot have it.
+    /// Creates `member`, which is not a directory, at `path`. Returns `false` if this user is not allowed to create it.
     fn create(
         &mut self,
         path: &Path,
@@ -334,7 +344,7 @@ impl Tree {
             member.link_name_bytes().unwrap_or_default().into_owned(),
         );
         match kind {
-            // Another name of a device.
+            // A hard link to a device that was skipped.
             EntryType::Link if !self.is_root && self.inside(&target)?.symlink_metadata().is_err() => {
                 return Ok(false);
             }
@@ -358,7 +368,7 @@ impl Tree {
                 let device = rustix::fs::makedev(major.unwrap_or(0), minor.unwrap_or(0));
                 rustix::fs::mknodat(CWD, path, kind, Mode::empty(), device)?;
             }
-            other => bail!("no snapshot has an entry of the kind {other:?}"),
+            other => bail!("the stream contains an entry of the unsupported type {other:?}"),
         }
         self.set(path, metadata)?;
         Ok(true)
@@ -371,7 +381,7 @@ impl Tree {
         for name in replaceable_xattrs(path) {
             rustix::fs::lremovexattr(path, name)?;
         }
-        // From the last name on: an access control list may forbid the owner to set `user.` attributes.
+        // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set them.
         for (name, value) in metadata.xattrs.iter().rev() {
             self.left_out +=
                 u64::from(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()).is_err());
@@ -395,16 +405,20 @@ impl Tree {
     }
 }
 
-/// Returns a path of the stream, if it begins with `files` and has only ordinary names.
+/// Validates a path from the stream: it must start with `files` and must not contain `..`.
 fn plain(path: &[u8]) -> anyhow::Result<&Path> {
     let path = Path::new(OsStr::from_bytes(path));
     let is_plain =
         path.starts_with("files") && path.components().all(|part| matches!(part, Component::Normal(_)));
-    ensure!(is_plain, "{} is in no directory of the backup", path.display());
+    ensure!(
+        is_plain,
+        "{} is not inside a directory of the backup",
+        path.display()
+    );
     Ok(path)
 }
 
-/// Opens a file of this user for reading, whatever its mode is.
+/// Opens a file that this user owns, temporarily granting read permission if necessary.
 fn open_own(path: &Path) -> io::Result<File> {
     match File::open(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
@@ -429,7 +443,7 @@ fn write_file(path: &Path, size: u64, content: &mut impl Read) -> anyhow::Result
         block.truncate(usize::try_from(size - offset).unwrap_or(BLOCK_BYTES));
         content
             .read_exact(&mut block)
-            .context("the stream ends too early")?;
+            .context("the stream is truncated")?;
         if !ZEROS.starts_with(&block) {
             file.write_all_at(&block, offset)?;
         }
@@ -438,7 +452,7 @@ fn write_file(path: &Path, size: u64, content: &mut impl Read) -> anyhow::Result
     Ok(file)
 }
 
-/// Removes whatever is at `path`, also directories that their owner may not write to.
+/// Recursively removes `path`, including read-only directories.
 fn remove(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

@@ -1,6 +1,6 @@
 //! Writes a download to a local file.
 //!
-//! Invariant: an earlier copy stays intact until all new content is on the disk, unless its directory cannot take another file.
+//! Invariant: an existing file stays intact until the complete download is on disk, unless its directory is not writable.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -10,16 +10,15 @@ use std::path::Path;
 use anyhow::Context as _;
 use tempfile::NamedTempFile;
 
-/// Writes `content` to the file `to`.
 pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
-    // These names stand for a file that is open already, and whoever has opened it must find the content there.
+    // These paths refer to an open file descriptor. Write in place, because its holder would not see a replacement file.
     let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
         .iter()
         .any(|prefix| to.starts_with(prefix));
     if is_descriptor || !to.is_file() {
         return Ok(write(content, &mut File::create(to)?)?);
     }
-    // First, because a rename would replace a file that the user may not write.
+    // Open the file first to check write permission, which a rename would bypass.
     let (mut earlier, to) = (File::options().write(true).open(to)?, to.canonicalize()?);
     let mut staged = match NamedTempFile::new_in(to.with_file_name("")) {
         Ok(staged) => staged,
@@ -37,11 +36,11 @@ pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
     if takes_place_of(staged.as_file(), &earlier)? {
         match staged.persist(&to) {
             Ok(_) => return Ok(()),
-            // It may be a mount point.
+            // The rename fails if the destination is a mount point.
             Err(failed) => staged = failed.file,
         }
     }
-    // The complete download keeps its name until the copy has succeeded.
+    // Keep the temporary file until the in-place copy has succeeded.
     let (mut staged, path) = staged.keep()?;
     staged.rewind()?;
     overwrite(&mut staged, &mut earlier)
@@ -49,7 +48,7 @@ pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
     Ok(std::fs::remove_file(path)?)
 }
 
-/// Gives `new` the owner and the mode of `earlier`. Returns whether a rename would then lose nothing of `earlier` but its content.
+/// Gives `new` the owner and the mode of `earlier`. Returns whether `new` can replace it without losing hard links or attributes.
 fn takes_place_of(new: &File, earlier: &File) -> io::Result<bool> {
     let about = earlier.metadata()?;
     let has_xattrs = |file: &File| rustix::fs::flistxattr(file, &mut [0_u8; 0]).is_ok_and(|bytes| bytes > 0);

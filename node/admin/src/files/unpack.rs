@@ -1,7 +1,8 @@
 //! Unpacks the archive of a directory, possibly over an earlier copy.
 //!
-//! Invariant: nothing is written through a symbolic link. An earlier copy may have one where the directory now has something else, and
-//! whoever can write to the directory chose its target. A file of an earlier copy stays until its replacement is complete.
+//! Invariant: nothing is written through a symbolic link. The earlier copy may contain a link where the archive now has a file or
+//! directory, and anyone with write access to the source could have chosen its target. An existing file stays intact until its
+//! replacement is complete.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read};
@@ -16,7 +17,7 @@ use crate::tar_members::TarStream;
 const SET_GROUP_ID: u32 = 0o2000;
 const OWNER_ALL: u32 = 0o700;
 
-/// A directory of the archive, with the attributes that it gets when it is complete.
+/// An unpacked directory, with the attributes to set once all its entries are written.
 struct Directory {
     path: PathBuf,
     mode: u32,
@@ -30,21 +31,21 @@ impl Directory {
             .map_or(Ok(()), |mtime| File::open(place)?.set_modified(mtime));
         let inherited = place.metadata()?.permissions().mode() & SET_GROUP_ID;
         match timed.and_then(|()| fs::set_permissions(place, Permissions::from_mode(self.mode | inherited))) {
-            // The directory was there, and belongs to another user.
+            // The directory already existed and belongs to another user.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
             done => done,
         }
     }
 }
 
-/// Like `cp -r`: `to` is the copy of the one directory in `stream`, or if it exists, contains it afterwards.
+/// Unpacks the single top-level directory in `stream`. Like `cp -r`, places it inside `to` if that exists, and otherwise names it `to`.
 pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
     let mut directories;
     let top = if to.exists() {
         directories = unpack_into(stream, to)?;
         to.join(&directories.first().context("the archive is empty")?.path)
     } else {
-        // The copy appears whole or not at all.
+        // Unpack into a temporary directory, so that the copy appears atomically.
         let beside = tempfile::tempdir_in(std::path::absolute(to)?.parent().unwrap_or(to))?;
         directories = unpack_into(stream, beside.path())?;
         fs::rename(
@@ -55,7 +56,7 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
         )?;
         to.to_path_buf()
     };
-    // Last, and children first: a directory may forbid its owner to change it.
+    // Set directory modes last, children first, because a mode may deny the owner access.
     while let Some(directory) = directories.pop() {
         let below_top: PathBuf = directory.path.components().skip(1).collect();
         directory.finish(&top.join(below_top))?;
@@ -63,7 +64,7 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the directories, parents first.
+/// Unpacks `stream` into `folder`, and returns the archive's directories, parents first.
 fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory>> {
     let (folder, mut directories) = (folder.canonicalize()?, Vec::<Directory>::new());
     for member in TarStream::new(stream).members()? {
@@ -71,7 +72,7 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory
         let path = member.path()?.into_owned();
         let place: PathBuf = folder.components().chain(path.components()).collect();
         let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
-        // The directories get their attributes by their paths below the first one, so no other top may follow.
+        // Attributes are later applied by path relative to the first directory, so it must be the only top-level entry.
         let is_in_top = match directories.first() {
             Some(top) => path.starts_with(&top.path),
             None => member.header().entry_type().is_dir() && path.components().count() == 1,
@@ -79,7 +80,8 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory
         let parent = place
             .parent()
             .filter(|parent| is_plain && is_in_top && parent.starts_with(&folder));
-        let parent = parent.with_context(|| format!("{} is not in the copy", path.display()))?;
+        let parent =
+            parent.with_context(|| format!("{} is outside the downloaded directory", path.display()))?;
         ensure!(
             parent.canonicalize()? == parent,
             "{} is below a symbolic link",
@@ -98,7 +100,7 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory
         if place.is_symlink() {
             ensure!(
                 parent != folder,
-                "{} is a symbolic link; name the directory that it leads to, or remove it",
+                "{} is a symbolic link; specify its target instead, or remove it",
                 place.display()
             );
             fs::remove_file(&place)?;

@@ -1,10 +1,8 @@
-//! The activity of the client of one connection: when it last read or sent a byte, and whether it has a request in
-//! progress.
+//! Tracks when a connection's client last sent or received data, and whether it has a request in progress.
 //!
-//! Writes alone do not show whether a client reads: the kernel buffers megabytes, and accepts more only after a third
-//! of them was sent. So the number of bytes that the client has not acknowledged is queried (SIOCOUTQ, tcp(7)).
-//!
-//! Does not know HTTP.
+//! Successful writes do not show that the client is reading: the kernel buffers megabytes, and accepts more only after a third of
+//! the buffer has drained. This module therefore queries the number of unacknowledged bytes (SIOCOUTQ, tcp(7)). It is independent
+//! of HTTP.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -42,13 +40,12 @@ pub struct Activity {
     address: ClientAddress,
     began: Instant,
     requests: AtomicU32,
-    /// End of the last request; before the first, the start of the connection.
+    /// The time at which the last request ended, or 0 if there has been none.
     idle_since_ms: AtomicU64,
     /// Time at which the client last sent or acknowledged a byte.
     progress_at_ms: AtomicU64,
     written_bytes: AtomicU64,
     acknowledged_bytes: AtomicU64,
-    /// Whether some bytes are not acknowledged.
     has_unacknowledged: AtomicBool,
     descriptor: AtomicI32,
 }
@@ -86,7 +83,7 @@ impl Activity {
         self.idle_at(Instant::now())
     }
 
-    /// Like [`Activity::idle`], at one moment for several connections that are compared.
+    /// Like [`Activity::idle`], but at a given instant, so that several connections can be compared.
     pub fn idle_at(&self, now: Instant) -> Option<Duration> {
         let busy =
             self.requests.load(Ordering::Relaxed) > 0 || self.has_unacknowledged.load(Ordering::Relaxed);
@@ -149,8 +146,8 @@ impl Drop for RequestGuard {
 /// fails.
 fn unacknowledged_bytes(descriptor: RawFd) -> u64 {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: TIOCOUTQ (SIOCOUTQ on a socket) writes one int, to `bytes`. The descriptor is open: `Metered` takes it back
-    // before it closes it, in the task that calls this.
+    // SAFETY: TIOCOUTQ (SIOCOUTQ on a socket) writes one int, to `bytes`. The descriptor is open: `Metered` unregisters it before
+    // closing it, and does so in the same task that calls this function.
     let result = unsafe { libc::ioctl(descriptor, libc::TIOCOUTQ, &raw mut bytes) };
     if result == 0 {
         u64::try_from(bytes).unwrap_or(0)

@@ -1,11 +1,11 @@
-//! Serves connections on threads of their own, so that the liveness probe is answered while the node's disk is frozen.
+//! Serves connections on dedicated threads, so that the liveness probe still gets a response while the node's disk hangs.
 //!
-//! The node's runtime submits writes of the log and stores small chunks without leaving its threads, because that is short on a working
-//! disk. On a frozen one those threads stop, and a supervisor that probes the node would kill it for no gain.
+//! The node's runtime submits log writes and stores small chunks directly on its worker threads, which is fast on a healthy disk. A
+//! hung disk blocks those threads, and a supervisor that probes the node would then kill it to no purpose.
 //!
-//! Invariant: only the handler of the probe runs on these threads. Every other handler may wait for a lock that a stopped thread holds,
-//! so it runs on the node's runtime. The bodies of responses are produced here; they get their data through the node's client, which
-//! does not write to the disk.
+//! Invariant: the probe's handler is the only one that runs on the dedicated threads. Any other handler could wait for a lock held
+//! by a blocked thread, so it runs on the node's runtime. Response bodies are produced here; they read through the node's cluster
+//! client, which never writes to disk.
 
 use std::io;
 use std::time::Duration;

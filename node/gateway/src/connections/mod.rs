@@ -1,14 +1,10 @@
-//! Serves HTTP connections, such that clients which neither send nor read do not block others.
+//! The HTTP server's connection handling, which keeps idle or stalled clients from blocking others. It is independent of the routes.
 //!
-//! - The number of connections is bounded in total and for each client ([`slots`]). When the bound is reached, a new
-//!   connection replaces the one that has been idle longest.
-//! - A connection without a request in progress is closed after [`ClientTimeouts::close_after`], even if part of a
-//!   request head has arrived; so is one whose client reads nothing of a response for this time. While the node
-//!   processes a request, the connection stays open.
-//! - A request fails if nothing of its body arrives for this time ([`request_body`]).
-//! - On HTTP/2 the same applies to each response separately ([`progress`]).
-//!
-//! Does not know what is served.
+//! - Connections are limited in total and per client ([`slots`]). At the limit, a new connection evicts an idle or stalled one.
+//! - A connection with no request in progress is closed after [`ClientTimeouts::close_after`], even if some request headers have
+//!   arrived. The same timeout applies to a client that stops reading a response, but not while the node is processing a request.
+//! - A request fails if its body stalls for that long ([`request_body`]).
+//! - On HTTP/2, the timeout also applies to each response separately ([`progress`]).
 
 mod activity;
 mod isolated;
@@ -52,30 +48,30 @@ use tower::Service as _;
 use activity::{Metered, RequestGuard};
 use slots::{ConnectionSlot, ConnectionSlots};
 
-/// Most concurrent requests of an HTTP/2 connection.
+/// The maximum number of concurrent requests of an HTTP/2 connection.
 const STREAMS_MAX: u32 = 32;
-/// Most bytes that the HTTP library buffers for an HTTP/1 connection in each direction.
+/// The maximum number of bytes that the HTTP library buffers for an HTTP/1 connection in each direction.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
-/// Responses up to this size are passed to an HTTP/2 connection at once; its window is 64 KiB.
+/// Responses up to this size are handed to an HTTP/2 connection without monitoring; its flow-control window is 64 KiB.
 const UNMONITORED_BYTES_MAX: u64 = 16 << 10;
-/// Number of checks of a client within its time-out.
+/// How many times a connection's activity is checked per timeout period.
 const CHECKS_PER_TIMEOUT: u32 = 15;
 /// Delay after a failed accept, for example without free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
 
-/// The response to a client whose connections are all in use, at the limit.
+/// The response when the connection limit is reached and no connection can be evicted.
 const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 2\r\n\
     content-type: application/json\r\ncontent-length: 138\r\n\r\n\
     {\"code\":\"unavailable\",\"message\":\"all connections that this client may have are in use\",\"hint\":\"use fewer connections, or try again later\"}";
 
-/// Limits of connections and time-outs of clients.
+/// Connection limits and client timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Most connections in total. Each needs a file descriptor, and so do the content store and the log.
+    /// The maximum total number of connections. They compete for file descriptors with the chunk store and the log.
     pub connections_max: usize,
-    /// Most connections from one client.
+    /// The maximum number of connections from one client.
     pub per_client_max: usize,
-    /// Time-outs of clients that do nothing.
+    /// The timeouts for inactive clients.
     pub timeouts: ClientTimeouts,
 }
 
@@ -89,8 +85,8 @@ impl Default for Limits {
     }
 }
 
-/// Serves `router` on `listener` until `stop` completes and the requests in progress at that time have ended: over HTTPS
-/// if `tls` is given.
+/// Serves `router` on `listener`, over HTTPS if `tls` is given. Returns once `stop` has completed and the requests in progress have
+/// ended.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Tls>,
@@ -152,7 +148,7 @@ fn refuse(stream: TcpStream) {
     }
 }
 
-/// What every connection is served with.
+/// The server state that each connection needs.
 struct Served {
     router: Router,
     timeouts: ClientTimeouts,
@@ -178,7 +174,7 @@ async fn serve_connection(mut stream: TcpStream, tls: Option<Tls>, slot: Connect
     };
     match accepted {
         Ok(Some(Ok((stream, introduced)))) => serve_stream(stream, introduced, slot, served).await,
-        // For example a browser that does not trust the authority; its user sees why.
+        // For example, a browser does not trust the CA. The browser tells its user why, so the debug level is enough.
         Ok(Some(Err(error))) => tracing::debug!(%error, "a TLS handshake failed"),
         Ok(None) | Err(_) => {}
     }
@@ -217,7 +213,7 @@ async fn serve_stream(
         .keep_alive_interval(timeouts.close_after)
         .keep_alive_timeout(timeouts.close_after)
         .max_concurrent_streams(STREAMS_MAX)
-        // As with HTTP/1: the URL of an archive names each file that was chosen.
+        // Allow as much as on HTTP/1, because the URL of an archive lists every selected file.
         .max_header_list_size(BUFFER_BYTES_MAX as u32);
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
@@ -234,21 +230,18 @@ async fn serve_stream(
         activity.update();
         let is_idle = activity.idle().is_some_and(|idle| idle >= timeouts.close_after);
         if activity.stalled() >= timeouts.close_after || (is_idle && is_shutting_down) {
-            tracing::debug!(
-                is_idle,
-                "closing the connection of an HTTP client that does nothing"
-            );
+            tracing::debug!(is_idle, "closing the connection of an inactive HTTP client");
             break;
         }
         if is_idle || is_stopping {
-            // On HTTP/2 a request that arrives at this moment is refused explicitly, so the client can retry it.
+            // On HTTP/2 a request that arrives at this moment is rejected explicitly, so the client can retry it.
             connection.as_mut().graceful_shutdown();
             is_shutting_down = true;
         }
     }
 }
 
-/// Lets `router` answer `request`, which is in progress until its response is delivered.
+/// Passes `request` to `router`, and counts it as in progress until the response has been delivered.
 async fn answer(
     mut request: Request,
     mut router: Router,

@@ -1,8 +1,7 @@
-//! The progress of a client: a request that waits for its client is aborted when nothing is sent or received for some
-//! time.
+//! Aborts a request whose client has stopped sending or receiving data.
 //!
-//! A separate task passes the response in small frames and notices when the next one is not read: on HTTP/2 a client
-//! can stop reading one response while its connection stays alive.
+//! A separate task passes the response in small frames and notices when the next one is not read: on HTTP/2 a client can stop
+//! reading one response while its connection stays alive.
 
 use std::io;
 use std::sync::Arc;
@@ -20,18 +19,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, ClientAddress};
 
-/// Most bytes in one frame: a client that reads 4 KiB per second reads it in half of the available time.
+/// The maximum frame size. A client that reads 4 KiB/s consumes a frame in about half of the timeout.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// Marks a request that is not waiting for its client.
 const NOT_WAITING: u64 = u64::MAX;
 
-/// Time-outs of clients that do nothing.
+/// The timeouts for inactive clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientTimeouts {
     /// A client that sends and reads nothing for this time is disconnected.
     pub close_after: Duration,
-    /// A client that sends and reads nothing for this time is disconnected if others wait.
+    /// A shorter timeout that applies when other clients are waiting.
     pub preempt_after: Duration,
 }
 
@@ -48,7 +47,7 @@ impl Default for ClientTimeouts {
 #[derive(Debug)]
 pub struct ClientProgress {
     timeouts: ClientTimeouts,
-    /// The connection, if the request does not share it: bytes on it belong to the request.
+    /// The connection, if this request has exclusive use of it. Any traffic on it then counts as progress.
     connection: Option<Arc<Activity>>,
     address: Option<ClientAddress>,
     began: Instant,
@@ -58,7 +57,7 @@ pub struct ClientProgress {
 }
 
 impl ClientProgress {
-    /// Creates the progress of `request`.
+    /// Starts tracking the client of `request`.
     pub fn of(request: &Request, timeouts: ClientTimeouts) -> Arc<ClientProgress> {
         let connection = request.extensions().get::<Arc<Activity>>().cloned();
         let address = connection.as_ref().map(|activity| activity.address());
@@ -70,7 +69,7 @@ impl ClientProgress {
         ))
     }
 
-    /// Creates the progress of a request from `address`, which does not share `connection`.
+    /// Starts tracking a request from `address`. Pass `connection` only if no other request shares it.
     pub fn new(
         timeouts: ClientTimeouts,
         address: Option<ClientAddress>,
@@ -91,7 +90,7 @@ impl ClientProgress {
         self.address
     }
 
-    /// Returns the time-outs.
+    /// Returns the timeouts.
     pub fn timeouts(&self) -> ClientTimeouts {
         self.timeouts
     }
@@ -119,7 +118,7 @@ impl ClientProgress {
         connection.map_or(waited, |activity| waited.min(activity.since_progress()))
     }
 
-    /// Aborts the request, because others wait.
+    /// Aborts the request in favor of one that is waiting.
     pub fn preempt(&self) {
         self.preempted.cancel();
     }

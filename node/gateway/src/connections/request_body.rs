@@ -1,4 +1,4 @@
-//! Ends the body of a request whose client has stopped sending it, whichever handler reads it.
+//! Applies an inactivity timeout to request bodies, regardless of which handler reads them.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -10,9 +10,9 @@ use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use tokio::time::Sleep;
 
-/// The error of a body of which nothing has arrived for too long.
+/// The client stopped sending the request body.
 #[derive(Debug, thiserror::Error)]
-#[error("the body did not arrive in time")]
+#[error("timed out waiting for the request body")]
 pub struct BodyTimeout;
 
 impl BodyTimeout {

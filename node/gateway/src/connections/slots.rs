@@ -1,8 +1,7 @@
 //! Limits the number of connections, in total and for each client, and selects the connection to evict for a new one.
 //!
-//! At a limit, the connection that has been idle longest is evicted; without idle ones, one whose client does not
-//! read. At the limit of a client, one of its own connections is evicted; at the total limit, one of the client with
-//! most connections.
+//! Idle connections are evicted before those whose client has stopped reading. A client at its own limit loses one of its own
+//! connections; at the total limit, the client with the most connections loses one. Among those, the longest unused goes first.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -39,14 +38,14 @@ struct Connection {
     evicted: CancellationToken,
 }
 
-/// A slot of a connection; released when it is dropped.
+/// A connection's slot, which is released on drop.
 #[derive(Debug)]
 pub struct ConnectionSlot {
     slots: Arc<ConnectionSlots>,
     number: u64,
     /// The activity of the client.
     pub activity: Arc<Activity>,
-    /// Cancelled when the slot was given to another connection: this one is to be closed.
+    /// Cancelled when the connection is evicted and must close.
     pub evicted: CancellationToken,
 }
 

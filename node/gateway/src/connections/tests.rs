@@ -1,4 +1,4 @@
-//! Clients that neither read nor send, over real connections.
+//! Tests of connection limits and timeouts, with inactive clients on real sockets.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -60,7 +60,7 @@ struct TestServer {
     bodies: Counter,
 }
 
-/// Serves `/small`, the endless `/large`, and `/slow`, which takes longer than the time-out of clients.
+/// Serves `/small`, the endless `/large`, and `/slow`, which takes longer than the timeout of clients.
 async fn serve_with(limits: Limits) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

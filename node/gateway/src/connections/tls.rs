@@ -1,4 +1,4 @@
-//! HTTPS: TLS with the certificate of the node. A client may show a certificate too; whoever serves says what that means.
+//! Terminates TLS with the node's certificate. Client certificates are optional, and the caller decides what they authorize.
 
 use std::io;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::activity::Metered;
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
 
-/// The response to a client that speaks HTTP.
+/// The response to a client that sends plain HTTP.
 const NOT_HTTP: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: application/json\r\n\
     content-length: 89\r\n\r\n\
     {\"code\":\"https_required\",\"message\":\"this port speaks HTTPS\",\"hint\":\"begin with https://\"}";
 
-/// What the requests of a client carry that has shown this certificate.
+/// Maps a client certificate to the extensions that are attached to each of that client's requests.
 pub type Introduce = fn(&CertificateDer<'_>) -> Extensions;
 
 /// Accepts TLS connections.
@@ -32,7 +32,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Makes an acceptor with these certificates. The certificate of a client is given to `introduce`.
+    /// Creates an acceptor that passes each client certificate to `introduce`.
     pub fn new(certificates: Arc<Certificates>, introduce: Introduce) -> Tls {
         Tls {
             certificates,
@@ -40,10 +40,7 @@ impl Tls {
         }
     }
 
-    /// Does the handshake; returns what the requests of the client carry.
-    ///
-    /// # Errors
-    /// If the handshake fails.
+    /// Performs the handshake, and returns the stream and the extensions for the client's requests.
     pub(super) async fn accept(&self, stream: Metered) -> io::Result<(TlsStream<Metered>, Extensions)> {
         let stream = self.certificates.acceptor(Port::Http).accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
@@ -53,7 +50,7 @@ impl Tls {
     }
 }
 
-/// Whether the client begins TLS. One that does not is told so.
+/// Whether the client starts a TLS handshake. Any other client is sent an HTTP error.
 pub(super) async fn begins_tls(stream: &mut TcpStream) -> bool {
     let mut first = [0];
     match stream.peek(&mut first).await {

@@ -1,10 +1,8 @@
-//! Access to the filesystem for HTTP requests, with a time limit.
+//! Filesystem calls with a timeout, on behalf of HTTP requests.
 //!
-//! A mount waits while there is no leader (P6); an HTTP client needs an answer. A call whose request no longer waits
-//! runs to its end in the background, so that nothing is left half done: pure waits in it are aborted, and a mutation
-//! that was sent is voided, or its verdict awaited, before a later one is sent.
-//!
-//! Does not know HTTP.
+//! A mount blocks while there is no leader (guarantee P6), but an HTTP client needs a response. When a request stops waiting, its
+//! call finishes in the background so that nothing is left half done. Waits without side effects are interrupted; a mutation that
+//! was already sent is either voided or awaited before the next one is sent.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,15 +30,15 @@ pub(super) struct Access {
     pub(super) filesystem: Arc<Filesystem<Client>>,
     pub(super) timeout: Duration,
     pub(super) status: StatusSource,
-    /// Whether all nodes know commands with conditions.
+    /// Whether all nodes support conditional commands.
     pub(super) has_conditions: bool,
-    /// The directory of the request's token. Parts of snapshots that were outside of it do not exist for the request.
+    /// The directory to which the request's token is restricted. Snapshot contents that were outside it are hidden from the request.
     pub(super) home: Option<Arc<[Name]>>,
 }
 
 impl Access {
-    /// Makes a call and waits for it, at most for the timeout of the request. A call may have to wait for written bytes, so the time
-    /// counts only while no put makes progress.
+    /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout runs only while no chunk
+    /// upload makes progress.
     pub(super) async fn call<T, Work>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
@@ -53,7 +51,7 @@ impl Access {
             .await
     }
 
-    /// Like [`Access::call`]; the time counts only while `progress` stands still.
+    /// Like [`Access::call`], but the timeout runs only while `progress` is stalled.
     pub(super) async fn call_while<T, Work>(
         &self,
         progress: &Activity,
@@ -85,25 +83,25 @@ impl Access {
         match self.call(call).await {
             // The session ended during the call, so the cluster cannot report the outcome.
             Err(CallError::PreconditionResult(FsError::Io)) => Err(CallError::Unavailable(
-                "the session of this node ended during the request; it is unknown whether the change took effect"
+                "this node's session ended during the request; it is unknown whether the change took effect"
                     .to_string(),
             )),
             result => result,
         }
     }
 
-    /// Makes `operations` take effect in one command.
+    /// Applies `operations` atomically, as one command.
     pub(super) async fn together(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
         self.change(|filesystem| async move { filesystem.together(operations).await })
             .await
     }
 
-    /// Returns the reason in the status of the node, or else the time-out.
+    /// Returns the reason from the node's status if there is one, and otherwise a timeout message.
     fn unavailable_reason(&self) -> String {
         let status = (self.status)();
         match status.get("reason").and_then(|reason| reason.as_str()) {
             Some(reason) if !reason.is_empty() => reason.to_string(),
-            _ => format!("no quorum answered in {} ms", self.timeout.as_millis()),
+            _ => format!("no quorum responded within {} ms", self.timeout.as_millis()),
         }
     }
 
@@ -131,7 +129,7 @@ impl Access {
     /// Returns the attributes of the inode at `path` from the root; symbolic links are not followed.
     pub(super) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
         if self.home.is_some() {
-            // A real directory may have the name too, so the first one that leads into a snapshot counts.
+            // A real directory may also be named `.snapshots`, so continue until a component actually enters a snapshot.
             for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
                 let top = self.resolve_anywhere(&path[..end]).await?.inode;
                 if !self.may_enter(top).await? {
@@ -145,7 +143,7 @@ impl Access {
         self.resolve_anywhere(path).await
     }
 
-    /// Whether this request may see the present `directory` as `snapshot` has it.
+    /// Whether the request may see the version of `directory` in `snapshot`: it must have been inside the token's directory at that time.
     pub(super) async fn may_see(
         &self,
         directory: InodeNumber,
@@ -172,7 +170,7 @@ impl Access {
         .await
     }
 
-    /// Whether this request may see `top`, which is an entry of a `.snapshots`.
+    /// Whether this request may see `top`, which is an entry of a `.snapshots` directory.
     pub(super) async fn may_enter(&self, top: InodeNumber) -> Result<bool, CallError> {
         match top.snapshot() {
             Some(snapshot) => self.may_see(top, snapshot).await,
@@ -226,7 +224,7 @@ impl Access {
                     page.entries.push(entry);
                 }
             }
-            // Callers take an empty page for the last one.
+            // Callers treat an empty page as the end of the listing.
             if page.end || !page.entries.is_empty() {
                 return Ok(page);
             }
@@ -245,7 +243,7 @@ impl OpenFile {
         OpenFile { filesystem, handle }
     }
 
-    /// Returns why written bytes were lost, if they were.
+    /// Returns the write-back error, if buffered data was lost.
     pub(super) fn failure(&self) -> Result<(), FsError> {
         self.filesystem.failure(self.handle)
     }
@@ -269,7 +267,7 @@ impl Drop for OpenFile {
     }
 }
 
-/// Separates verdicts, which the caller handles, from unavailability.
+/// Separates filesystem errors, which the caller handles (the inner result), from unavailability (the outer result).
 pub(super) fn verdict<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
     match result {
         Ok(value) => Ok(Ok(value)),

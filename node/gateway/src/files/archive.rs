@@ -1,7 +1,7 @@
-//! `GET /archive/{path}`: a directory as a tar stream, with bounded memory.
+//! `GET /archive/{path}`: streams a directory as a tar archive, with bounded memory.
 //!
-//! Each file is whole in one version; the archive is no picture of one moment. What cannot be completed aborts the connection, so
-//! that no client takes a part for the whole. Pipes, sockets and devices are left out.
+//! Each file is consistent in itself, but the archive is not a point-in-time snapshot. An error aborts the connection, so that a
+//! client cannot mistake a truncated archive for a complete one. FIFOs, sockets and devices are skipped.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,29 +31,29 @@ use super::{Service, names_of};
 use crate::connections::{ClientProgress, monitored_body};
 
 const BLOCK_BYTES: u64 = 512;
-/// What ends an archive, and fills the last block of a file.
+/// The end-of-archive marker, also used for padding.
 pub(super) static ZEROS: [u8; 1024] = [0; 1024];
-/// A walk needs a time limit; an archive takes as long as its client reads.
+/// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to read it.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 
 /// Returns a directory, or some of its entries, as a tar archive.
 ///
-/// Its paths begin with the name of the directory (`files` for the root). If a file is written in place while it is read, the
-/// connection is aborted.
+/// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written in place while it is
+/// read, the connection is aborted.
 #[utoipa::path(
     get,
     path = "/archive/{path}",
     tag = "files",
     params(
         ("path" = String, Path, description = "The directory; empty for the root"),
-        ("only" = Option<Vec<String>>, Query, description = "Paths below the directory; all of it by default"),
+        ("only" = Option<Vec<String>>, Query, description = "The entries to include, relative to the directory; all by default"),
     ),
     responses(
         (status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"),
         (status = 400, description = "A path or a parameter is invalid", body = ErrorBody),
         (status = 404, description = "A path does not exist", body = ErrorBody),
-        (status = 409, description = "A path leads through a link or a file", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 409, description = "A parent component of a path is a symbolic link or a file", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn archive(
@@ -111,7 +111,7 @@ fn chosen(query: &str) -> Result<Vec<FilePath>, ApiError> {
         Some(path) => Ok(FilePath::from_url(&encode_path(&query_value(path)?))?),
         None => Err(ApiError::bad_request(
             "invalid_parameter",
-            format!("'{parameter}' is not only=PATH"),
+            format!("unknown parameter '{parameter}'; expected only=PATH"),
         )),
     };
     parameters.into_iter().map(path).collect()
@@ -154,7 +154,7 @@ fn walk_below<'a>(access: &'a Access, directory: InodeNumber, path: &[u8]) -> Wa
     )
 }
 
-/// Streams one entry; nothing if it was removed since it was listed.
+/// Streams one entry, or nothing if it has been removed since it was listed.
 fn member(
     access: &Access,
     directory: &[Name],
@@ -189,7 +189,8 @@ fn member(
     }
 }
 
-/// Opens the file `inode`, which was listed at `path` in the archive of `directory`; or what has replaced it, as editors do.
+/// Opens the file `inode`, listed at `path` in the archive of `directory`. If it has been replaced, as when an editor saves, opens
+/// the new file.
 async fn open(
     access: &Access,
     directory: &[Name],
@@ -210,15 +211,17 @@ async fn open(
             _ => return Ok(None),
         }
     }
-    Err(ApiError::unavailable("a file was replaced during each attempt"))
+    Err(ApiError::unavailable(
+        "a file kept being replaced while it was being archived",
+    ))
 }
 
-/// Returns what follows a content of `size` bytes.
+/// Returns the padding that follows `size` bytes of file data.
 pub(super) fn padding(size: u64) -> Bytes {
     Bytes::from_static(&ZEROS[..(size.next_multiple_of(BLOCK_BYTES) - size) as usize])
 }
 
-/// Returns what precedes the content of an entry: its header, after those that carry a long path or target.
+/// Returns an entry's tar header, preceded by extension headers for a long path or link target.
 fn header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> Bytes {
     let (kind, size) = match attributes.kind {
         FileKind::Directory => (EntryType::Directory, 0),

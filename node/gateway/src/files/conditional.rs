@@ -73,19 +73,15 @@ fn range_applies(headers: &HeaderMap, tag: &ETag) -> bool {
     }
 }
 
-/// Whether a permitted change depends on the version that was looked at.
+/// Whether a change must fail if the file is modified after its preconditions were evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Depends {
-    /// It does.
     OnVersion,
-    /// The request has no preconditions.
+    /// No precondition refers to the file's version.
     OnNothing,
 }
 
-/// Evaluates the preconditions of a change of `found`, or of a path that names nothing.
-///
-/// # Errors
-/// 412 if they are not met.
+/// Evaluates the preconditions for changing `found`, which is `None` if the path does not exist. Fails with 412 if they are not met.
 pub(super) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) -> Result<Depends, ApiError> {
     let tag = found.map(|found| -> ETag { etag(found).parse().expect("as in `evaluate`") });
     let mut depends = Depends::OnNothing;
@@ -102,7 +98,7 @@ pub(super) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) ->
         is_as_demanded = times::whole_seconds(found.mtime) <= Timestamp::from(limit);
     }
     if wants_absent(headers) {
-        // The command creates the name then, and is refused if it exists.
+        // No version check is needed: the command creates the name exclusively, and fails if it exists.
         is_as_demanded &= found.is_none();
     } else if let (Some(listed), Some(tag)) = (headers.typed_get::<IfNoneMatch>(), &tag) {
         depends = Depends::OnVersion;
@@ -114,17 +110,14 @@ pub(super) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) ->
     }
 }
 
-/// Creates a 412 for what is at the path.
+/// Creates a 412 that describes the current state of the path.
 pub(super) fn not_as_demanded(found: Option<&Attributes>) -> ApiError {
     let message = match found {
-        Some(found) => format!(
-            "the file is not as the request demands: its ETag is {}",
-            etag(found)
-        ),
-        None => "the file is not as the request demands: it does not exist".to_string(),
+        Some(found) => format!("precondition failed: the file's ETag is {}", etag(found)),
+        None => "precondition failed: the file does not exist".to_string(),
     };
     let error = ApiError::new(StatusCode::PRECONDITION_FAILED, "precondition_failed", message)
-        .hint("somebody else has changed it: read it again before you replace it");
+        .hint("another client has changed it; read it again before you replace it");
     match found.and_then(|found| HeaderValue::try_from(etag(found)).ok()) {
         Some(tag) => error.header(ETAG, tag),
         None => error,

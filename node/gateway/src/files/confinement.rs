@@ -1,8 +1,8 @@
-//! Keeps a token for one directory out of the parts of snapshots that were outside of that directory.
+//! Keeps a directory-restricted token from reading snapshot contents that were outside its directory.
 //!
-//! A directory that has been moved into the token's directory brings its `.snapshots` along, with what it contained elsewhere. The
-//! path of such a request is within the token's directory, so the authorization cannot tell. So [`Access`](super::access::Access) learns the directory here, and checks wherever a name leads
-//! from the present into a snapshot.
+//! A directory that is moved into the token's directory brings along its `.snapshots`, which expose what it contained at its old
+//! location. Path-based authorization cannot detect this. This module therefore passes the token's directory to
+//! [`Access`](super::access::Access), which checks every lookup that enters a snapshot.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(super) async fn note_home(request: Request, next: Next) -> Response {
     }
 }
 
-/// Returns the directory that the current request must not leave. It must be called in the task of the handler.
+/// Returns the directory to which the current request is restricted. Must be called from the handler's task.
 pub(super) fn home() -> Option<Arc<[Name]>> {
     HOME.try_with(Arc::clone).ok()
 }

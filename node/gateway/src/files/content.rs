@@ -1,8 +1,8 @@
-//! The content of a file as a stream.
+//! Streams a file's data.
 //!
-//! The stream has the bytes of one version of the file, that of its `ETag`. The file is open during the download, so
-//! replacing or removing it has no effect. If it is written in place, the stream fails, and so does the response,
-//! whose length was announced; versions are never mixed.
+//! A stream never mixes versions: all its bytes belong to the version in the `ETag`. The file stays open during the download, so
+//! replacing or removing it has no effect. If it is modified in place, the stream fails and the response ends short of its
+//! `Content-Length`.
 
 use std::io;
 use std::ops::Range;
@@ -22,7 +22,7 @@ use super::{CACHE_BYTES, DOWNLOADS_MAX};
 
 const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
 
-/// The content to stream.
+/// A range of an open file to stream.
 pub(super) struct Content {
     pub(super) access: Access,
     pub(super) file: OpenFile,
@@ -33,7 +33,6 @@ pub(super) struct Content {
     pub(super) permit: Arc<RequestPermit>,
 }
 
-/// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 enum ReadError {
     #[error("the file changed during the download")]
@@ -43,7 +42,7 @@ enum ReadError {
 }
 
 impl Content {
-    /// Returns the range, at most as long as a chunk, and releases the permit; `None` if the version no longer exists.
+    /// Reads the entire range, which must not exceed one chunk, and releases the permit. Returns `None` if the version no longer exists.
     pub(super) async fn whole(self) -> Result<Option<Bytes>, CallError> {
         match self.read(self.range.start, self.range.end).await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -58,7 +57,7 @@ impl Content {
         self.stream_ranges(ranges)
     }
 
-    /// Like [`Content::stream`], for `ranges` in place of its own.
+    /// Like [`Content::stream`], but streams `ranges` instead of `self.range`.
     pub(super) fn stream_ranges(
         mut self,
         ranges: Vec<Range<u64>>,
@@ -85,7 +84,7 @@ impl Content {
     async fn read(&self, from: u64, to: u64) -> Result<Bytes, ReadError> {
         let (handle, version) = (self.file.handle, self.version);
         let length = (to - from) as u32;
-        // The readahead of all downloads together fits into the cache.
+        // Divide the cache among the downloads, so that their combined readahead fits.
         let share = CACHE_BYTES / CHUNK / self.permit.in_use().clamp(1, DOWNLOADS_MAX) as u64;
         let ahead = ReadaheadLimits {
             // The window reaches up to one chunk further.

@@ -1,4 +1,4 @@
-//! What copies and restores have in common: they share content in place of moving it, and the node lists how far they are.
+//! Code shared by server-side copies and restores: cloning file data by sharing its chunks, and progress reporting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use super::access::Access;
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
 
-/// Most copies at once. Each is a chain of commands, beside which others must get their turn.
+/// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve other clients.
 const REPLICAS_MAX: usize = 16;
-/// Operations after which a command is sent.
+/// A batch is sent once it contains this many operations.
 pub(super) const OPERATIONS_MAX: usize = 200;
-/// Bytes of files after which a command is sent: some milliseconds of work on each node.
+/// A batch is sent once it clones this many bytes, which takes each node a few milliseconds.
 pub(super) const COMMAND_BYTES_MAX: u64 = 64 << 20;
 
 /// The copies in progress.
@@ -38,28 +38,28 @@ struct Progress {
     bytes: AtomicU64,
 }
 
-/// A copy of files in progress, or a restore.
+/// A server-side copy or restore in progress.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct StatusCopy {
-    /// The path that is copied.
+    /// The source path.
     from: String,
-    /// The path of the copy, which appears when it is complete.
+    /// The destination path. A copy appears there only when it is complete.
     to: String,
-    /// Files and directories so far.
+    /// The number of files and directories copied so far.
     entries: u64,
-    /// Bytes of files so far.
+    /// The number of bytes copied so far.
     bytes: u64,
-    /// Seconds since it began.
+    /// The elapsed time, in seconds.
     seconds: u64,
 }
 
 impl Replicas {
-    /// Lists a new copy; 503 if there are too many.
+    /// Registers a new copy. Fails with 503 if too many are running.
     pub(super) fn begin(self: &Arc<Self>, from: &[Name], to: &[Name]) -> Result<Listed, ApiError> {
         let mut running = self.running.lock();
         if running.len() >= REPLICAS_MAX {
             return Err(ApiError::unavailable(format!(
-                "this node makes {REPLICAS_MAX} copies already"
+                "this node is already running {REPLICAS_MAX} copies or restores"
             )));
         }
         let progress = Arc::new(Progress {
@@ -78,7 +78,7 @@ impl Replicas {
         })
     }
 
-    /// Returns what is in progress within `directory`.
+    /// Returns the running copies whose source and destination are both inside `directory`.
     pub(super) fn running(&self, directory: &[Name]) -> Vec<StatusCopy> {
         let running = self.running.lock();
         let status = |progress: &Arc<Progress>| StatusCopy {
@@ -96,7 +96,7 @@ impl Replicas {
     }
 }
 
-/// Keeps a copy in the list until it is dropped.
+/// Keeps a copy registered until dropped.
 pub(super) struct Listed {
     copies: Arc<Replicas>,
     number: u64,
@@ -104,13 +104,13 @@ pub(super) struct Listed {
 }
 
 impl Listed {
-    /// Adds to what is done.
+    /// Adds to the progress counters.
     pub(super) fn count(&self, entries: u64, bytes: u64) {
         self.progress.entries.fetch_add(entries, Ordering::Relaxed);
         self.progress.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the entries and the bytes that are done.
+    /// Returns the numbers of entries and bytes copied so far.
     pub(super) fn done(&self) -> [u64; 2] {
         [&self.progress.entries, &self.progress.bytes].map(|count| count.load(Ordering::Relaxed))
     }
@@ -122,7 +122,7 @@ impl Drop for Listed {
     }
 }
 
-/// Returns the kind of a new inode that is like `source`.
+/// Returns the type of inode to create for a copy of `source`.
 pub(super) async fn kind_like(access: &Access, source: &Attributes) -> Result<NewKind, CallError> {
     Ok(match source.kind {
         FileKind::File => NewKind::File,
@@ -135,7 +135,7 @@ pub(super) async fn kind_like(access: &Access, source: &Attributes) -> Result<Ne
     })
 }
 
-/// Shares the content of a file with another from `offset` on, as far as it has `size` bytes.
+/// Clones the range `offset..size` of `from` into `to`, using as many commands as necessary.
 pub(super) async fn share_rest(
     access: &Access,
     from: InodeNumber,
@@ -148,7 +148,7 @@ pub(super) async fn share_rest(
             .together(vec![share(from, Target::Inode(to), offset, size)])
             .await?;
         match processed(outcome.results.first()) {
-            // It has become shorter.
+            // The source was truncated.
             0 => break,
             bytes => offset += bytes,
         }
@@ -156,7 +156,7 @@ pub(super) async fn share_rest(
     Ok(())
 }
 
-/// Returns how many bytes an operation of [`share`] has shared.
+/// Returns the number of bytes that a [`share`] operation cloned.
 pub(super) fn processed(result: Option<&OperationResult>) -> u64 {
     match result {
         Some(OperationResult::Processed { bytes }) => *bytes,
@@ -164,13 +164,13 @@ pub(super) fn processed(result: Option<&OperationResult>) -> u64 {
     }
 }
 
-/// Returns the operation by which `to` has the content of `from` between two offsets.
+/// Returns the operation that clones the range `offset..end` of `from` into `to`.
 pub(super) fn share(from: InodeNumber, to: Target, offset: u64, end: u64) -> Operation {
     Operation::CopyRange {
         from: Target::Inode(from),
         range: FileRange {
             offset,
-            // An empty range is none; beyond the end there is nothing.
+            // An empty range is invalid, whereas a range past the end of the file simply copies nothing.
             length: (end - offset).max(1),
         },
         to,

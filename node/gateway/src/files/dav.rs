@@ -1,18 +1,19 @@
-//! `/dav/`: the files by WebDAV (RFC 4918), so that file managers and office programs work with them.
+//! The handlers of `/dav/`, which map WebDAV methods (RFC 4918) to filesystem operations for file managers and office applications.
+//! The protocol's syntax, its headers and XML, is in [`crate::webdav`].
 //!
-//! Each method that changes something is one command of the filesystem: it takes effect as a whole, or not at all, whenever a node
-//! or the client goes. What must be true for it (preconditions, locks) is part of the command; see [`super::guard`].
+//! Each modifying method takes effect through a single command, so it is atomic even if a node or the client fails. Its
+//! preconditions and lock checks are part of that command; see [`super::guard`].
 //!
-//! Files are read and stored by the handlers of `/download/` and `/upload/`. Symbolic links are not shown: a client would follow
-//! them by itself, to wherever they lead on its own machine. What is made belongs to the owner of its directory, as with uploads.
+//! GET and PUT reuse the handlers of `/download/` and `/upload/`. Symbolic links are hidden, because a client would resolve them on
+//! its own machine. As with uploads, a new entry belongs to the owner of its parent directory.
 //!
-//! | file | what |
+//! | Module | Purpose |
 //! |---|---|
-//! | `place` | which file a URL means, in whichever form of Unicode |
-//! | `listing` | PROPFIND, and directories for browsers |
-//! | `properties` | the properties of a file, and PROPPATCH |
-//! | `locks` | LOCK, UNLOCK and the header `If` |
-//! | `changes` | MKCOL, DELETE, MOVE |
+//! | `resource` | resolves URLs to files, in either Unicode normalization form |
+//! | `listing` | PROPFIND, and HTML indexes for browsers |
+//! | `properties` | live and dead properties, and PROPPATCH |
+//! | `locks` | LOCK, UNLOCK and the `If` header |
+//! | `changes` | MKCOL, DELETE and MOVE |
 //! | `copies` | COPY |
 
 mod changes;
@@ -45,13 +46,13 @@ use super::store::Parents;
 use super::upload;
 use crate::connections::{BodyTimeout, ClientProgress};
 
-/// Most bytes of a request with XML.
+/// The maximum size of an XML request body.
 const XML_BYTES_MAX: usize = 256 << 10;
 
-/// What is served, in the order of the RFCs.
+/// The supported methods, in the order in which the RFCs define them.
 const METHODS: &str = "OPTIONS, GET, HEAD, PUT, DELETE, PROPFIND, PROPPATCH, MKCOL, COPY, MOVE, LOCK, UNLOCK";
 
-/// The time at which a client has written a file, in seconds since 1970.
+/// The header in which a client supplies a file's modification time, in Unix seconds.
 const MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
 
 /// A request in progress.
@@ -60,11 +61,11 @@ struct Call {
     access: Access,
     headers: HeaderMap,
     progress: Arc<ClientProgress>,
-    /// The only directory that the client may use; the root if empty.
+    /// The directory to which the client is restricted; empty if it is unrestricted.
     permitted: Vec<Name>,
 }
 
-/// Answers OPTIONS. Clients ask at any path what there is, Windows at the root of the server.
+/// Handles OPTIONS. Clients probe for capabilities at any path; Windows does so at the server's root.
 pub(super) async fn options() -> Response {
     let headers = [
         (HeaderName::from_static("dav"), HeaderValue::from_static("1, 2")),
@@ -79,7 +80,7 @@ pub(super) async fn options() -> Response {
     (StatusCode::OK, headers).into_response()
 }
 
-/// Answers any method.
+/// Handles every request under `/dav/`.
 pub(super) async fn serve(
     State(service): State<Arc<Service>>,
     request: Request,
@@ -144,7 +145,7 @@ impl Call {
             }
             "UNLOCK" => self.unlock(place).await,
             other => {
-                let message = format!("WebDAV has no method {other} here");
+                let message = format!("this WebDAV server does not support the {other} method");
                 Err(
                     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
                         .header(ALLOW, HeaderValue::from_static(METHODS)),
@@ -174,41 +175,38 @@ impl Call {
         Ok(response)
     }
 
-    /// Returns when the client has written the file, if it says so.
+    /// Returns the modification time that the client supplied, if any.
     fn client_mtime(&self) -> Option<Timestamp> {
         let value = self.headers.get(MTIME)?.to_str().ok()?;
         let seconds: f64 = value.trim().parse().ok()?;
-        // Fractions of a second are lost on the way of most clients.
+        // Most clients do not preserve fractions of a second anyway.
         (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp {
             seconds: seconds.floor() as i64,
             nanoseconds: 0,
         })
     }
 
-    /// Returns a header that must be text.
+    /// Returns a header's value. Fails with 400 if it is not UTF-8.
     fn header(&self, name: &'static str) -> Result<Option<&str>, ApiError> {
         let Some(value) = self.headers.get(name) else {
             return Ok(None);
         };
         match std::str::from_utf8(value.as_bytes()) {
             Ok(text) => Ok(Some(text)),
-            Err(_) => Err(bad_header(name, "it is not text")),
+            Err(_) => Err(bad_header(name, "it is not valid UTF-8")),
         }
     }
 }
 
 fn bad_header(name: &str, why: impl std::fmt::Display) -> ApiError {
-    ApiError::bad_request(
-        "invalid_header",
-        format!("the header {name} cannot be used: {why}"),
-    )
+    ApiError::bad_request("invalid_header", format!("invalid {name} header: {why}"))
 }
 
 fn bad_xml(error: &crate::webdav::xml::BadXml) -> ApiError {
     ApiError::bad_request("invalid_xml", error.to_string())
 }
 
-/// Reads a body with XML.
+/// Reads an XML request body, up to the size limit.
 async fn body_of(request: Request) -> Result<Bytes, ApiError> {
     let body = Limited::new(request.into_body(), XML_BYTES_MAX).collect().await;
     let body = body.map_err(|error| {
@@ -221,7 +219,7 @@ async fn body_of(request: Request) -> Result<Bytes, ApiError> {
     Ok(body?.to_bytes())
 }
 
-/// Returns an answer with XML.
+/// Creates an XML response.
 fn xml(status: StatusCode, body: Body) -> Response {
     let content_type = HeaderValue::from_static("application/xml; charset=utf-8");
     (status, [(CONTENT_TYPE, content_type)], body).into_response()

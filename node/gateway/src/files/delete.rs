@@ -15,7 +15,7 @@ use super::guard::{Entry, Guard};
 use super::locate::{self, display_names};
 use super::path::FilePath;
 
-/// Attempts if the kind of the inode at the path changes meanwhile.
+/// The maximum number of attempts when concurrent changes interfere.
 const ATTEMPTS_MAX: usize = 8;
 
 /// Removes a file, a link or an empty directory.
@@ -25,14 +25,14 @@ const ATTEMPTS_MAX: usize = 8;
     tag = "files",
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     responses(
-        (status = 204, description = "It is removed"),
+        (status = 204, description = "The entry was removed"),
         (status = 400, description = "The path is invalid", body = ErrorBody),
         (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "The directory is not empty, or the path contains a link", body = ErrorBody),
-        (status = 412, description = "It is not as the preconditions demand", body = ErrorBody),
-        (status = 423, description = "Somebody else has locked it over WebDAV", body = ErrorBody),
+        (status = 409, description = "The directory is not empty, or the path contains a symbolic link", body = ErrorBody),
+        (status = 412, description = "A precondition failed", body = ErrorBody),
+        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
         (status = 501, description = "Not all nodes support preconditions yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn delete(
@@ -70,11 +70,11 @@ pub(super) async fn delete(
             Err(other) => return Err(other.into()),
         }
     }
-    Err(ApiError::unavailable("the path changed during each attempt"))
+    Err(ApiError::unavailable("the path kept changing during the request"))
 }
 
 fn not_empty(path: &FilePath) -> ApiError {
     let message = format!("the directory '{}' is not empty", display_names(path.names()));
     ApiError::conflict("directory_not_empty", message)
-        .hint("`quorumfs rm -r` deletes it with all that it has, and so does WebDAV")
+        .hint("to delete it recursively, use `quorumfs rm -r` or WebDAV")
 }

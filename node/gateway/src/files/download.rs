@@ -25,22 +25,22 @@ use super::times;
 use super::{SMALL_BYTES_MAX, Service};
 use crate::connections::{ClientProgress, monitored_body};
 
-/// Attempts if a file changes or disappears between two calls about it.
+/// The maximum number of attempts when concurrent changes interfere.
 pub(super) const ATTEMPTS_MAX: usize = 20;
 const ATTEMPT_PAUSE_MS: u64 = 5;
 
-/// Returns a file, or a part of it.
+/// Downloads a file, or a byte range of it.
 ///
-/// The response has one version of the file, that of its `ETag`, or the connection is aborted. `/upload/{path}`
-/// returns the same.
+/// All bytes belong to the version in the `ETag`; if that version cannot be completed, the connection is aborted.
+/// `/download/{path}` and `/upload/{path}` return the same response.
 #[utoipa::path(
     method(get, head),
     path = "/download/{path}",
     tag = "files",
     params(
         ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
-        ("Range" = Option<String>, Header, description = "One range of bytes"),
-        ("If-None-Match" = Option<String>, Header, description = "ETags that the client has"),
+        ("Range" = Option<String>, Header, description = "A single byte range"),
+        ("If-None-Match" = Option<String>, Header, description = "ETags of the versions that the client has cached"),
     ),
     responses(
         (status = 200, description = "The whole file", body = Vec<u8>, content_type = "application/octet-stream"),
@@ -48,10 +48,10 @@ const ATTEMPT_PAUSE_MS: u64 = 5;
         (status = 304, description = "The file has not changed"),
         (status = 400, description = "The path or a header is invalid", body = ErrorBody),
         (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "It is not a regular file", body = ErrorBody),
+        (status = 409, description = "The path is not a regular file", body = ErrorBody),
         (status = 412, description = "The file has a different version", body = ErrorBody),
         (status = 416, description = "The range is outside the file", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn download(
@@ -62,7 +62,7 @@ pub(super) async fn download(
     download_from(service, path, request).await
 }
 
-/// Returns the file at `path`, whatever the URL of `request` is.
+/// Serves the file at `path`, ignoring the URL of `request`.
 pub(super) async fn download_from(
     service: Arc<Service>,
     path: FilePath,
@@ -110,7 +110,7 @@ pub(super) async fn download_from(
                 permit: Arc::new(permit),
             };
             if is_small {
-                // Read before the response begins, so that the permit does not depend on the client.
+                // Read before responding, so that a slow client does not hold the permit.
                 let Some(bytes) = content.whole().await? else {
                     tokio::time::sleep(Duration::from_millis(ATTEMPT_PAUSE_MS)).await;
                     continue;
@@ -129,7 +129,9 @@ pub(super) async fn download_from(
         }
         return Ok(response);
     }
-    Err(ApiError::unavailable("the file changed during each attempt"))
+    Err(ApiError::unavailable(
+        "the file kept changing while it was being read",
+    ))
 }
 
 /// Finds and opens the file; `None` if it was removed meanwhile.
@@ -141,7 +143,7 @@ async fn open(access: &Access, path: &FilePath) -> Result<Option<(OpenFile, Attr
     open_inode(access, found.inode).await
 }
 
-/// Opens a file to read it; `None` if it is gone.
+/// Opens a file for reading. Returns `None` if it no longer exists.
 pub(super) async fn open_inode(
     access: &Access,
     inode: InodeNumber,
@@ -183,7 +185,7 @@ fn may_have_scripts(media_type: &mime_guess::Mime) -> bool {
 }
 
 fn validators(headers: &mut HeaderMap, attributes: &Attributes) {
-    // Otherwise a browser shows an old file for days without asking, also after it was replaced or the user has logged out.
+    // Force revalidation. Otherwise a browser may show a cached file for days, even after it was replaced or the user logged out.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
     headers.insert(ETAG, ascii(conditional::etag(attributes)));
     if let Some(date) = times::http_date(attributes.mtime) {
@@ -199,7 +201,10 @@ fn empty(status: StatusCode, attributes: &Attributes) -> Response {
 }
 
 fn precondition_failed(attributes: &Attributes) -> ApiError {
-    let message = format!("the ETag of the file is {}", conditional::etag(attributes));
+    let message = format!(
+        "precondition failed: the file's ETag is {}",
+        conditional::etag(attributes)
+    );
     ApiError::new(StatusCode::PRECONDITION_FAILED, "precondition_failed", message)
         .header(ETAG, ascii(conditional::etag(attributes)))
 }

@@ -1,4 +1,4 @@
-//! `/durability`: when the changes of a mount are durable, and the settings of the cluster for deferred changes.
+//! `/durability`: the default durability mode of mounts, and the cluster's write-back settings.
 
 use std::sync::Arc;
 
@@ -29,14 +29,14 @@ const EXAMPLE: &str = r#"{"durability": "fsync", "eviction_s": 15, "defer_append
 /// The durability settings of the cluster.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct DurabilityView {
-    /// For mounts without the option `durability`. `close`: a change is durable when its call returns. `fsync`: with fsync(2), or
-    /// within a second.
+    /// The default mode for mounts without the `durability` option. With `close`, a change is durable when close, mkdir or rename
+    /// returns. With `fsync`, it is durable after fsync(2) or within a second.
     #[schema(value_type = String, pattern = "^(close|fsync)$")]
     durability: Durability,
-    /// How long a mount may be silent before it loses its write leases, in seconds. Other mounts may wait that long for it.
+    /// How long a mount may be unresponsive before it loses its write leases, in seconds. Other mounts may wait that long for it.
     #[schema(minimum = 3, maximum = 60)]
     eviction_s: u32,
-    /// Whether mounts with the durability `fsync` may defer small O_APPEND writes.
+    /// Whether mounts in `fsync` mode may defer small O_APPEND writes, which makes logging much faster.
     defer_appends: bool,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct DurabilityChange {
     defer_appends: Option<bool>,
 }
 
-// Not derived, because utoipa 5.5 emits the attribute `min_properties` as `maxProperties`.
+// Built from the schema of [`DurabilityView`], so that both have the same field descriptions and bounds.
 impl PartialSchema for DurabilityChange {
     fn schema() -> RefOr<Schema> {
         let mut schema = DurabilityView::schema();
@@ -69,7 +69,7 @@ impl PartialSchema for DurabilityChange {
 
 impl ToSchema for DurabilityChange {}
 
-/// Rejects `null`, which a client could mean as "reset" as well as "keep".
+/// Rejects `null`, which could mean either "reset" or "keep".
 fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
@@ -107,7 +107,7 @@ fn valid_eviction_s(seconds: i64) -> Result<u32, ApiError> {
     }
 }
 
-/// Returns the durability of mounts that do not choose one, and the settings for deferred changes.
+/// Returns the default durability mode of mounts and the write-back settings.
 #[utoipa::path(
     get,
     path = "/durability",
@@ -115,7 +115,7 @@ fn valid_eviction_s(seconds: i64) -> Result<u32, ApiError> {
     operation_id = "show_durability",
     responses(
         (status = 200, description = "The settings", body = DurabilityView),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn show(State(service): State<Arc<Service>>) -> Result<Json<DurabilityView>, ApiError> {
@@ -136,9 +136,10 @@ pub(super) async fn show(State(service): State<Arc<Service>>) -> Result<Json<Dur
     }))
 }
 
-/// Changes the given settings, all of them or none.
+/// Changes the given settings atomically.
 ///
-/// Running mounts keep their durability; the other settings apply to them too. Changes through REST are always durable on response.
+/// Running mounts keep their durability mode, but adopt the other settings. Writes through the REST API are always durable when
+/// acknowledged.
 #[utoipa::path(
     put,
     path = "/durability",
@@ -146,11 +147,11 @@ pub(super) async fn show(State(service): State<Arc<Service>>) -> Result<Json<Dur
     operation_id = "set_durability",
     request_body = DurabilityChange,
     responses(
-        (status = 204, description = "The settings are changed"),
+        (status = 204, description = "The settings were changed"),
         (status = 400, description = "The body is invalid", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes know the setting yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 501, description = "Not all nodes support the setting yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn set(

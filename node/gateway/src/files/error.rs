@@ -1,7 +1,6 @@
-//! The response to a failed request: a status and a JSON body `{code, message, hint}`.
+//! Error responses: an HTTP status and the JSON body `{code, message, hint}`.
 //!
-//! `code` is for programs and never changes its meaning. `message` describes the problem of this request. `hint` says
-//! what to do, or is null.
+//! `code` is machine-readable and stable across releases. `message` describes what went wrong, and the optional `hint` suggests a remedy.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -13,16 +12,16 @@ use utoipa::ToSchema;
 
 use crate::connections::BodyTimeout;
 
-/// Value of `Retry-After` of a 503, in seconds: an election and its calls are complete by then.
+/// The `Retry-After` value of a 503, in seconds: long enough for an election and the calls that waited for it.
 const RETRY_AFTER_S: u64 = 2;
 
-/// Why a request failed.
+/// An error that is sent as an HTTP response.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
     /// The status of the response.
     pub status: StatusCode,
-    /// The kind of failure, for programs.
+    /// A stable, machine-readable error code.
     pub code: &'static str,
     message: String,
     hint: Option<String>,
@@ -30,7 +29,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// Creates the 408 of a body that the client has stopped sending.
+    /// Creates the 408 for a request body that has stalled.
     pub fn body_timeout() -> ApiError {
         ApiError::new(
             StatusCode::REQUEST_TIMEOUT,
@@ -40,7 +39,7 @@ impl ApiError {
         .hint("nothing was stored")
     }
 
-    /// Creates an error with this message for people.
+    /// Creates an error with a human-readable message.
     pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> ApiError {
         ApiError {
             status,
@@ -51,7 +50,7 @@ impl ApiError {
         }
     }
 
-    /// Adds what the caller can do.
+    /// Adds a suggested remedy.
     pub fn hint(mut self, hint: impl Into<String>) -> ApiError {
         self.hint = Some(hint.into());
         self
@@ -63,39 +62,39 @@ impl ApiError {
         self
     }
 
-    /// Creates a 503: no decision is possible now, because of `reason`.
+    /// Creates a 503: the request cannot be served right now, because of `reason`.
     pub fn unavailable(reason: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
-            .hint("try again later; the status of this node shows whether it can write and why not")
+            .hint("try again later; `quorumfs status` or GET /status shows whether the cluster is available")
             .header(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S))
     }
 
-    /// Creates a 400: the request makes no sense.
+    /// Creates a 400: the request is invalid.
     pub fn bad_request(code: &'static str, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, code, message)
     }
 
-    /// Creates a 409: what there is stands in the way.
+    /// Creates a 409: the request conflicts with the current state.
     pub fn conflict(code: &'static str, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::CONFLICT, code, message)
     }
 
-    /// Creates a 500: a fault of this program.
+    /// Creates a 500: a bug or an unexpected failure in the node.
     pub fn internal(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
-            .hint("this is a fault of the node; see its log")
+            .hint("this is an internal error; see the node's log")
     }
 }
 
 /// The body of the response to a failed request.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ErrorBody {
-    /// The kind of failure, for programs; never changes its meaning.
+    /// A stable, machine-readable error code.
     #[schema(example = "not_found")]
     code: &'static str,
-    /// The problem of this request, for people.
+    /// A human-readable description of the problem.
     message: String,
-    /// What to do, if anything.
+    /// A suggested remedy, if there is one.
     hint: Option<String>,
 }
 
@@ -115,13 +114,13 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// Why a call to the cluster has no result.
+/// The failure of a call to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The cluster refused it.
+    /// The call failed with a filesystem error.
     #[error("{0}")]
     PreconditionResult(FsError),
-    /// There was no decision in time; with the reason.
+    /// The call timed out or its outcome is unknown, for the given reason.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -151,7 +150,7 @@ impl From<FsError> for ApiError {
             FsError::FileTooLarge | FsError::TooBig => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
             FsError::NoSpace => {
                 return ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "no_space", error.to_string())
-                    .hint("delete files and the snapshots that have them, or give the nodes more disk; deleting works on a full cluster");
+                    .hint("delete files and the snapshots that contain them, or add disk space; deletes still work on a full cluster");
             }
             FsError::QuotaExceeded => {
                 return ApiError::new(
@@ -159,7 +158,7 @@ impl From<FsError> for ApiError {
                     "quota_exceeded",
                     error.to_string(),
                 )
-                .hint("`quorumfs quota get` of the directory, or of one above it, shows what is permitted");
+                .hint("run `quorumfs quota get` on the directory and its parents to see the limits");
             }
             FsError::CrossesQuota => (StatusCode::CONFLICT, "crosses_quota"),
             FsError::NotSupported => (StatusCode::NOT_IMPLEMENTED, "not_supported"),
@@ -173,14 +172,12 @@ impl From<FsError> for ApiError {
                 return ApiError::new(
                     StatusCode::LOCKED,
                     "locked",
-                    "somebody else works on this file or directory, and has locked it",
+                    "this file or directory is locked by another client",
                 )
-                .hint(
-                    "try again later; a lock that nobody extends ends by itself, after an hour at the latest",
-                );
+                .hint("try again later; a lock expires within an hour unless its owner refreshes it");
             }
             FsError::NoLocks => (StatusCode::INSUFFICIENT_STORAGE, "too_many_locks"),
-            // No request looks for holes.
+            // `BeyondEnd` is unexpected here, because no HTTP request seeks for holes.
             FsError::BeyondEnd | FsError::Deadlock | FsError::NoAttribute | FsError::Io => {
                 (StatusCode::INTERNAL_SERVER_ERROR, "io_error")
             }

@@ -1,7 +1,7 @@
-//! What a change over HTTP depends on: the preconditions of the request, and the locks on the path.
+//! Turns a request's preconditions and WebDAV lock tokens into conditions of the command that makes the change.
 //!
-//! Preconditions are looked at here, and the command requires that what was seen is still there: nobody can come in between. Locks
-//! are looked at by the command alone.
+//! Preconditions are evaluated here, and the command then requires that the entry is unchanged, so no other writer can intervene.
+//! Locks are checked only by the command.
 
 use axum::http::{HeaderMap, StatusCode};
 use quorumfs_proto::command::{Condition, SeenInode, Target};
@@ -16,13 +16,13 @@ use super::error::ApiError;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Guard {
     headers: HeaderMap,
-    /// The locks that the client shows.
+    /// The lock tokens that the client submitted.
     pub(super) tokens: Vec<LockToken>,
-    /// Whether the request has other conditions that depend on the version of the file.
+    /// Whether the WebDAV `If` header also has a condition on the file's ETag.
     pub(super) is_about_version: bool,
 }
 
-/// Whether a file may have another content than when it was looked at.
+/// Whether a condition requires the file's data to be unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
     Same,
@@ -32,21 +32,20 @@ pub(super) enum Version {
 /// A name in a directory.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
-    /// Names from the root; at least one.
+    /// The path components from the root; never empty.
     pub(super) path: Vec<Name>,
-    /// The directory that has the last of them, or is to have it.
+    /// The directory that contains the entry, or will contain it.
     pub(super) parent: InodeNumber,
-    /// What has the name.
+    /// The inode that the name refers to, if it exists.
     pub(super) found: Option<Attributes>,
 }
 
 impl Entry {
-    /// Returns the last name.
     pub(super) fn name(&self) -> Name {
         self.path.last().expect("an entry has a name").clone()
     }
 
-    /// Returns the condition that the name refers to what was found.
+    /// Returns the condition that the name still refers to the same inode, or is still absent.
     pub(super) fn unchanged(&self, version: Version) -> Operation {
         Operation::Require(Condition::Entry {
             parent: Target::Inode(self.parent),
@@ -68,7 +67,7 @@ impl Guard {
         }
     }
 
-    /// Returns the same without preconditions, for another path than that of the request.
+    /// Returns a guard with only the lock tokens, for a path other than the request's target.
     pub(super) fn of_locks(&self) -> Guard {
         Guard {
             tokens: self.tokens.clone(),
@@ -76,10 +75,10 @@ impl Guard {
         }
     }
 
-    /// Checks the preconditions for a change of `entry`, and returns what its command requires: `change` says what it does there.
+    /// Checks the preconditions for applying `change` to `entry`, and returns the conditions to include in the command.
     ///
     /// # Errors
-    /// 412 if one is not met; 501 while some nodes run an earlier program, which has no conditions.
+    /// 412 if a precondition is not met; 501 if there are preconditions and some nodes are too old to support them.
     pub(super) fn requirements(
         &self,
         access: &Access,
@@ -99,20 +98,20 @@ impl Guard {
         Ok(required)
     }
 
-    /// Like [`Guard::requirements`], for a request that only reads `entry`: locks are no matter.
+    /// Like [`Guard::requirements`], for a request that only reads `entry` and is therefore not affected by locks.
     pub(super) fn preconditions(&self, access: &Access, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
         let depends = conditional::permits_change(&self.headers, entry.found.as_ref())?;
         match depends == Depends::OnVersion || self.is_about_version {
             false => Ok(Vec::new()),
-            true if !access.has_conditions => Err(needs_newer_nodes("conditions for changes")),
+            true if !access.has_conditions => Err(needs_newer_nodes("conditional writes")),
             true => Ok(vec![entry.unchanged(Version::Same)]),
         }
     }
 }
 
-/// Creates a 501: some nodes run a program that does not know `what`.
+/// Creates the 501 for a feature that some nodes are too old to support.
 pub(super) fn needs_newer_nodes(what: &str) -> ApiError {
-    let message = format!("{what}: this needs the present program on all nodes, and some run an earlier one");
+    let message = format!("some nodes run an older version that does not support {what}");
     ApiError::new(StatusCode::NOT_IMPLEMENTED, "not_supported", message)
         .hint("finish the upgrade; `quorumfs status` shows the version of each node")
 }

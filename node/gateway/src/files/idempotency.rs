@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 
 use super::error::ApiError;
 
-/// Most bytes of a key: a UUID has 36, a SHA-256 in hexadecimal 64.
+/// The maximum key length. A UUID takes 36 bytes, and a hexadecimal SHA-256 takes 64.
 pub(super) const KEY_BYTES_MAX: usize = 255;
 
-/// Most cached responses, a few MiB with usual paths; the oldest is dropped first.
+/// The maximum number of cached responses, which take a few MiB with typical paths. The oldest is evicted first.
 const REPLIES_MAX: usize = 10_000;
 
-/// The path and size of an upload. A key identifies one upload, so a repetition must have the same.
+/// The path and size of an upload, which must match when its key is used again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Subject {
     /// The path, decoded.

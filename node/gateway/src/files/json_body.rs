@@ -1,4 +1,4 @@
-//! The bodies of requests that are JSON.
+//! Decodes JSON request bodies.
 
 use axum::extract::rejection::BytesRejection;
 use bytes::Bytes;
@@ -16,15 +16,16 @@ pub fn json_body<T: DeserializeOwned>(
         if BodyTimeout::is_cause_of(&rejected) {
             return ApiError::body_timeout();
         }
-        ApiError::new(rejected.status(), "body_refused", rejected.body_text()).hint(format!("send {example}"))
+        ApiError::new(rejected.status(), "body_refused", rejected.body_text())
+            .hint(format!("expected a body such as {example}"))
     })?;
     serde_json::from_slice(&body).map_err(|error| {
         ApiError::bad_request("invalid_json", format!("the body is not valid: {error}"))
-            .hint(format!("send {example}"))
+            .hint(format!("expected a body such as {example}"))
     })
 }
 
-/// Like [`json_body`], for a request whose fields are all optional: no body is an empty object.
+/// Like [`json_body`], for a request whose fields are all optional. An empty body is treated as `{}`.
 pub fn json_body_or_none<T: DeserializeOwned>(
     body: Result<Bytes, BytesRejection>,
     example: &str,

@@ -1,4 +1,4 @@
-//! `GET /files`: finds a page of entries, and encodes it.
+//! `GET /files`: paginated file listings.
 
 mod parameters;
 mod sorted;
@@ -28,7 +28,7 @@ use super::times::rfc3339;
 use super::walk::{Step, Walk, WalkEntry};
 use crate::connections::ClientProgress;
 
-/// Start of the next page: the last path seen, percent-encoded.
+/// The cursor of the next page: the last path seen (percent-encoded), or an offset if the listing is sorted.
 const NEXT_AFTER: HeaderName = HeaderName::from_static("x-next-after");
 /// Number of entries on all pages.
 const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
@@ -36,28 +36,28 @@ const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
 /// One entry of a listing.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct FileEntry {
-    /// Its path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
+    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
     path: String,
     /// `file`, `directory`, `symlink`, `fifo`, `socket`, `character_device` or `block_device`.
     kind: &'static str,
-    /// Its length in bytes.
+    /// The length in bytes.
     size: u64,
-    /// Time of the last change of its content (RFC 3339).
+    /// The modification time (RFC 3339).
     mtime: String,
     /// The twelve permission bits of its mode, in octal.
     mode: String,
-    /// User id of its owner.
+    /// The owner's user ID.
     uid: u32,
-    /// Its group id.
+    /// The group ID.
     gid: u32,
-    /// Number of its hard links.
+    /// The number of hard links.
     links: u32,
-    /// Its inode number.
+    /// The inode number.
     inode: u64,
-    /// Entity tag of its content; only for files.
+    /// The ETag; present only for regular files.
     #[serde(skip_serializing_if = "Option::is_none")]
     etag: Option<String>,
-    /// Its path, percent-encoded; only if the path is not UTF-8.
+    /// The path, percent-encoded; only if the path is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     path_encoded: Option<String>,
 }
@@ -70,14 +70,15 @@ pub(super) struct FileEntry {
     path = "/files",
     tag = "files",
     params(
-        ("prefix" = Option<String>, Query, description = "The beginning of the paths to list"),
-        ("limit" = Option<u32>, Query, description = "Most entries of the page; 1,000 by default", minimum = 1, maximum = 10_000),
+        ("prefix" = Option<String>, Query, description = "List only paths that start with this prefix"),
+        ("limit" = Option<u32>, Query, description = "The maximum number of entries per page; 1,000 by default", minimum = 1, maximum = 10_000),
         ("after" = Option<String>, Query, description = "Only paths after this one"),
-        ("dir" = Option<String>, Query, description = "The directory to list, without its subdirectories; 404 if there is none"),
-        ("glob" = Option<String>, Query, description = "A pattern for the names, or if it has a slash for the paths below the directory: `*.txt`, `**/test/*`"),
-        ("ignore_case" = Option<bool>, Query, description = "Whether the pattern matches capitals and small letters alike; false by default"),
-        ("sort" = Option<String>, Query, description = "`name`, `size` or `mtime`, after `-` in reverse; directories come first. Needs `dir`"),
-        ("offset" = Option<u32>, Query, description = "Number of entries to skip, if they are sorted", maximum = 100_000),
+        ("dir" = Option<String>, Query, description = "The directory to list, non-recursively; 404 if it does not exist"),
+        ("glob" = Option<String>, Query, description = "A glob pattern, such as `*.txt` or `**/test/*`. It is matched against file names or, if it contains a \
+         slash, against paths relative to the directory"),
+        ("ignore_case" = Option<bool>, Query, description = "Whether `glob` is case-insensitive; false by default"),
+        ("sort" = Option<String>, Query, description = "`name`, `size` or `mtime`; prefix with `-` for descending order. Directories come first. Requires `dir`"),
+        ("offset" = Option<u32>, Query, description = "The number of entries to skip; requires `sort`", maximum = 100_000),
         ("recursive" = Option<bool>, Query, description = "Whether to list subdirectories; true by default"),
         ("kind" = Option<String>, Query, description = "`all`, or a list of `file,directory,symlink,…`"),
     ),
@@ -89,7 +90,7 @@ pub(super) struct FileEntry {
         )),
         (status = 400, description = "A parameter is invalid", body = ErrorBody),
         (status = 404, description = "The directory does not exist", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn list(
@@ -138,7 +139,7 @@ pub(super) async fn list(
         headers.insert(NEXT_AFTER, value(position)?);
     }
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    // Encoding of ten thousand entries takes too long for a runtime thread.
+    // Encoding ten thousand entries would block a runtime thread for too long.
     let encoding = quorumfs_runtime::blocking(move || {
         let page: Vec<FileEntry> = page.iter().map(file_entry).collect();
         serde_json::to_vec(&page)
@@ -183,7 +184,7 @@ async fn walked_page(
     Ok((page, next))
 }
 
-/// Creates the 404 for a path that names no directory.
+/// Creates the 404 for a directory that does not exist.
 pub fn no_directory(path: &[Name]) -> ApiError {
     let path = display(&joined(path));
     ApiError::new(

@@ -1,7 +1,7 @@
-//! Resolves paths, and explains why one does not exist.
+//! Resolves paths, and explains why resolution failed.
 //!
-//! Symbolic links are never followed: the meaning of a target depends on the mount point, which HTTP does not know,
-//! and an absolute target is outside the tree.
+//! Symbolic links are never followed: the meaning of a target depends on the mount point, which HTTP does not know, and an absolute
+//! target is outside the tree.
 
 use axum::http::StatusCode;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
@@ -13,20 +13,15 @@ use super::path::{FilePath, display, joined};
 /// The result of resolving the path of a directory.
 #[derive(Debug)]
 pub(super) enum Directory {
-    /// The directory exists.
     Found(Attributes),
-    /// Only the first `existing` names exist; `nearest` is the directory that they name.
+    /// Only the first `existing` components exist; they lead to the directory `nearest`.
     Missing {
-        /// The deepest existing directory.
         nearest: Attributes,
-        /// The number of names that lead to it.
         existing: usize,
     },
-    /// The name at this index exists and is not a directory.
+    /// The component at index `at` refers to `by`, which is not a directory.
     Blocked {
-        /// The attributes of what it names.
         by: Attributes,
-        /// Its index among the names.
         at: usize,
     },
 }
@@ -77,11 +72,11 @@ pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attri
                 display_names(&parents[..=existing])
             )
         }
-        Directory::Found(_) => "its directory has no such name".to_string(),
+        Directory::Found(_) => "the parent directory has no such entry".to_string(),
     };
     let message = format!("'{}' does not exist: {why}", display_names(path.names()));
     Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", message)
-        .hint("paths begin at the root of the filesystem, and capitals matter"))
+        .hint("paths begin at the root of the filesystem and are case-sensitive"))
 }
 
 /// Creates a 409: the path `names` is a symbolic link.
@@ -107,10 +102,10 @@ pub(super) fn no_directory(names: &[Name]) -> ApiError {
 pub(super) fn is_directory(names: &[Name]) -> ApiError {
     let path = joined(names);
     ApiError::conflict("is_a_directory", format!("'{}' is a directory", display(&path)))
-        .hint("name a file in it")
+        .hint("specify a file inside it")
 }
 
-/// Returns a 409 if the inode has no content to transfer; `None` for a regular file.
+/// Returns a 409 unless `found` is a regular file.
 pub(super) async fn refuse_unless_file(
     access: &Access,
     names: &[Name],

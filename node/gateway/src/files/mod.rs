@@ -1,38 +1,32 @@
-//! The REST interface: files over HTTP, on every node.
+//! The file API: REST and WebDAV access to the filesystem, served by every node.
 //!
-//! Like a mount, it uses [`quorumfs_fs::Filesystem`], with the session of the node. So any node serves any request,
-//! and files written over REST are visible in the mounts and vice versa. This module knows HTTP and paths; it does not
-//! know commands, chunks, consensus or peers.
+//! Like a mount, it uses [`quorumfs_fs::Filesystem`], here with the node's own session. Any node can therefore serve any request,
+//! and HTTP clients and mounts see the same files. This module does not depend on consensus or on the node's peers.
 //!
-//! Guarantees:
+//! Guarantees of the REST routes:
 //!
-//! - **Paths** are bytes between slashes, percent-decoded and not normalised. An empty component, `.`, `..`, NUL, an
-//!   encoded slash, a name over 255 bytes or a path over 4,096 bytes is 400.
-//! - **An upload** is atomic: the file appears complete or not at all. It replaces a file (open readers keep the old
-//!   one) and keeps its owner, permissions and `user.` attributes, without set-id bits. A new file has mode 0644 and the owner of the
-//!   directory. Missing directories are created (0755). A directory, link or device at the path is 409, and so is
-//!   anything but a directory on the way. `If-None-Match: *` stores the file only if the path does not exist (412).
-//!   `Idempotency-Key` (per node, in memory) answers a repeated upload like the first. After a 503 the outcome may be
-//!   unknown; repeating an upload is always safe.
-//! - **Preconditions** of changes (`If-Match`, `If-None-Match`, `If-Unmodified-Since`) are decided with the change itself: 412. What a
-//!   WebDAV client has locked is 423.
-//! - **A download** is one version of the file, that of its `ETag`. If the file is written in place and the version
-//!   cannot be completed, the connection is aborted; versions are never mixed. A request may have one range or suffix
-//!   range.
-//! - **Symbolic links** are listed and deleted, but not followed, because the meaning of a target depends on the mount
-//!   point. A link in a path or at its end is 409 with its target.
-//! - **Deletion** of a directory that is not empty is 409; there is no recursive deletion.
-//! - **`GET /files`**: `prefix` (the beginning of a path), `limit` (1,000; at most 10,000), `after`, `recursive`
-//!   (true), `kind` (`file,symlink` if recursive, `all` otherwise). The entries are sorted by the bytes of their
-//!   paths. There is a next page if and only if the response has a `Link: …; rel="next"` header (`X-Next-After` has
-//!   its cursor). A page may be shorter than the limit if the walk took as long as a request may. Paths that are not
-//!   UTF-8 also have a `path_encoded`.
-//! - **Failures** are JSON `{code, message, hint}`. If no quorum answers in time, it is 503 with the reason and
-//!   `Retry-After`.
-//! - **Bounds**: all uploads together hold at most 176 MiB, all downloads 144 MiB. Requests beyond the corresponding
-//!   number wait, at most as long as the time-out (503). One client has at most three quarters of the permits. A
-//!   client that sends and reads nothing for 3 s loses its permit to waiting requests, and is disconnected after 30 s.
-//!   Files and uploads of at most 64 KiB have separate permits, which they hold only while the node processes them.
+//! - **Paths** are percent-decoded bytes and are not normalized. An empty component, `.`, `..`, NUL, an encoded slash, a name over
+//!   255 bytes or a path over 4,096 bytes fails with 400.
+//! - **Uploads** are atomic. Replacing a file preserves its owner, permissions (except setuid and setgid) and `user.` attributes;
+//!   readers that have it open keep the old file. A new file belongs to its directory's owner and has mode 0644, and missing
+//!   directories are created with 0755, unless a default ACL applies. The upload fails with 409 if the path is not a regular file
+//!   or a parent is not a directory. With `If-None-Match: *`, it fails with 412 if the path exists. `Idempotency-Key` (cached per
+//!   node, in memory) replays the first response. After a 503 the outcome may be unknown, but retrying is always safe.
+//! - **Preconditions** (`If-Match`, `If-None-Match`, `If-Unmodified-Since`) are checked atomically with the change, and fail with
+//!   412. Changing a path that a WebDAV client has locked fails with 423.
+//! - **Downloads** return exactly the version in their `ETag`. If an in-place write makes that impossible, the connection is
+//!   aborted. A request may specify one range or suffix range.
+//! - **Symbolic links** can be listed and deleted but are never followed, because their meaning depends on the mount point. Other
+//!   requests for a path that contains a link fail with a 409 that names the target.
+//! - **Deletes** are not recursive: a non-empty directory fails with 409.
+//! - **Listings** ([`list`]) are in bytewise path order by default. Unless `kind` is given, a recursive listing includes only files
+//!   and symbolic links. Another page exists if and only if the response has a `Link: …; rel="next"` header. A page may be short if
+//!   the walk reached the request timeout.
+//! - **Errors** are JSON objects `{code, message, hint}`. A timeout while waiting for a quorum is a 503 with `Retry-After`.
+//! - **Memory** is limited to 176 MiB for all uploads and 144 MiB for all downloads. Each transfer needs a permit, and fails with
+//!   503 if none becomes free within the request timeout. One client can hold at most three quarters of the permits. An inactive
+//!   client loses its permit to a waiting request after 3 s, and is disconnected after 30 s. Transfers of up to 64 KiB use separate
+//!   permits, which they hold only while the node is processing them.
 
 mod access;
 mod archive;
@@ -100,23 +94,23 @@ use super::connections::{ClientProgress, ClientTimeouts};
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most concurrent uploads; each holds one chunk that is being filled.
+/// The maximum number of concurrent uploads; each holds one chunk that is being filled.
 const UPLOADS_MAX: usize = 64;
-/// Most bytes of all uploads that are being stored in the cluster.
+/// The maximum amount of uploaded data that is waiting to be stored in the cluster.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
-/// Most concurrent downloads; each holds one chunk that is being sent.
+/// The maximum number of concurrent downloads; each holds one chunk that is being sent.
 const DOWNLOADS_MAX: usize = 64;
 /// Size of the chunk cache, including the readahead of all downloads.
 const CACHE_BYTES: u64 = 64 << 20;
-/// Largest size of small files and uploads; each connection may hold as many bytes without a permit.
+/// The maximum size of a small download or upload. Each connection may buffer this much without a permit.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-/// Most concurrent downloads of small files, and most concurrent small uploads: 8 MiB each.
+/// The concurrency limit for small downloads, and separately for small uploads: 8 MiB in each direction.
 const SMALL_MAX: usize = 128;
-/// Most bytes of a request that is JSON.
+/// The maximum size of a JSON request body.
 const JSON_BYTES_MAX: usize = 4 << 10;
-/// Most concurrent listings; each holds up to 20 MiB of entries and its page.
+/// The maximum number of concurrent listings; each holds up to 20 MiB of entries and its page.
 const LISTINGS_MAX: usize = 4;
-/// Most concurrent archives; each holds as much as a listing, and is a download.
+/// The maximum number of concurrent archives. Each uses as much memory as a listing, and also counts as a download.
 const ARCHIVES_MAX: usize = 4;
 
 /// Returns the status of the node as a JSON object.
@@ -143,24 +137,24 @@ pub enum ClientHandle {
     Ready(Arc<Filesystem<Client>>),
 }
 
-/// The dependencies of the REST interface.
+/// The dependencies of the REST API.
 #[derive(Clone)]
 pub struct RestState {
     /// The node's filesystem.
     pub client: watch::Receiver<ClientHandle>,
     /// The status for `GET /status`; its `reason` is also the message of a 503.
     pub status: StatusSource,
-    /// Further routes; their errors and panics are answered as here.
+    /// Additional routes, which share this module's handling of errors and panics.
     pub admin: Router,
-    /// Whether all nodes know commands with conditions.
+    /// Whether all nodes support conditional commands.
     pub has_conditions: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// Time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
+    /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
-    /// Time-outs of clients that send and read nothing.
+    /// The timeouts for inactive clients.
     pub timeouts: ClientTimeouts,
 }
 
-/// Returns the routes of the REST interface. Must be called in a tokio runtime.
+/// Returns the routes of the REST API. Must be called in a tokio runtime.
 pub fn router(state: RestState) -> Router {
     let service = Arc::new(Service {
         client: state.client,
@@ -177,7 +171,7 @@ pub fn router(state: RestState) -> Router {
         archives: RequestLimiter::new("archives", ARCHIVES_MAX),
         copies: Arc::default(),
     });
-    // `get` also answers HEAD. For files the routes without a path report that it is missing instead of 404.
+    // `get` also handles HEAD. The file routes are also registered without a path, so that they report an empty path instead of 404.
     let file = get(download::download)
         .post(upload::upload)
         .put(upload::upload)
@@ -197,7 +191,7 @@ pub fn router(state: RestState) -> Router {
         .route("/download", read_only.clone())
         .route("/download/", read_only.clone())
         .route("/download/{*path}", read_only)
-        // Windows asks here before it connects.
+        // Windows sends `OPTIONS /` before it connects to a WebDAV share.
         .route("/", options(dav::options))
         .route("/dav", any(dav::serve))
         .route("/dav/", any(dav::serve))
@@ -272,13 +266,13 @@ impl Service {
     }
 }
 
-/// Returns the names that a URL has after its first segment.
+/// Returns the path components that follow the first segment of a URL.
 ///
 /// # Errors
-/// 400 if they are not a path.
+/// 400 if the path is invalid.
 pub fn names_of(uri: &Uri) -> Result<Vec<Name>, ApiError> {
     let path = path_of(uri);
-    // WebDAV's names of directories end in a slash.
+    // WebDAV directory URLs end in a slash.
     match path.strip_suffix('/').unwrap_or(path) {
         "" => Ok(Vec::new()),
         path => Ok(FilePath::from_url(path)?.names().to_vec()),
@@ -291,10 +285,10 @@ fn path_of(uri: &Uri) -> &str {
     path.split_once('/').map_or("", |(_, path)| path)
 }
 
-/// The session that serves HTTP requests about files.
+/// The state of the session that serves the file API.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct StatusClient {
-    /// Whether the node has a session with its cluster; without one, requests about files fail with 503.
+    /// Whether the node has a session with its cluster; without one, file requests fail with 503.
     connected: bool,
     /// Why there is no session.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -311,7 +305,7 @@ impl StatusClient {
     }
 }
 
-/// Answers with the status of the node, and of this session. Who makes the status describes the answer.
+/// Returns the node's status, adding the session state and the running copies. The daemon supplies the OpenAPI description.
 async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
     let mut status = (service.status)();
     let obstacle = match &*service.client.borrow() {
@@ -324,14 +318,14 @@ async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
     Json(status)
 }
 
-/// Returns how far the copies are that this node makes within a directory.
+/// Returns the progress of the copies and restores that this node is running within a directory.
 #[utoipa::path(
     get,
     path = "/copies/{path}",
     tag = "files",
     params(("path" = String, Path, description = "The directory; empty for the root")),
     responses(
-        (status = 200, description = "The copies that are not complete", body = Vec<StatusCopy>),
+        (status = 200, description = "The copies and restores in progress", body = Vec<StatusCopy>),
         (status = 400, description = "The path is invalid", body = ErrorBody),
     )
 )]
@@ -342,7 +336,7 @@ async fn copies(State(service): State<Arc<Service>>, uri: Uri) -> Result<Json<Ve
 async fn not_found(uri: Uri) -> ApiError {
     let message = format!("there is no endpoint {}", uri.path());
     ApiError::new(StatusCode::NOT_FOUND, "no_such_endpoint", message)
-        .hint("/upload/PATH, /download/PATH, /files, /status")
+        .hint("the main endpoints are /upload/PATH, /download/PATH, /files and /status; /openapi.json describes all of them")
 }
 
 async fn method_not_allowed(method: Method, request: Request) -> ApiError {

@@ -1,4 +1,4 @@
-//! The part of the OpenAPI document for the REST interface.
+//! The file API's part of the OpenAPI document.
 
 use utoipa::OpenApi;
 

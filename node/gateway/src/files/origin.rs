@@ -1,11 +1,9 @@
-//! Protection against cross-site requests of browsers.
+//! Protection against cross-site request forgery (CSRF).
 //!
-//! A page of another site that an administrator visits can send requests to this node, some without a preflight (for
-//! example, a POST of text). A browser declares the origin of such a request; other programs do not, and are not
-//! affected. The rules are those of Go's `http.CrossOriginProtection`: `Sec-Fetch-Site` if present, otherwise `Origin`
-//! compared with `Host`; GET and HEAD are allowed because they change nothing.
-//!
-//! Does not know the meaning of requests.
+//! A third-party page that an administrator visits can send requests to this node, some without a preflight (for example, a POST of
+//! text). A browser declares the origin of such a request; other clients do not, and are not affected. The rules are those of Go's
+//! `http.CrossOriginProtection`: `Sec-Fetch-Site` if present, otherwise `Origin` compared with `Host`; GET, HEAD and OPTIONS are
+//! allowed because they change nothing.
 
 use axum::extract::Request;
 use axum::http::header::{HOST, ORIGIN};
@@ -15,15 +13,15 @@ use axum::response::{IntoResponse as _, Response};
 
 use super::error::ApiError;
 
-/// Refuses requests of pages of other sites that could change something.
+/// Rejects cross-site requests whose method could change state.
 pub async fn reject_cross_site(request: Request, next: Next) -> Response {
     if is_cross_site(request.method(), request.headers()) {
         return ApiError::new(
             StatusCode::FORBIDDEN,
             "cross_site",
-            "pages of other sites may not send this request",
+            "cross-site requests are not allowed with this method",
         )
-        .hint("send it from the dashboard of this node, or with a program that is not a browser")
+        .hint("use this node's dashboard, or a client other than a browser")
         .into_response();
     }
     next.run(request).await

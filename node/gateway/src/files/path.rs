@@ -1,7 +1,7 @@
 //! Paths in URLs: conversion from percent-encoded bytes to validated names, and back.
 //!
-//! A path is bytes, not UTF-8. Nothing is normalised: components that a browser would resolve (`..`, `//`) are
-//! refused, so that a request never names another file than it seems to.
+//! A path is bytes, not UTF-8. Nothing is normalised: components that a browser would resolve (`..`, `//`) are refused, so that a
+//! request always refers to the file that it appears to name.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use quorumfs_proto::{FsError, Name};
 
 use super::error::ApiError;
 
-/// Most bytes of a whole path, decoded (PATH_MAX of Linux).
+/// The maximum length of a decoded path (Linux's PATH_MAX).
 pub(super) const PATH_BYTES_MAX: usize = 4096;
 
 /// Bytes that are percent-encoded in a component: all but the unreserved characters of RFC 3986, section 2.3.
@@ -26,28 +26,28 @@ const PATH: &AsciiSet = &COMPONENT.remove(b'/');
 /// Why a path is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
-    /// There are no names.
+    /// The path has no components.
     #[error("the path is empty")]
     Empty,
     /// A name is empty.
     #[error("the path has an empty component (a leading, doubled or trailing '/')")]
     EmptyComponent,
-    /// It has `.` or `..`.
-    #[error("the path has a component '{0}'; paths are not resolved")]
+    /// A component is `.` or `..`.
+    #[error("the path contains '{0}', which is not allowed as a component")]
     Dots(&'static str),
-    /// It has a NUL byte.
+    /// The path contains a NUL byte.
     #[error("the path contains a NUL byte")]
     Nul,
     /// A name has a slash.
     #[error("a component contains an encoded '/' (%2F)")]
     EncodedSlash,
-    /// A name has so many bytes.
+    /// A component is too long; the value is its length in bytes.
     #[error("a component has {0} bytes; at most {NAME_BYTES_MAX} are allowed")]
     ComponentTooLong(usize),
-    /// It is too long as a whole.
+    /// The entire path is too long.
     #[error("the path is longer than {PATH_BYTES_MAX} bytes")]
     TooLong,
-    /// It is not percent-encoded.
+    /// A percent escape is malformed.
     #[error("'%' is not followed by two hexadecimal digits; a literal '%' is written %25")]
     BadEscape,
 }
@@ -55,7 +55,7 @@ pub enum PathError {
 impl From<PathError> for ApiError {
     fn from(error: PathError) -> ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, "invalid_path", error.to_string()).hint(
-            "a path is names of 1 to 255 bytes with '/' between them, each percent-encoded, as in docs/a%20b.txt",
+            "a path consists of percent-encoded names of 1 to 255 bytes, separated by '/', as in docs/a%20b.txt",
         )
     }
 }
@@ -86,7 +86,7 @@ impl FilePath {
         Ok(path)
     }
 
-    /// Makes a path of names; `None` if there are none.
+    /// Creates a path from its components. Returns `None` if there are none.
     pub(super) fn from_names(names: Vec<Name>) -> Option<FilePath> {
         (!names.is_empty()).then_some(FilePath { names })
     }

@@ -1,4 +1,4 @@
-//! `/quota/{path}`: limits what a directory may hold.
+//! `/quota/{path}`: reads, sets and removes directory quotas.
 
 use std::sync::Arc;
 
@@ -19,28 +19,28 @@ use super::json_body::json_body;
 use super::locate::{self, display_names};
 use super::path::FilePath;
 
-/// The limits of a directory, with everything below it.
+/// The limits for a directory tree.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct QuotaRequest {
-    /// Most bytes of all files together; null is no limit.
+    /// The maximum total size of all files, in bytes; null means unlimited.
     bytes: Option<u64>,
-    /// Most files, directories and other inodes; null is no limit.
+    /// The maximum number of files, directories and other inodes; null means unlimited.
     inodes: Option<u64>,
 }
 
 /// The quota of a directory.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct QuotaView {
-    /// Most bytes of all files together; null is no limit.
+    /// The maximum total size of all files, in bytes; null means unlimited.
     bytes: Option<u64>,
-    /// Most files, directories and other inodes; null is no limit.
+    /// The maximum number of files, directories and other inodes; null means unlimited.
     inodes: Option<u64>,
     /// Bytes in use.
     used_bytes: u64,
     /// Inodes in use.
     used_inodes: u64,
-    /// Whether what was there before the quota is still being counted.
+    /// Whether the files that existed before the quota was set are still being counted.
     counting: bool,
 }
 
@@ -80,13 +80,13 @@ impl Named {
         Ok(Named { access, inode, names })
     }
 
-    /// Converts the refusal of a call that concerns the quota.
+    /// Converts the error of a quota call into a response.
     fn refusal(&self, error: FsError) -> ApiError {
         match error {
             FsError::NoAttribute => {
                 let message = format!("'/{}' has no quota of its own", display_names(&self.names));
                 ApiError::new(StatusCode::NOT_FOUND, "no_quota", message)
-                    .hint("`quorumfs quota set`, or PUT, sets one")
+                    .hint("set one with `quorumfs quota set` or a PUT request")
             }
             other => other.into(),
         }
@@ -102,9 +102,9 @@ impl Named {
     }
 }
 
-/// Returns the quota of a directory, and what is used of it.
+/// Returns a directory's quota and usage.
 ///
-/// Without a path it is that of the whole filesystem.
+/// An empty path selects the entire filesystem.
 #[utoipa::path(
     get,
     path = "/quota/{path}",
@@ -114,8 +114,8 @@ impl Named {
         (status = 200, description = "The quota", body = QuotaView),
         (status = 400, description = "The path is invalid", body = ErrorBody),
         (status = 404, description = "The path does not exist, or has no quota", body = ErrorBody),
-        (status = 409, description = "The path contains a link", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 409, description = "The path contains a symbolic link", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn show(
@@ -131,7 +131,7 @@ pub(super) async fn show(
     Ok(Json(quota.into()))
 }
 
-/// Limits what a directory may hold, with everything below it.
+/// Sets the quota of a directory tree.
 #[utoipa::path(
     put,
     path = "/quota/{path}",
@@ -139,13 +139,13 @@ pub(super) async fn show(
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     request_body = QuotaRequest,
     responses(
-        (status = 204, description = "It is limited"),
+        (status = 204, description = "The quota was set"),
         (status = 400, description = "The path or the body is invalid", body = ErrorBody),
         (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "The path is not a directory, or contains a link", body = ErrorBody),
+        (status = 409, description = "The path is not a directory, or contains a symbolic link", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 501, description = "Not all nodes support quotas yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
         (status = 507, description = "There are too many quotas", body = ErrorBody),
     )
 )]
@@ -166,12 +166,12 @@ pub(super) async fn set(
     tag = "files",
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     responses(
-        (status = 204, description = "It is removed"),
+        (status = 204, description = "The quota was removed"),
         (status = 400, description = "The path is invalid", body = ErrorBody),
         (status = 404, description = "The path does not exist, or has no quota", body = ErrorBody),
-        (status = 409, description = "The path is not a directory, or contains a link", body = ErrorBody),
+        (status = 409, description = "The path is not a directory, or contains a symbolic link", body = ErrorBody),
         (status = 501, description = "Not all nodes support quotas yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(super) async fn remove(

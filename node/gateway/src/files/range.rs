@@ -1,24 +1,17 @@
 //! The `Range` header (RFC 9110, section 14): the requested bytes of a file.
 //!
-//! One range is served as 206. Several ranges, other units and values that cannot be parsed are answered with the
-//! whole file, as the RFC allows.
+//! One range is served as 206. Several ranges, other units and values that cannot be parsed are answered with the whole file, as
+//! the RFC allows.
 //!
-//! No crate is used: `headers` 0.4 treats a suffix longer than the file as unsatisfiable and refuses `BYTES=`,
-//! `http-range-header` also refuses leading zeros, and both refuse positions beyond 64 bits; RFC 9110 allows all of
-//! these.
+//! No crate is used: `headers` 0.4 treats a suffix longer than the file as unsatisfiable and rejects `BYTES=`, `http-range-header`
+//! also rejects leading zeros, and both reject positions beyond 64 bits; RFC 9110 allows all of these.
 
-/// The selected bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Selected {
     /// The whole file: 200.
     Whole,
     /// The bytes from `start` to `end` (exclusive), never empty: 206.
-    Part {
-        /// Offset of the first byte.
-        start: u64,
-        /// Offset after the last byte.
-        end: u64,
-    },
+    Part { start: u64, end: u64 },
     /// The range is outside the file: 416.
     Unsatisfiable,
 }

@@ -1,6 +1,6 @@
-//! Snapshots over HTTP: managing them, the versions of a path, restoring, and streams for backups.
+//! The snapshot routes: management, version history, restore and backup streams.
 //!
-//! Their files need no endpoints: every path may lead through `.snapshots/NAME`.
+//! Files in snapshots need no routes of their own, because any path may contain `.snapshots/NAME`.
 
 mod catalog;
 mod layout;

@@ -1,8 +1,8 @@
-//! Storing of uploads: content first, the name last.
+//! Stores uploads atomically, by writing the data before linking the name.
 //!
-//! A body of at most one chunk is stored with one command. A larger one is written to an unnamed file while it
-//! arrives, which is linked after its last byte. In both cases the same command creates missing directories and
-//! replaces an existing file. If an upload fails, its unnamed file is closed and thereby removed.
+//! A body of at most one chunk is stored with one command. A larger one is written to an unnamed file as it arrives, and that file
+//! is linked after the last byte. In both cases the same command creates missing directories and replaces an existing file. If an
+//! upload fails, its unnamed file is closed and thereby removed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ use super::upload_body::UploadBody;
 use super::{SMALL_BYTES_MAX, Service};
 use crate::connections::ClientProgress;
 
-/// Attempts to link a file if the directories of its path change meanwhile.
+/// The maximum number of attempts when concurrent changes interfere.
 const LINK_ATTEMPTS_MAX: usize = 20;
 
 /// Age after which the target of an upload is resolved again, because it may have changed.
@@ -34,12 +34,12 @@ const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
 
 pub(super) const FILE_MODE: u16 = 0o666;
 pub(super) const DIRECTORY_MODE: u16 = 0o777;
-/// What is taken from these modes, unless the directory has a default access control list.
+/// The umask for these modes. It does not apply if the directory has a default ACL.
 pub(super) const UMASK: u16 = 0o022;
 /// Mode bits that are kept from a replaced file: permissions, but not set-id bits, because the content is new.
 const KEPT_MODE_BITS: u16 = 0o777;
 
-/// Most extended attributes that are kept from a replaced file, and most bytes of them.
+/// The maximum number and total size of the extended attributes that are kept from a replaced file.
 const KEPT_ATTRIBUTES_MAX: usize = 128;
 const KEPT_ATTRIBUTES_BYTES_MAX: usize = 512 << 10;
 
@@ -52,27 +52,25 @@ pub(super) enum Replace {
     Never,
 }
 
-/// What happens if the directory of an upload does not exist.
+/// How an upload handles missing parent directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Parents {
-    /// It is created.
+    /// Create them.
     Created,
-    /// 409, as WebDAV wants it.
+    /// Fail with 409, as WebDAV requires.
     Required,
 }
 
 /// An upload that was accepted.
 pub(super) struct Upload {
     pub(super) access: Access,
-    /// The limiters that it shares with other requests.
     pub(super) service: Arc<Service>,
-    /// The progress of the client.
     pub(super) progress: Arc<ClientProgress>,
     pub(super) path: FilePath,
     pub(super) replace: Replace,
     pub(super) parents: Parents,
     pub(super) guard: Guard,
-    /// When the client wrote the file, if it says so.
+    /// The modification time that the client supplied, if any.
     pub(super) mtime: Option<Timestamp>,
     pub(super) announced_bytes: Option<u64>,
 }
@@ -83,7 +81,7 @@ pub(super) struct Stored {
     pub(super) attributes: Attributes,
     /// SHA-256 of the content; only for files of at most one chunk, where it is known anyway.
     pub(super) sha256: Option<Sha256>,
-    /// Whether the path named nothing before.
+    /// Whether the upload created the path rather than replacing a file.
     pub(super) is_new: bool,
 }
 
@@ -97,11 +95,11 @@ struct Target {
     uid: u32,
     gid: u32,
     mode: u16,
-    /// Extended attributes of the replaced file that programs have set, and its access control list.
+    /// The extended attributes to set: the replaced file's `user.` attributes and ACL, or an inherited ACL.
     attributes: Vec<(XattrName, Bytes)>,
     /// The default access control list of the directory, if the file is new.
     default_acl: Option<Acl>,
-    /// What the command requires.
+    /// The conditions to include in the command.
     required: Vec<Operation>,
     is_new: bool,
 }
@@ -120,12 +118,11 @@ impl Target {
 impl Upload {
     /// Stores `body` and returns the file.
     pub(super) async fn run(self, body: Body) -> Result<Stored, ApiError> {
-        // Resolved before the first byte is read: a client that waits for "100 Continue" does not send the body in
-        // vain.
+        // Resolve before reading the body, so that a client waiting for "100 Continue" does not send it in vain.
         let target = self.resolve_target().await?;
         let began = Instant::now();
         let mut body = UploadBody::new(body, self.announced_bytes, Arc::clone(&self.progress));
-        // A small body is received before it needs a permit, so that no permit waits for an inactive client.
+        // Receive a small body before taking a permit, so that an inactive client cannot hold one.
         let limiter = if body.fits_in(SMALL_BYTES_MAX).await? {
             &self.service.small_uploads
         } else {
@@ -283,7 +280,7 @@ impl Upload {
             Err(FsError::Stale) => Vec::new(),
             Err(other) => return Err(other.into()),
         };
-        // Others are for the content: file capabilities, signatures. One command cannot take more bytes.
+        // Drop attributes that describe the old data, such as file capabilities and signatures. The rest must fit into one command.
         let mut bytes = 0;
         found.retain(|(name, value)| {
             let is_kept = name.as_bytes().starts_with(b"user.") || AclKind::of(name) == Some(AclKind::Access);
@@ -327,7 +324,7 @@ impl Upload {
             }
         }
         Err(ApiError::unavailable(format!(
-            "the directories of '{}' or the session of this node changed during each attempt",
+            "the parent directories of '{}' or this node's session kept changing during the upload",
             display_names(self.path.names())
         )))
     }

@@ -1,4 +1,4 @@
-//! Writes what precedes the content of a tar member, with its path and link target exactly as they are.
+//! Writes tar headers that preserve paths and link targets byte for byte.
 //!
 //! The `tar` crate normalizes link targets, and fails on a long path that does not begin with UTF-8.
 
@@ -60,7 +60,7 @@ pub(super) fn push_sparse_head(
 }
 
 fn set_text(out: &mut Vec<u8>, field: &mut [u8; 100], kind: EntryType, text: &[u8]) {
-    // Also the beginning of a long text: bsdtar takes a link with an empty field for a file.
+    // Fill the field even if the text is too long for it, because bsdtar treats a link with an empty target field as a regular file.
     let fitting = text.len().min(field.len());
     field[..fitting].copy_from_slice(&text[..fitting]);
     if text.len() > field.len() {

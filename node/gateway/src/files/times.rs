@@ -1,9 +1,9 @@
 //! Timestamps in HTTP headers and JSON.
 //!
-//! Programs can set any time. A time that HTTP cannot express is omitted; JSON contains any year.
+//! Applications can set arbitrary timestamps. Those that HTTP dates cannot express are omitted from headers; JSON can carry any year.
 //!
-//! The calendar is implemented here because the time of a file is any 64-bit number of seconds, and `jiff` ends a day
-//! before the year 10000. `httpdate`, a dependency of every HTTP server, formats HTTP dates.
+//! The calendar is implemented here because a timestamp can be any 64-bit number of seconds, while the range of `jiff` ends around
+//! the year 10000. `httpdate`, a dependency of every HTTP server, formats HTTP dates.
 
 use std::time::SystemTime;
 

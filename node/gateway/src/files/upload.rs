@@ -24,31 +24,31 @@ use super::store::{Parents, Replace, Stored, Upload};
 use crate::connections::ClientProgress;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Marks a response as that of the first upload with the key.
+/// Marks a response that was replayed from the idempotency cache.
 const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 
 /// A stored file.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct StoredFile {
-    /// Its path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
+    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
     path: String,
-    /// Its length in bytes.
+    /// The length in bytes.
     size: u64,
-    /// Its inode number.
+    /// The inode number.
     inode: u64,
-    /// Entity tag of its content.
+    /// The file's ETag.
     etag: String,
-    /// SHA-256 of its content, in hexadecimal; only for files of at most one chunk.
+    /// The SHA-256 of the file's data, in hexadecimal; present only for files of at most one chunk.
     #[serde(skip_serializing_if = "Option::is_none")]
     sha256: Option<String>,
-    /// Its path, percent-encoded; only if the path is not UTF-8.
+    /// The path, percent-encoded; only if the path is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     path_encoded: Option<String>,
 }
 
 /// Stores the body as a file.
 ///
-/// The file appears complete or not at all. Missing directories are created; an existing file is replaced.
+/// The upload is atomic. Missing directories are created; an existing file is replaced.
 #[utoipa::path(
     method(post, put),
     path = "/upload/{path}",
@@ -57,7 +57,8 @@ pub(super) struct StoredFile {
         ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
         ("If-None-Match" = Option<String>, Header, description = "`*`: store only if the path does not exist"),
         ("If-Match" = Option<String>, Header, description = "ETags: store only if the file has one of them"),
-        ("Idempotency-Key" = Option<String>, Header, description = "A repeated upload with the same key at the same node gets the response of the first; keys are lost when the node restarts (If-None-Match: * is not affected)"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Repeating an upload with the same key on the same node replays the first response. Keys are lost when the \
+         node restarts; If-None-Match: * has no such limitation"),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content of the file"),
     responses(
@@ -66,14 +67,14 @@ pub(super) struct StoredFile {
             ("Location" = String, description = "Path for downloads"),
         )),
         (status = 400, description = "The path or a header is invalid", body = ErrorBody),
-        (status = 409, description = "The path is not a file, or contains something other than directories", body = ErrorBody),
-        (status = 412, description = "The path exists, or is not as the preconditions demand", body = ErrorBody),
-        (status = 413, description = "The body is larger than a file can be", body = ErrorBody),
+        (status = 409, description = "The path is not a regular file, or one of its parents is not a directory", body = ErrorBody),
+        (status = 412, description = "A precondition failed", body = ErrorBody),
+        (status = 413, description = "The body exceeds the maximum file size", body = ErrorBody),
         (status = 415, description = "The body is a multipart form", body = ErrorBody),
         (status = 422, description = "The key was used for a different upload", body = ErrorBody),
-        (status = 423, description = "Somebody else has locked the file over WebDAV", body = ErrorBody),
+        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
         (status = 501, description = "Not all nodes support preconditions yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
         (status = 507, description = "The disks are full", body = ErrorBody),
     )
 )]
@@ -93,7 +94,7 @@ pub(super) async fn upload(
     Ok(response)
 }
 
-/// Stores the body of `request` at `path`. Returns also whether an earlier request with the same key has done it.
+/// Stores the body of `request` at `path`. Also returns whether the result was replayed from the idempotency cache.
 pub(super) async fn store(
     service: &Arc<Service>,
     request: Request,
@@ -134,8 +135,8 @@ pub(super) async fn store(
         mtime,
         announced_bytes,
     };
-    // A separate task: if the client disconnects, the server drops this handler at any await. The task then sees the
-    // body end and cleans up.
+    // Use a separate task, because the server drops this handler if the client disconnects. The task then sees the body end and
+    // cleans up.
     let task = quorumfs_runtime::spawn(async move {
         let stored = upload.run(body).await?;
         if let Some(pending) = pending {
@@ -164,7 +165,7 @@ pub(super) fn created(path: &FilePath, stored: &Stored) -> Response {
     (StatusCode::CREATED, headers, Json(body)).into_response()
 }
 
-/// Refuses requests whose body would be stored differently than the client expects.
+/// Rejects requests whose body would be stored differently than the client expects.
 fn refuse_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if media_type.is_some_and(|media_type| {
@@ -178,12 +179,12 @@ fn refuse_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
             "multipart",
             "multipart forms are not supported: the body must be the content of the file",
         )
-        .hint("with curl: -T FILE, or --data-binary @FILE, instead of -F"));
+        .hint("with curl, use -T FILE or --data-binary @FILE instead of -F"));
     }
     if headers.contains_key(CONTENT_RANGE) {
         return Err(ApiError::bad_request(
             "partial_upload",
-            "Content-Range is not supported: an upload is a whole file",
+            "Content-Range is not supported; upload the complete file",
         ));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The body of an upload, split into chunks as it arrives. Holds less than the bytes of two chunks.
+//! Splits an upload's body into chunks as it arrives, buffering less than two chunks.
 
 use std::sync::Arc;
 
@@ -44,11 +44,10 @@ impl UploadBody {
         Ok(self.buffered.len() <= bytes_max)
     }
 
-    /// Returns the next bytes: a whole chunk, or the rest; empty at the end.
+    /// Returns the next chunk. The last one may be short, and an empty one marks the end.
     ///
     /// # Errors
-    /// 400 if the body ends early or has another length than announced, 408 if nothing arrives in time, 413 if it is
-    /// larger than a file can be.
+    /// 400 if the body is truncated or does not match `Content-Length`, 408 if it stalls, 413 if it exceeds the maximum file size.
     pub(super) async fn next_chunk(&mut self) -> Result<Bytes, ApiError> {
         const CHUNK_BYTES: usize = CHUNK_BYTES_MAX as usize;
         let mut chunk = BytesMut::new();
@@ -66,7 +65,7 @@ impl UploadBody {
         Ok(chunk.freeze())
     }
 
-    /// Returns whether there is another byte; waits for it.
+    /// Waits until more data arrives or the body ends, and returns whether there is more.
     pub(super) async fn has_more(&mut self) -> Result<bool, ApiError> {
         while self.buffered.is_empty() && !self.is_ended {
             match self.progress.wait_for_client(self.stream.next()).await {

@@ -18,11 +18,10 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber};
 use super::access::{Access, verdict};
 use super::error::ApiError;
 
-/// Most entries of one directory that are kept (about 5 MiB).
+/// The maximum number of buffered entries per directory (about 5 MiB).
 const LEVEL_ITEMS_MAX: usize = 16 << 10;
 
-/// Most entries of all open directories that are kept; beyond it those of outer directories are dropped and read again
-/// later.
+/// The maximum number of buffered entries in total. Beyond it, the outer directories' entries are dropped and read again later.
 const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
 
 /// Whether a walk includes subdirectories.
@@ -42,10 +41,8 @@ pub(super) struct WalkEntry {
     pub(super) attributes: Attributes,
 }
 
-/// A step of a walk.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// An entry.
     Entry(WalkEntry),
     /// The time limit is reached; a walk that starts after this path continues here.
     Paused {
@@ -81,8 +78,7 @@ impl Directories for Access {
     }
 }
 
-/// Whether an entry with this path from the root is to be listed. Asked before entries are kept, so that a search in a large directory reads it
-/// once.
+/// A filter on an entry's path and type. It runs before entries are buffered, so that a search reads a large directory only once.
 pub(super) type Wanted<'a> = &'a (dyn Fn(&[u8], FileKind) -> bool + Sync);
 
 /// A walk in progress.
@@ -100,7 +96,7 @@ pub(super) struct Walk<'a, D> {
 
 struct Level {
     inode: InodeNumber,
-    /// Its path with a trailing `/`; empty for the root.
+    /// The path with a trailing `/`; empty for the root.
     path: Vec<u8>,
     from: Bound,
     /// The next items, in order.
@@ -112,7 +108,7 @@ struct Level {
 /// The lower bound of the items of a directory.
 enum Bound {
     Start,
-    /// After the path with this rest below the directory; with the rest `a/x`, the contents of `a/` are included.
+    /// After this path, relative to the directory. For `a/x`, the contents of `a/` are still included.
     After(Vec<u8>),
     /// After the item with this key.
     Past(Vec<u8>),
@@ -170,7 +166,7 @@ impl<'a, D: Directories> Walk<'a, D> {
         depth: Depth,
         deadline: Instant,
     ) -> Walk<'a, D> {
-        // If `after` is behind all paths of the directory, nothing is left.
+        // If `after` sorts after all paths of the directory, nothing is left.
         let nothing_left = after > path && !after.starts_with(&path);
         let mut walk = Walk {
             directories,
@@ -201,7 +197,6 @@ impl<'a, D: Directories> Walk<'a, D> {
         });
     }
 
-    /// Returns the next step.
     pub(super) async fn next(&mut self) -> Result<Step, ApiError> {
         loop {
             let outermost = self.levels.len() == 1;
@@ -319,7 +314,7 @@ mod tests {
 
     use super::*;
 
-    /// Directories by number, entries by name; answers a few entries at a time in an order that is not theirs.
+    /// An in-memory tree that returns a few entries per page, not in name order.
     #[derive(Default)]
     struct Tree(BTreeMap<InodeNumber, BTreeMap<Vec<u8>, (InodeNumber, FileKind)>>);
 
@@ -355,7 +350,7 @@ mod tests {
             tree
         }
 
-        /// What a walk should find, by brute force.
+        /// Computes the expected result of a walk by brute force.
         fn all(&self, directory: InodeNumber, path: &[u8], depth: Depth, into: &mut BTreeSet<Vec<u8>>) {
             for (name, (inode, kind)) in &self.0[&directory] {
                 let path = [path, name].concat();
@@ -422,7 +417,7 @@ mod tests {
         Instant::now() + Duration::from_secs(60)
     }
 
-    /// All that pages of `limit` entries list together.
+    /// Concatenates all pages of `limit` entries.
     async fn paged(tree: &Tree, partial: &[u8], depth: Depth, limit: usize, pause: bool) -> Vec<Vec<u8>> {
         let mut listed: Vec<Vec<u8>> = Vec::new();
         let mut after = Vec::new();

@@ -1,4 +1,4 @@
-//! The bodies of requests: PROPFIND, PROPPATCH and LOCK.
+//! Parses the request bodies of PROPFIND, PROPPATCH and LOCK.
 
 use roxmltree::Node;
 
@@ -7,42 +7,42 @@ use super::xml::{BadXml, XmlName, children, document, parse, push_copy, text};
 /// The properties that a PROPFIND asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WantedProperties {
-    /// Those that every file has, all that clients have set, and these.
+    /// `allprop`: the standard live properties, all dead properties, and those listed in `include`.
     All(Vec<XmlName>),
-    /// The names of all.
+    /// `propname`: the names of all properties, without values.
     Names,
-    /// These.
+    /// `prop`: only the listed properties.
     These(Vec<XmlName>),
 }
 
 /// A change of a property by PROPPATCH.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PropertyChange {
-    /// Its name.
+    /// The name.
     pub name: XmlName,
-    /// Its new value; `None` removes it.
+    /// The new value; `None` removes it.
     pub value: Option<PropertyValue>,
 }
 
 /// The value of a property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PropertyValue {
-    /// The whole element, to be kept and returned.
+    /// The complete XML element, as it is stored and returned.
     pub element: String,
-    /// Its text.
+    /// The text.
     pub text: String,
 }
 
-/// What a LOCK asks for.
+/// The lock that a LOCK request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedLock {
-    /// Whether others may have a lock there, too.
+    /// Whether the lock is shared rather than exclusive.
     pub is_shared: bool,
-    /// The element `owner`, if there is one.
+    /// The `owner` element that the client sent; empty if there was none.
     pub owner: String,
 }
 
-/// Reads the body of a PROPFIND. An empty one asks for all.
+/// Parses a PROPFIND body. An empty body means `allprop`.
 pub fn wanted_properties(body: &[u8]) -> Result<WantedProperties, BadXml> {
     let text = text(body)?;
     if text.trim().is_empty() {
@@ -66,7 +66,7 @@ pub fn wanted_properties(body: &[u8]) -> Result<WantedProperties, BadXml> {
     }
 }
 
-/// Reads the body of a PROPPATCH: the changes in the order in which they count.
+/// Parses a PROPPATCH body, and returns the changes in the order in which they must be applied.
 pub fn property_changes(body: &[u8]) -> Result<Vec<PropertyChange>, BadXml> {
     let text = text(body)?;
     let document = parse(&text, "propertyupdate")?;
@@ -101,7 +101,7 @@ fn value_of(property: Node<'_, '_>) -> PropertyValue {
     }
 }
 
-/// Reads the body of a LOCK; `None` if it is empty: then the lock that the request names is extended.
+/// Parses a LOCK body. Returns `None` for an empty body, which refreshes an existing lock.
 pub fn wanted_lock(body: &[u8]) -> Result<Option<WantedLock>, BadXml> {
     let text = text(body)?;
     if text.trim().is_empty() {
@@ -127,7 +127,7 @@ pub fn wanted_lock(body: &[u8]) -> Result<Option<WantedLock>, BadXml> {
     Ok(Some(WantedLock { is_shared, owner }))
 }
 
-/// Returns what the element `owner` says, as text.
+/// Returns the text content of an `owner` element.
 pub fn owner_text(element: &str) -> String {
     let Ok(document) = document(element) else {
         return String::new();

@@ -1,4 +1,4 @@
-//! The header `If`: lists of conditions, of which one must be met (RFC 4918, section 10.4).
+//! Parses and evaluates the `If` header: lists of conditions, at least one of which must hold entirely (RFC 4918, section 10.4).
 
 /// The value of `If`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub struct IfHeader {
 /// Conditions that must all be met.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ConditionList {
-    /// The URL that they are about; `None`: that of the request.
+    /// The URL to which the conditions apply; `None` means the request's URL.
     about: Option<String>,
     conditions: Vec<Condition>,
 }
@@ -20,7 +20,7 @@ struct Condition {
     state: State,
 }
 
-/// What a path can have.
+/// The state of a resource that a condition tests for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
     /// A lock with this token.
@@ -29,9 +29,9 @@ pub enum State {
     Tag(String),
 }
 
-/// The value cannot be read.
+/// The `If` header is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the header If is not lists of conditions, as in (<urn:uuid:…> [\"etag\"])")]
+#[error("expected lists of conditions, as in (<urn:uuid:…> [\"etag\"])")]
 pub struct BadIf;
 
 impl IfHeader {
@@ -60,12 +60,12 @@ impl IfHeader {
         }
     }
 
-    /// Returns the URLs that conditions are about; `None` stands for that of the request.
+    /// Returns the URL to which each list applies; `None` means the request's URL.
     pub fn subjects(&self) -> impl Iterator<Item = Option<&str>> {
         self.lists.iter().map(|list| list.about.as_deref())
     }
 
-    /// Returns the tokens of locks that the client shows, whatever it says about them.
+    /// Returns all lock tokens in the header, including those in negated conditions.
     pub fn tokens(&self) -> impl Iterator<Item = &str> {
         let conditions = self.lists.iter().flat_map(|list| &list.conditions);
         conditions.filter_map(|condition| match &condition.state {
@@ -112,7 +112,7 @@ fn conditions(text: &str) -> Result<(Vec<Condition>, &str), BadIf> {
                 (State::Token(token.to_string()), after)
             }
             Some('[') => {
-                // A tag may have a bracket, but no quote.
+                // An entity tag may contain a bracket but not a quote, so find the closing quote first.
                 let opening = rest.find('"').ok_or(BadIf)?;
                 let closing = opening + 1 + rest[opening + 1..].find('"').ok_or(BadIf)?;
                 let after = rest[closing + 1..].trim_start().strip_prefix(']').ok_or(BadIf)?;

@@ -1,13 +1,13 @@
-//! Short headers: how deep, whether to replace, how long.
+//! Parses the `Depth`, `Overwrite` and `Timeout` headers.
 
 /// The value of `Depth`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// The path itself.
+    /// Only the resource itself.
     Zero,
-    /// The path, and what is directly in it.
+    /// The resource and its direct children.
     One,
-    /// The path, and all below it.
+    /// The resource and all its descendants.
     Infinity,
 }
 
@@ -32,7 +32,7 @@ pub fn overwrite(value: &str) -> Option<bool> {
     }
 }
 
-/// Returns the seconds that `Timeout` asks for first; `None` if that is for ever or not understood.
+/// Returns the first value of `Timeout` in seconds, or `None` if it is `Infinite` or malformed.
 pub fn timeout_seconds(value: &str) -> Option<u64> {
     let first = value.split(',').next()?.trim();
     let (unit, number) = first.split_at_checked("Second-".len())?;

@@ -8,7 +8,7 @@ use xmlparser::{ElementEnd, Token, Tokenizer};
 const DEPTH_MAX: usize = 128;
 const ELEMENTS_MAX: usize = 4_096;
 const ATTRIBUTES_MAX: usize = 8_192;
-/// The maximum number of attributes of an element and of those around it, which bounds the namespaces in scope.
+/// The maximum number of attributes of an element and its ancestors, which bounds the namespaces in scope.
 const ATTRIBUTES_IN_SCOPE_MAX: usize = 256;
 const NAMESPACE_BYTES_MAX: usize = 512;
 
@@ -16,7 +16,7 @@ const NAMESPACE_BYTES_MAX: usize = 512;
 #[derive(Debug)]
 pub(crate) enum Rejected {
     Syntax(xmlparser::Error),
-    /// It has more than this number of these things.
+    /// A limit was exceeded. The fields are the maximum and a description of what it counts.
     Exceeds(usize, &'static str),
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn check(text: &str) -> Result<(), Rejected> {
         true => Ok(()),
         false => Err(Rejected::Exceeds(maximum, what)),
     };
-    // For each open element, its attributes and those of the elements around it.
+    // For each open element, the number of attributes on it and its ancestors.
     let mut open: Vec<usize> = Vec::new();
     let (mut elements, mut attributes) = (0, 0);
     for token in Tokenizer::from(text) {

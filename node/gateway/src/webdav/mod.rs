@@ -1,6 +1,7 @@
-//! WebDAV (RFC 4918) as a protocol: what clients say in headers and bodies, and how answers are written.
+//! The syntax of WebDAV (RFC 4918): parses request headers and XML bodies, and generates XML responses.
 //!
-//! This crate knows neither files nor HTTP servers: it turns text into values and back. `node/gateway` decides what they mean.
+//! This module performs no I/O and does not depend on the filesystem or the HTTP server. The request handlers are in
+//! [`crate::files::dav`].
 
 pub mod bodies;
 pub mod conditions;

@@ -1,17 +1,17 @@
-//! Answers: `multistatus`, and the locks on a path.
+//! Generates the XML of `multistatus` and LOCK responses.
 
 use super::xml::{XmlName, push_element, push_text};
 
-/// How an answer with several statuses begins.
+/// The start of a `multistatus` document.
 pub const BEGIN: &str = "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n<D:multistatus xmlns:D=\"DAV:\">\n";
 
-/// How it ends. A client that does not see this has not seen all.
+/// The end of a `multistatus` document. Its absence tells a client that the response was truncated.
 pub const END: &str = "</D:multistatus>\n";
 
 /// The properties of one path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Properties {
-    /// Groups with one status each, in the order in which these were first used.
+    /// The properties, grouped by status in order of first use.
     groups: Vec<(u16, String)>,
 }
 
@@ -69,25 +69,25 @@ fn reason(status: u16) -> &'static str {
     }
 }
 
-/// A lock as clients are told of it.
+/// A lock, as it is reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveLock<'a> {
-    /// Its token, a URI.
+    /// The token, a URI.
     pub token: &'a str,
-    /// Whether others may have a lock there, too.
+    /// Whether the lock is shared rather than exclusive.
     pub is_shared: bool,
-    /// Whether it covers all below.
+    /// Whether the lock also covers all descendants (depth infinity).
     pub covers_below: bool,
-    /// The seconds after which it ends.
+    /// The number of seconds until the lock expires.
     pub seconds_left: u64,
-    /// The element `owner` as its owner sent it, or nothing.
+    /// The `owner` element that the client sent; empty if there was none.
     pub owner: &'a str,
     /// The URL of the path that is locked.
     pub root: &'a str,
 }
 
 impl ActiveLock<'_> {
-    /// Adds the element `activelock`.
+    /// Appends the `activelock` element to `out`.
     pub fn push(&self, out: &mut String) {
         let scope = if self.is_shared { "shared" } else { "exclusive" };
         let depth = if self.covers_below { "infinity" } else { "0" };
@@ -106,7 +106,7 @@ impl ActiveLock<'_> {
     }
 }
 
-/// Returns the body of the answer to a LOCK; `locks` are elements `activelock`.
+/// Returns the body of a LOCK response. `locks` contains the `activelock` elements.
 pub fn lock_reply(locks: &str) -> String {
     format!(
         "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n<D:prop xmlns:D=\"DAV:\"><D:lockdiscovery>{locks}</D:lockdiscovery></D:prop>\n"

@@ -1,6 +1,6 @@
-//! XML as WebDAV needs it: names with namespaces, and elements that are kept as a client sent them.
+//! XML support for WebDAV: namespaced names, escaping, and faithful copies of client-supplied elements.
 //!
-//! Bodies are read by `roxmltree`, which knows namespaces and refuses document types, so no entity can grow.
+//! Bodies are parsed by `roxmltree`, which resolves namespaces and rejects DTDs, so entity expansion attacks are impossible.
 
 use std::borrow::Cow;
 
@@ -14,14 +14,14 @@ pub const DAV: &str = "DAV:";
 /// The name of an element or a property.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct XmlName {
-    /// Its namespace; may be empty.
+    /// The namespace; may be empty.
     pub namespace: String,
-    /// Its name there.
+    /// The local name within the namespace.
     pub local: String,
 }
 
 impl XmlName {
-    /// Returns a name of WebDAV itself.
+    /// Returns a name in the `DAV:` namespace.
     pub fn dav(local: &str) -> XmlName {
         XmlName::new(DAV, local)
     }
@@ -34,7 +34,7 @@ impl XmlName {
         }
     }
 
-    /// Whether this is the name `local` of WebDAV itself.
+    /// Whether this is the name `local` in the `DAV:` namespace.
     pub fn is_dav(&self, local: &str) -> bool {
         self.namespace == DAV && self.local == local
     }
@@ -45,23 +45,23 @@ impl XmlName {
     }
 }
 
-/// Why a body is no valid XML.
+/// The reason why an XML body was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadXml {
-    /// It is neither UTF-8 nor UTF-16.
+    /// The encoding is not supported.
     #[error("the XML is neither UTF-8 nor UTF-16")]
     Encoding,
-    /// It has more than this number of these things.
+    /// A limit was exceeded. The fields are the maximum and a description of what it counts.
     #[error("the XML has more than {0} {1}")]
     Exceeds(usize, &'static str),
-    /// It breaks a rule of XML.
-    #[error("the XML cannot be read: {0}")]
+    /// The document is not well-formed.
+    #[error("the XML is malformed: {0}")]
     Syntax(String),
-    /// Its outermost element is another than the method has.
-    #[error("the XML has no element '{0}' of WebDAV at the top")]
+    /// The root element is not the one that the method requires.
+    #[error("the root element must be '{0}' in the DAV: namespace")]
     OtherElement(&'static str),
-    /// An element that must be there is not.
-    #[error("the XML lacks '{0}'")]
+    /// A required element is missing.
+    #[error("the required XML element '{0}' is missing")]
     Missing(&'static str),
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn parse<'a>(text: &'a str, top: &'static str) -> Result<Document<'a>
     }
 }
 
-/// Returns the elements directly in `node` with the name `local` of WebDAV itself.
+/// Returns the children of `node` that have the name `local` in the `DAV:` namespace.
 pub(crate) fn children<'a, 'i>(
     node: Node<'a, 'i>,
     local: &'static str,
@@ -118,7 +118,7 @@ pub(crate) fn children<'a, 'i>(
     elements.filter(move |child| XmlName::of(*child).is_dav(local))
 }
 
-/// Adds `text` with the characters escaped that mean something in XML. Those that XML cannot have are replaced.
+/// Appends `text`, escaping XML's special characters. Characters that XML forbids are replaced with U+FFFD.
 pub fn push_text(out: &mut String, text: &str) {
     for character in text.chars() {
         match character {
@@ -166,8 +166,8 @@ pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
     }
 }
 
-/// Returns the element of the property `name` for its `stored` value, which a program on a mount may have set to anything. A value that is
-/// not that element becomes its text. `None` if XML cannot have the name.
+/// Converts the `stored` value of the property `name` into an element. An application may have stored anything through a mount, so
+/// a value that is not the expected element is wrapped in one as text. Returns `None` if `name` is not a valid XML name.
 pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
     let copy = |text: &str| {
         let parsed = document(text)
@@ -186,7 +186,7 @@ pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
     })
 }
 
-/// Whether a copy of `document` has about its size, and only names that every client can parse.
+/// Whether a copy of `document` would stay close to its original size, and contain only names that every client can parse.
 fn is_safe_to_copy(document: &Document<'_>) -> bool {
     let names = document.descendants().flat_map(|node| {
         let attributes = node
@@ -205,7 +205,7 @@ fn is_safe_to_copy(document: &Document<'_>) -> bool {
     namespace_bytes <= 4 * document.input_text().len()
 }
 
-/// Adds a copy of an element that means the same wherever it stands: each element names its own namespace.
+/// Appends a self-contained copy of `node`, in which every element declares its own namespace.
 pub(crate) fn push_copy(out: &mut String, node: Node<'_, '_>) {
     match node.node_type() {
         NodeType::Text => push_text(out, node.text().unwrap_or_default()),

@@ -1,4 +1,4 @@
-//! A node that is being stopped tells its clients to come again, instead of failing their requests with its session.
+//! Responds with 503 during shutdown, so that clients retry instead of seeing errors caused by the node's closing session.
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use quorumfs_node_gateway::files::error::ApiError;
 
-/// Answers all requests with 503 from when `stopping` is true, also those in progress.
+/// Once `stopping` is true, fails all requests with 503, including those in progress.
 pub fn until_stopping(router: Router, stopping: watch::Receiver<bool>) -> Router {
     router.layer(from_fn_with_state(stopping, answer))
 }
@@ -17,8 +17,8 @@ async fn answer(State(mut stopping): State<watch::Receiver<bool>>, request: Requ
     tokio::select! {
         biased;
         _ = stopping.wait_for(|stopping| *stopping) => {
-            let refusal = ApiError::unavailable("this node is being stopped; a change may have taken effect or not");
-            refusal.hint("repeat the request, at another node or in a moment").into_response()
+            let refusal = ApiError::unavailable("this node is shutting down; the request may or may not have taken effect");
+            refusal.hint("retry on another node, or try again shortly").into_response()
         }
         response = next.run(request) => response,
     }

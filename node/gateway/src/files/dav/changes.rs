@@ -1,4 +1,4 @@
-//! MKCOL, DELETE and MOVE: one command each, however much is in a directory.
+//! MKCOL, DELETE and MOVE. Each is a single atomic command, regardless of the size of the directory.
 
 use std::sync::Arc;
 
@@ -17,28 +17,25 @@ use super::super::store::{DIRECTORY_MODE, UMASK};
 use super::place::{Resource, destination};
 use super::{Call, bad_header};
 
-/// Attempts if others change the names meanwhile.
+/// The maximum number of attempts when concurrent changes interfere.
 const ATTEMPTS_MAX: usize = 20;
 
-/// What becomes of the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
-    /// It has the other name.
     Move,
-    /// It stays.
     Copy,
 }
 
-/// A source and a destination that are looked at anew for each attempt.
+/// The source and destination of a MOVE or COPY, which are resolved again for each attempt.
 #[derive(Clone, Debug)]
 pub(super) struct Places {
     pub(super) from: Resource,
     pub(super) to: Resource,
-    /// Whether what has the destination's name may be replaced.
+    /// Whether an existing destination may be replaced.
     pub(super) may_replace: bool,
 }
 
-/// Whether another attempt may end otherwise, because others have changed the names in between.
+/// Whether the error may be due to a concurrent change to the namespace, so that a retry could succeed.
 pub(super) fn is_outdated(verdict: FsError) -> bool {
     matches!(
         verdict,
@@ -52,10 +49,10 @@ pub(super) fn is_outdated(verdict: FsError) -> bool {
 }
 
 pub(super) fn changed_each_time() -> ApiError {
-    ApiError::unavailable("others changed the names during each attempt")
+    ApiError::unavailable("the path kept changing during the request")
 }
 
-/// Returns the operation that removes a name with all that it has.
+/// Returns the operation that removes `entry` recursively.
 pub(super) fn removal(entry: &Entry) -> Operation {
     Operation::Remove {
         parent: Target::Inode(entry.parent),
@@ -66,7 +63,7 @@ pub(super) fn removal(entry: &Entry) -> Operation {
 impl Call {
     pub(super) async fn mkcol(self, place: Resource, body: &[u8]) -> Result<Response, ApiError> {
         if !body.is_empty() {
-            let message = "MKCOL has no body that this server knows";
+            let message = "MKCOL with a request body is not supported";
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body", message));
         }
         if place.found.is_some() {
@@ -102,7 +99,7 @@ impl Call {
             };
             let depth = self.header("depth")?.map(Depth::parse);
             if kind == FileKind::Directory && !matches!(depth, None | Some(Some(Depth::Infinity))) {
-                return Err(bad_header("Depth", "a directory is deleted with all that it has"));
+                return Err(bad_header("Depth", "deleting a directory requires infinity"));
             }
             let (entry, _) = self.entry(&place).await?;
             let guard = self.guard(&place).await?;
@@ -120,7 +117,7 @@ impl Call {
             match verdict(self.access.together(operations).await)? {
                 Ok(_) => return Ok(StatusCode::NO_CONTENT.into_response()),
                 Err(FsError::NotEmpty) => {
-                    return Err(needs_newer_nodes("to delete a directory that is not empty"));
+                    return Err(needs_newer_nodes("deleting a non-empty directory"));
                 }
                 Err(other) if is_outdated(other) => place = self.place(place.names).await?,
                 Err(other) => return Err(other.into()),
@@ -133,14 +130,14 @@ impl Call {
         let to = destination(&self.headers)?.ok_or_else(|| bad_header("Destination", "it is missing"))?;
         let may_replace = match self.header("overwrite")? {
             None => true,
-            Some(value) => {
-                overwrite(value).ok_or_else(|| bad_header("Overwrite", "it is neither T nor F"))?
-            }
+            Some(value) => overwrite(value).ok_or_else(|| bad_header("Overwrite", "expected T or F"))?,
         };
         let source = from.existing()?;
         let depth = match self.header("depth")? {
             None => Depth::Infinity,
-            Some(value) => Depth::parse(value).ok_or_else(|| bad_header("Depth", "it is 0 or infinity"))?,
+            Some(value) => {
+                Depth::parse(value).ok_or_else(|| bad_header("Depth", "expected 0 or infinity"))?
+            }
         };
         let is_permitted = match (transfer, source.kind) {
             (_, kind) if kind != FileKind::Directory => true,
@@ -150,7 +147,7 @@ impl Call {
         if !is_permitted {
             return Err(bad_header(
                 "Depth",
-                "a directory is moved with all that it has, and copied with all or nothing",
+                "moving a directory requires infinity, and copying one requires 0 or infinity",
             ));
         }
         let to = self.place(to).await?;
@@ -170,7 +167,7 @@ impl Call {
         })
     }
 
-    /// Moves; returns whether the destination named nothing before.
+    /// Performs the move. Returns `true` if the destination did not exist before.
     async fn move_to(self, mut places: Places) -> Result<bool, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
             let source = places.from.existing()?.clone();
@@ -190,26 +187,25 @@ impl Call {
             };
             match replaced {
                 None => {}
-                // Both names are of one file: a rename would keep them.
+                // Both names are hard links to the same file, so a plain rename would keep both.
                 Some(found) if found.inode == source.inode => operations.push(removal(&into)),
-                // No reader misses the name, not even within the command.
+                // Replace by rename, so that the name is never missing, even within the command.
                 Some(found) if found.kind != FileKind::Directory && source.kind != FileKind::Directory => {
                     mode = RenameMode::Replace;
                 }
                 Some(_) if !self.access.has_conditions => {
-                    return Err(needs_newer_nodes("to replace a directory"));
+                    return Err(needs_newer_nodes("replacing a directory"));
                 }
                 Some(_) => operations.push(removal(&into)),
             }
             operations.push(rename(mode));
             match verdict(self.access.together(operations).await)? {
                 Ok(_) => return Ok(into.found.is_none()),
-                // Copied and then removed, it could lose what others write there in between.
+                // Do not fall back to copy and delete, which could lose concurrent writes to the source.
                 Err(FsError::CrossesQuota) => {
-                    let message =
-                        "other quotas count there, and for a directory with all it has that takes a copy";
+                    let message = "a directory cannot be moved across a quota boundary";
                     return Err(ApiError::conflict("crosses_quota", message)
-                        .hint("copy the directory, and delete the old one when that is complete"));
+                        .hint("copy the directory, then delete the original"));
                 }
                 Err(other) if is_outdated(other) => self.look_again(&mut places).await?,
                 Err(other) => return Err(other.into()),
@@ -218,10 +214,7 @@ impl Call {
         Err(changed_each_time())
     }
 
-    /// Returns the destination, and what it replaces.
-    ///
-    /// # Errors
-    /// 412 if it may not replace that.
+    /// Returns the destination and the inode that it would replace. Fails with 412 if it exists and must not be overwritten.
     pub(super) async fn destination_entry(
         &self,
         places: &Places,
@@ -231,14 +224,14 @@ impl Call {
         match replaced.is_some() && !places.may_replace {
             false => Ok((into, replaced)),
             true => {
-                let message = format!("'{}' exists", display_names(&into.path));
+                let message = format!("'{}' already exists", display_names(&into.path));
                 Err(ApiError::new(StatusCode::PRECONDITION_FAILED, "exists", message)
-                    .hint("with Overwrite: F nothing is replaced"))
+                    .hint("send Overwrite: T to replace it"))
             }
         }
     }
 
-    /// Returns what the change of a destination requires: preconditions are about the source.
+    /// Returns the lock conditions for the destination. HTTP preconditions apply only to the source.
     pub(super) fn requirements_of_destination(
         &self,
         guard: &Guard,
@@ -259,13 +252,13 @@ impl Call {
     }
 }
 
-/// Refuses a destination that is the source, above it or below it: the one would destroy the other.
+/// Rejects a destination that is the source, its ancestor or its descendant, because one would destroy the other.
 fn refuse_overlap(from: &[Name], to: &[Name]) -> Result<(), ApiError> {
     if !from.starts_with(to) && !to.starts_with(from) {
         return Ok(());
     }
     let message = format!(
-        "'{}' cannot become '{}': one has the other in it",
+        "cannot move or copy '{}' to '{}': the paths are the same, or one contains the other",
         display_names(from),
         display_names(to)
     );
@@ -273,6 +266,6 @@ fn refuse_overlap(from: &[Name], to: &[Name]) -> Result<(), ApiError> {
 }
 
 fn exists_already(names: &[Name]) -> ApiError {
-    let message = format!("'{}' exists already", display_names(names));
+    let message = format!("'{}' already exists", display_names(names));
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "exists", message)
 }

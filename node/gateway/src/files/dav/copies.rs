@@ -1,11 +1,11 @@
-//! COPY.
+//! WebDAV COPY.
 //!
-//! No content is moved: a copy shares the chunks of its source, so that a tree takes some commands for each hundred files. It is made
-//! without a name, and gets that with the last command. So it appears as a whole, or not at all, and goes by itself if the node does.
-//! It goes on when the client is gone; `GET /status` lists those in progress.
+//! No file data is transferred: the copy shares the source's chunks, so a tree takes a few commands per hundred files. The copy is
+//! built detached from the namespace and linked in by the last command. It therefore appears atomically, and is cleaned up
+//! automatically if the node fails. Copying continues if the client disconnects; `GET /status` lists the copies in progress.
 //!
-//! A copy of a tree is no picture of one moment: it has each directory as it was when it was read. If the tree, or a directory in it, is
-//! removed meanwhile, there is no copy.
+//! A copied tree is not a point-in-time snapshot: each directory is copied as it was when it was read. The copy fails if the tree
+//! or one of its directories is removed in the meantime.
 
 use std::sync::Arc;
 
@@ -30,14 +30,14 @@ use super::super::locate::display_names;
 use super::Call;
 use super::changes::{Places, changed_each_time, is_outdated, removal};
 
-/// Attempts if a file is written while it is copied, or others change the names.
+/// The maximum number of attempts when concurrent changes interfere.
 const ATTEMPTS_MAX: usize = 20;
 
 /// A copy in progress.
 struct Running {
     call: Arc<Call>,
     listed: Listed,
-    /// The default access control list of the directory that gets the copy.
+    /// The default ACL of the destination's parent directory.
     default_acl: Option<Acl>,
 }
 
@@ -55,7 +55,7 @@ enum Unnamed {
 }
 
 impl Call {
-    /// Copies; returns whether the destination named nothing before.
+    /// Performs the copy. Returns `true` if the destination did not exist before.
     pub(super) async fn copy(self: Arc<Self>, places: Places, depth: Depth) -> Result<bool, ApiError> {
         let listed = self.service.copies.begin(&places.from.names, &places.to.names)?;
         let running = Running {
@@ -63,7 +63,7 @@ impl Call {
             listed,
             default_acl: None,
         };
-        // A separate task: it goes on when the client is gone.
+        // Use a separate task, so that the copy continues if the client disconnects.
         let copied = quorumfs_runtime::spawn(async move { running.run(places, depth).await });
         copied
             .await
@@ -80,7 +80,7 @@ impl Running {
         self.default_acl = call.access.default_acl(&parent).await?;
         let copy = match source.kind {
             FileKind::Directory if !call.access.has_conditions => {
-                return Err(needs_newer_nodes("to copy a directory"));
+                return Err(needs_newer_nodes("copying a directory"));
             }
             FileKind::Directory => Unnamed::Tree(self.copy_tree(&source, &parent, depth).await?),
             FileKind::File => self.copy_file(&source, &parent).await?,
@@ -95,7 +95,7 @@ impl Running {
             }
             let mut before = guard.preconditions(&call.access, &from)?;
             if from.parent.is_past() {
-                // A snapshot stays as it was found, and no command may name its directories.
+                // A snapshot is immutable, and commands must not refer to its directories, so drop the condition on the source.
                 before.retain(|required| !matches!(required, Operation::Require(Condition::Entry { parent, .. }) if *parent == Target::Inode(from.parent)));
             } else if call.access.has_conditions {
                 before.push(from.unchanged(Version::Any));
@@ -147,7 +147,7 @@ impl Running {
         Err(changed_each_time())
     }
 
-    /// Copies a file in one version.
+    /// Copies one consistent version of a file, retrying if it is modified.
     async fn copy_file(&self, source: &Attributes, parent: &Attributes) -> Result<Unnamed, ApiError> {
         let access = &self.call.access;
         let new = NewFile {
@@ -173,12 +173,12 @@ impl Running {
             }
         }
         Err(ApiError::unavailable(
-            "the file was written during each attempt to copy it",
+            "the file kept changing while it was being copied",
         ))
     }
 
-    /// Copies what programs have set, and the access control lists. A list that the source lacks is inherited from the destination;
-    /// returns the access list if that was.
+    /// Copies the `user.` extended attributes and the ACLs. An ACL that the source lacks is inherited from the destination
+    /// directory. Returns the access ACL if it was inherited.
     async fn copy_attributes(&self, source: &Attributes, to: InodeNumber) -> Result<Option<Acl>, ApiError> {
         let access = &self.call.access;
         let mut found = match source.xattr_count {
@@ -207,7 +207,7 @@ impl Running {
                     .map(|list| (AclKind::Access.name(), list.encode())),
             );
         }
-        // Each may have 64 KiB, and a command not many of them.
+        // Send one command per attribute: a value can be 64 KiB, and the size of a command is limited.
         for (name, value) in found {
             let set = Operation::SetXattr {
                 inode: Target::Inode(to),
@@ -220,7 +220,7 @@ impl Running {
         Ok(inherited)
     }
 
-    /// Copies a directory, with all below it unless `depth` says otherwise.
+    /// Copies a directory, recursively if `depth` is infinity.
     async fn copy_tree(
         &self,
         source: &Attributes,
@@ -251,7 +251,7 @@ impl Running {
                     None => break,
                 }
             }
-            // A removed directory loses its entries one by one. This one had its name until now, so all were there.
+            // A removed directory is emptied gradually. If this one is still linked, its listing was complete.
             if verdict(access.attributes(from).await)?.map_or(0, |found| found.links) == 0 {
                 return Err(removed_meanwhile(&[]));
             }
@@ -314,7 +314,7 @@ impl Running {
         self.listed.count(made.len() as u64, 0);
         for (index, kind, source) in made {
             let Some(OperationResult::Entry { inode: copy, .. }) = outcome.results.get(index).cloned() else {
-                return Err(ApiError::internal("the outcome of a creation has no entry"));
+                return Err(ApiError::internal("a create operation returned no entry"));
             };
             self.copy_attributes(&source, copy).await?;
             match kind {
@@ -336,17 +336,17 @@ impl Running {
     }
 }
 
-/// Creates a 409: there is nothing whole to copy any more.
+/// Creates the 409 for a source that was removed during the copy.
 fn removed_meanwhile(path: &[Name]) -> ApiError {
     let what = match path.is_empty() {
-        true => "a directory in it".to_string(),
+        true => "a subdirectory of the source".to_string(),
         false => format!("'{}'", display_names(path)),
     };
-    let message = format!("{what} was removed or replaced while it was copied; there is no copy");
+    let message = format!("{what} was removed or replaced while it was being copied; no copy was created");
     ApiError::conflict("removed_meanwhile", message)
 }
 
-/// Returns the operation that gives a copy the time at which its source was written.
+/// Returns the operation that gives `copy` the modification time of `source`.
 fn written_at(copy: Target, source: &Attributes) -> Operation {
     let changes = AttributeChanges {
         mtime: Some(SetTime::At(source.mtime)),
@@ -355,7 +355,7 @@ fn written_at(copy: Target, source: &Attributes) -> Operation {
     Operation::SetAttributes { inode: copy, changes }
 }
 
-/// Returns an inode like `source`, which belongs to `owner`.
+/// Describes a new inode with the permissions of `source` and the given owner.
 fn new_inode(kind: NewKind, source: &Attributes, (uid, gid): (u32, u32)) -> NewInode {
     NewInode {
         kind,

@@ -1,7 +1,7 @@
-//! PROPFIND, and directories for browsers.
+//! PROPFIND, and HTML directory indexes for browsers.
 //!
-//! An answer is written while the directories are read, so its size costs no memory. If reading fails, the connection is aborted:
-//! a client that took a part for the whole would delete what is not listed.
+//! The response is streamed while the directories are read, so memory use does not depend on its size. A read error aborts the
+//! connection, because a sync client that mistook a partial listing for a complete one would delete the unlisted files.
 
 use std::pin::Pin;
 
@@ -26,7 +26,7 @@ use super::properties::Question;
 use super::{Call, bad_header, bad_xml, xml};
 use crate::connections::monitored_body;
 
-/// Bytes after which a part of an answer is sent.
+/// The response buffer is sent once it reaches this size.
 const PART_BYTES: usize = 64 << 10;
 
 type Parts = Pin<Box<dyn Stream<Item = Result<Bytes, CallError>> + Send>>;
@@ -35,7 +35,7 @@ type Parts = Pin<Box<dyn Stream<Item = Result<Bytes, CallError>> + Send>>;
 struct Listed {
     names: Vec<Name>,
     inode: InodeNumber,
-    /// Where the next page begins; `None` after the last.
+    /// The cookie of the next page; `None` after the last page.
     after: Option<u64>,
     /// Directories of the last page that are still to be listed.
     below: Vec<(Name, InodeNumber)>,
@@ -58,7 +58,7 @@ impl Listed {
         };
         let page = match access.list_directory(self.inode, after).await {
             Ok(page) => page,
-            // It was removed in between.
+            // The directory was removed concurrently.
             Err(CallError::PreconditionResult(FsError::NotFound | FsError::Stale)) => DirectoryPage {
                 end: true,
                 ..DirectoryPage::default()
@@ -84,7 +84,7 @@ impl Call {
         let depth = match self.header("depth")? {
             None => Depth::Infinity,
             Some(value) => {
-                Depth::parse(value).ok_or_else(|| bad_header("Depth", "it is 0, 1 or infinity"))?
+                Depth::parse(value).ok_or_else(|| bad_header("Depth", "expected 0, 1 or infinity"))?
             }
         };
         let found = place.existing()?.clone();
@@ -111,7 +111,7 @@ impl Call {
         Ok(xml(StatusCode::MULTI_STATUS, body))
     }
 
-    /// Returns a directory as a page with links.
+    /// Returns an HTML index of a directory.
     pub(super) async fn index(
         self,
         names: Vec<Name>,
@@ -133,10 +133,7 @@ impl Call {
         Ok((StatusCode::OK, headers, body).into_response())
     }
 
-    /// Returns a body of `parts`.
-    ///
-    /// # Errors
-    /// That of the first part, which has a status of its own.
+    /// Returns a body that streams `parts`. Awaits the first part, so that an early failure still gets a proper error status.
     async fn begun(&self, mut parts: Parts) -> Result<Body, ApiError> {
         let first = parts.next().await.transpose()?;
         let all = stream::iter(first.map(Ok)).chain(parts);
@@ -144,7 +141,7 @@ impl Call {
     }
 }
 
-/// Returns the answer for `top` and what is below it; `out` has its beginning.
+/// Streams the `response` elements for the entries below `top`. `out` contains the start of the document.
 fn responses(
     access: Access,
     permit: RequestPermit,

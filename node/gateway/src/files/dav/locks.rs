@@ -1,7 +1,7 @@
-//! LOCK, UNLOCK, and the header `If`, with which clients show their locks.
+//! LOCK, UNLOCK, and the `If` header, in which clients submit their lock tokens.
 //!
-//! The cluster keeps the locks, so that every node knows them and none is lost with a node. A lock ends after the time that its
-//! owner asks for, at most an hour, unless it is extended.
+//! Locks are stored in the replicated metadata, so every node enforces them and they survive node failures. Unless refreshed, a
+//! lock expires after the timeout that its owner requested, which is capped at one hour.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -29,17 +29,16 @@ use super::super::times;
 use super::place::{Resource, is_shown, names_in, url_of};
 use super::{Call, bad_header, bad_xml, xml};
 
-/// For how long a lock is taken if the client does not say.
+/// The lock timeout if the client requests none.
 const LOCK_SECONDS: u64 = 600;
-/// The longest time of a lock.
 const LOCK_SECONDS_MAX: u64 = 3600;
-/// Attempts if others make or remove the file meanwhile.
+/// The maximum number of attempts when concurrent changes interfere.
 const ATTEMPTS_MAX: usize = 8;
 
 const TOKEN_PREFIX: &str = "urn:uuid:";
 const LOCK_TOKEN: HeaderName = HeaderName::from_static("lock-token");
 
-/// The locks on some paths, as they were a moment ago.
+/// The locks that a recent query returned.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KnownLocks {
     locks: Vec<LockedPath>,
@@ -47,11 +46,11 @@ pub(super) struct KnownLocks {
 }
 
 impl KnownLocks {
-    /// Asks for the locks that concern `path` or what is below it.
+    /// Queries the unexpired locks that affect `path` or its descendants.
     pub(super) async fn of(access: &Access, path: &[Name]) -> Result<KnownLocks, ApiError> {
         let now = Timestamp::from(SystemTime::now());
         if !access.has_conditions {
-            // Then there are none.
+            // A cluster without conditional commands cannot have locks.
             return Ok(KnownLocks::default());
         }
         let path = path.to_vec();
@@ -68,7 +67,7 @@ impl KnownLocks {
         })
     }
 
-    /// Returns the elements `activelock` for `path`.
+    /// Returns the `activelock` elements for `path`.
     pub(super) fn describe(&self, path: &[Name]) -> String {
         let mut out = String::new();
         for LockedPath { path: root, lock } in self.on(path) {
@@ -87,12 +86,12 @@ impl KnownLocks {
     }
 }
 
-/// Says in a refusal who has locked what, as far as it can still be found.
+/// Replaces a generic 423 with one that names the locked path and the lock's owner, if the lock still exists.
 pub(super) async fn name_the_lock(access: &Access, paths: &[Vec<Name>], refusal: ApiError) -> ApiError {
     for path in paths {
         let mut known = KnownLocks::of(access, path).await.unwrap_or_default().locks;
         if let Some((_, directory)) = path.split_last() {
-            // A lock on a directory alone is for the names in it.
+            // A depth 0 lock on the parent directory also protects the names in it.
             let around = KnownLocks::of(access, directory).await.unwrap_or_default().locks;
             known.extend(around.into_iter().filter(|locked| locked.path == directory));
         }
@@ -101,12 +100,12 @@ pub(super) async fn name_the_lock(access: &Access, paths: &[Vec<Name>], refusal:
         };
         let owner = owner_text(std::str::from_utf8(&lock.owner).unwrap_or_default());
         let by = match owner.is_empty() {
-            true => "somebody who gives no name".to_string(),
+            true => "an anonymous client".to_string(),
             false => owner.chars().take(100).collect(),
         };
         let until = times::http_date(lock.expires).unwrap_or_default();
         let message = format!(
-            "'{}' is locked by {by}, until {until} at the latest",
+            "'{}' is locked by {by}; the lock expires on {until} unless it is refreshed",
             display_names(&path)
         );
         return ApiError::new(StatusCode::LOCKED, "locked", message).hint("try again later");
@@ -115,10 +114,7 @@ pub(super) async fn name_the_lock(access: &Access, paths: &[Vec<Name>], refusal:
 }
 
 impl Call {
-    /// Returns what a change of `place` depends on.
-    ///
-    /// # Errors
-    /// 412 if the header `If` is not met.
+    /// Returns the conditions for changing `place`. Fails with 412 if the `If` header is not satisfied.
     pub(super) async fn guard(&self, place: &Resource) -> Result<Guard, ApiError> {
         let mut guard = Guard::of(&self.headers);
         let Some(value) = self.header("if")? else {
@@ -133,7 +129,7 @@ impl Call {
             }
             let about = match subject {
                 None => place.clone(),
-                // A URL of another server has no state here.
+                // A URL outside `/dav/` matches no lock or ETag.
                 Some(url) => match names_in(url) {
                     Ok(names) => self.place(names).await?,
                     Err(_) => continue,
@@ -159,7 +155,7 @@ impl Call {
         match is_met {
             true => Ok(guard),
             false if !guard.tokens.is_empty() && !has_lock => Err(not_locked(
-                "the lock that the request shows has ended, or is not on this path",
+                "the submitted lock token has expired or does not apply to this path",
             )),
             false => Err(not_as_demanded(place.found.as_ref())),
         }
@@ -191,7 +187,7 @@ impl Call {
         let covers_below = match self.header("depth")?.map(Depth::parse) {
             None | Some(Some(Depth::Infinity)) => true,
             Some(Some(Depth::Zero)) => false,
-            _ => return Err(bad_header("Depth", "a lock has 0 or infinity")),
+            _ => return Err(bad_header("Depth", "expected 0 or infinity")),
         };
         let token = LockToken(rand::random());
         let lock = PathLock {
@@ -224,7 +220,7 @@ impl Call {
                     operations.push(take);
                     verdict(self.access.together(operations).await)?.map(|_| StatusCode::OK)
                 }
-                // A client may lock a name before it writes there; the file is empty until then.
+                // A client may lock a path before writing to it, which creates an empty file.
                 None => {
                     let (entry, parent) = self.entry(&place).await?;
                     let mut then = guard.requirements(&self.access, &entry, PathUse::Adds)?;
@@ -259,9 +255,7 @@ impl Call {
                 Err(other) => return Err(other.into()),
             }
         }
-        Err(ApiError::unavailable(
-            "others made and removed the file during each attempt",
-        ))
+        Err(ApiError::unavailable("the path kept changing during the request"))
     }
 
     async fn extend(self, place: &Resource, expires: Timestamp) -> Result<Response, ApiError> {
@@ -271,8 +265,11 @@ impl Call {
             .on(&place.names)
             .find(|locked| guard.tokens.contains(&locked.lock.token));
         let Some(LockedPath { path, lock }) = known.cloned() else {
-            return Err(not_locked("the header If shows no lock on this path")
-                .hint("a LOCK without a body extends a lock; a new one needs a body"));
+            return Err(
+                not_locked("the If header contains no token of a lock on this path").hint(
+                    "a LOCK without a body refreshes an existing lock; send a body to create a new one",
+                ),
+            );
         };
         let action = PathLockAction::Extend {
             token: lock.token,
@@ -302,20 +299,20 @@ impl Call {
     }
 
     async fn change_lock(&self, path: Vec<Name>, action: PathLockAction) -> Result<(), ApiError> {
-        // A lock on a directory further up covers the permitted one, and its token is shown there.
+        // A restricted client can discover the token of a lock on an ancestor directory, but must not refresh or release that lock.
         if path.len() < self.permitted.len() {
-            let message = "the lock is on a directory above the one that the token is for";
+            let message = "the lock is on a parent of the directory to which the API token is restricted";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "not_permitted", message));
         }
         let operations = vec![Operation::LockPath { path, action }];
         match verdict(self.access.together(operations).await)? {
             Ok(_) => Ok(()),
-            Err(FsError::NotFound) => Err(not_locked("the lock has ended")),
+            Err(FsError::NotFound) => Err(not_locked("the lock has expired or was released")),
             Err(other) => Err(other.into()),
         }
     }
 
-    /// Answers with the locks on a path.
+    /// Returns a response that lists the locks on a path.
     async fn show(&self, place: &Resource, status: StatusCode) -> Result<Response, ApiError> {
         let locks = KnownLocks::of(&self.access, &place.names).await?;
         Ok(xml(status, Body::from(lock_reply(&locks.describe(&place.names)))))
@@ -333,7 +330,7 @@ fn text_of(LockToken(bytes): LockToken) -> String {
     format!("{TOKEN_PREFIX}{}", groups.map(<[String]>::concat).join("-"))
 }
 
-/// Parses the URI of a token; `None` if it is none of ours.
+/// Parses a lock token URI. Returns `None` if it is not in the format that this server issues.
 fn token_of(text: &str) -> Option<LockToken> {
     let digits: String = text
         .strip_prefix(TOKEN_PREFIX)?

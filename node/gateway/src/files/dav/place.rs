@@ -1,8 +1,8 @@
-//! Which file a URL means.
+//! Resolves WebDAV URLs to files.
 //!
-//! A name is bytes, but people see letters: Finder writes `é` as two characters, Linux as one. What one has written the other opens:
-//! if a path names nothing, the names are sought in the other normal form. The form in which a name exists is the one that counts from
-//! then on, for permissions and locks, too.
+//! File names are bytes, but clients encode the same text differently: Finder writes `é` as two code points (NFD), and Linux as one
+//! (NFC). So that each can open the other's files, a name that is not found is looked up in the other normalization form. The
+//! stored form is then used for the rest of the request, including permission and lock checks.
 
 use axum::http::HeaderMap;
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
@@ -15,19 +15,18 @@ use super::super::locate;
 use super::super::path::{FilePath, encode_path, joined};
 use super::{Call, bad_header};
 
-/// Where the paths begin.
 const PREFIX: &str = "/dav";
 
-/// The only directory that the sender of a request may use. Who decides that adds it to the request.
+/// The directory to which a request is restricted. The authorization layer attaches it as a request extension.
 #[derive(Clone, Debug)]
 pub struct PermittedDirectory(pub Vec<Name>);
 
-/// Whether clients see what is of this kind: not symbolic links, nor what has no content to transfer.
+/// Whether WebDAV exposes this file type. Symbolic links and special files are hidden.
 pub(super) fn is_shown(kind: FileKind) -> bool {
     matches!(kind, FileKind::File | FileKind::Directory)
 }
 
-/// A path, and what it names.
+/// A path, with the attributes of its inode if it exists.
 #[derive(Clone, Debug)]
 pub(super) struct Resource {
     pub(super) names: Vec<Name>,
@@ -35,7 +34,7 @@ pub(super) struct Resource {
 }
 
 impl Resource {
-    /// Returns what the path names.
+    /// Returns the attributes. Fails with 404 if the resource is missing or hidden.
     pub(super) fn existing(&self) -> Result<&Attributes, ApiError> {
         let found = self.found.as_ref().filter(|found| is_shown(found.kind));
         found.ok_or_else(|| {
@@ -46,10 +45,7 @@ impl Resource {
 }
 
 impl Call {
-    /// Finds out what the path means.
-    ///
-    /// # Errors
-    /// 403 if the client may not use it.
+    /// Resolves a path. Fails with 403 if it is outside the client's permitted directory.
     pub(super) async fn place(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
         let place = match verdict(self.access.resolve(&names).await)? {
             Ok(found) => Resource {
@@ -62,7 +58,10 @@ impl Call {
         match place.names.starts_with(&self.permitted) {
             true => Ok(place),
             false => {
-                let message = format!("the token is not for '{}'", locate::display_names(&place.names));
+                let message = format!(
+                    "the token does not grant access to '{}'",
+                    locate::display_names(&place.names)
+                );
                 Err(ApiError::new(
                     axum::http::StatusCode::FORBIDDEN,
                     "not_permitted",
@@ -72,7 +71,7 @@ impl Call {
         }
     }
 
-    /// Seeks the names one by one in all forms.
+    /// Resolves a path component by component, trying each normalization form.
     async fn spelled(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
         let mut place = Resource { names, found: None };
         if place.names.iter().all(|name| name.as_bytes().is_ascii()) {
@@ -103,16 +102,14 @@ impl Call {
         Ok(place)
     }
 
-    /// Returns the name of a place in its directory.
-    ///
-    /// # Errors
-    /// 403 for the root; 409 if there is no such directory.
+    /// Returns a resource's directory entry and its parent's attributes. Fails with 403 for the root, and with 409 if the parent is
+    /// missing.
     pub(super) async fn entry(&self, place: &Resource) -> Result<(Entry, Attributes), ApiError> {
         let Some((_, parents)) = place.names.split_last() else {
             return Err(ApiError::new(
                 axum::http::StatusCode::FORBIDDEN,
                 "root",
-                "this is the root of all files: it cannot be made, moved, replaced or deleted",
+                "the root directory cannot be created, moved, replaced or deleted",
             ));
         };
         let parent = match verdict(self.access.resolve(parents).await)? {
@@ -131,7 +128,7 @@ impl Call {
     }
 }
 
-/// Returns a name, and its normal forms that differ.
+/// Returns `name`, followed by its NFC and NFD forms where they differ from it.
 fn forms(name: &Name) -> Vec<Name> {
     let mut forms = vec![name.clone()];
     if let Ok(text) = std::str::from_utf8(name.as_bytes()) {
@@ -142,7 +139,7 @@ fn forms(name: &Name) -> Vec<Name> {
             .normalize(text)
             .into_owned();
         for form in [composed, decomposed] {
-            // The longer form may be too long.
+            // Normalization may make the name exceed the length limit.
             let form = Name::new(form.into_bytes()).ok();
             forms.extend(form.filter(|form| !forms.contains(form)));
         }
@@ -150,26 +147,26 @@ fn forms(name: &Name) -> Vec<Name> {
     forms
 }
 
-/// Whether two names have the same letters.
+/// Whether `other` equals `one` or one of its normalized forms.
 pub fn is_same_name(one: &Name, other: &Name) -> bool {
     one == other || !one.as_bytes().is_ascii() && forms(one).contains(other)
 }
 
-/// Returns the names in the header `Destination`; `None` without the header. The host is not looked at: behind a proxy a node
-/// does not know how clients call it.
+/// Returns the path in the `Destination` header, if present. The host is ignored, because a node behind a proxy does not know its
+/// public name.
 ///
 /// # Errors
-/// 400 if it is not a path below `/dav/`.
+/// 400 if the path is not under `/dav/`.
 pub fn destination(headers: &HeaderMap) -> Result<Option<Vec<Name>>, ApiError> {
     let Some(value) = headers.get("destination") else {
         return Ok(None);
     };
-    let value =
-        std::str::from_utf8(value.as_bytes()).map_err(|_| bad_header("Destination", "it is not text"))?;
+    let value = std::str::from_utf8(value.as_bytes())
+        .map_err(|_| bad_header("Destination", "it is not valid UTF-8"))?;
     names_in(value).map(Some)
 }
 
-/// Returns the names in a URL, or in its path.
+/// Returns the path components of an absolute URL or URL path under `/dav/`.
 pub(super) fn names_in(url: &str) -> Result<Vec<Name>, ApiError> {
     let after_scheme = url
         .split_once("://")
@@ -195,7 +192,7 @@ pub(super) fn names_in(url: &str) -> Result<Vec<Name>, ApiError> {
     }
 }
 
-/// Returns the URL of a path; that of a directory ends in a slash.
+/// Returns the URL of a path, with a trailing slash for a directory.
 pub(super) fn url_of(names: &[Name], kind: FileKind) -> String {
     let slash = match kind {
         FileKind::Directory if !names.is_empty() => "/",

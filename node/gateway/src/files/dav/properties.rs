@@ -1,7 +1,8 @@
-//! The properties of a file: those that it has by itself, and those that clients give it.
+//! WebDAV properties: live ones, which are derived from the inode, and dead ones, which clients set with PROPPATCH.
 //!
-//! A client's property is an extended attribute, `user.webdav:{namespace}name`, whose value is the element that it sent. So it is
-//! copied, moved and removed with the file, and can be seen on a mount. The times that clients set are those of the file.
+//! A dead property is stored in the extended attribute `user.webdav:{namespace}name`, whose value is the XML element that the
+//! client sent. It is therefore copied, moved and removed with its file, and is visible through a mount. Setting a modification or
+//! access time property changes the inode's timestamp.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -29,7 +30,7 @@ use super::{Call, bad_xml, xml};
 const MICROSOFT: &str = "urn:schemas-microsoft-com:";
 const XATTR_PREFIX: &str = "user.webdav:{";
 const SUPPORTED_LOCKS: &str = "<D:lockentry><D:lockscope><D:exclusive/></D:lockscope><D:locktype><D:write/></D:locktype></D:lockentry><D:lockentry><D:lockscope><D:shared/></D:lockscope><D:locktype><D:write/></D:locktype></D:lockentry>";
-/// What every answer to a question for all has. Free space is told only to who asks for it (RFC 4331).
+/// The live properties that `allprop` returns.
 const ALWAYS: [&str; 9] = [
     "resourcetype",
     "displayname",
@@ -41,12 +42,12 @@ const ALWAYS: [&str; 9] = [
     "lockdiscovery",
     "supportedlock",
 ];
-/// What a directory has, too.
+/// The quota properties of a directory, which are returned only when requested by name (RFC 4331).
 const SPACE: [&str; 2] = ["quota-available-bytes", "quota-used-bytes"];
-/// Attempts if others change the file meanwhile.
+/// The maximum number of attempts when concurrent changes interfere.
 const ATTEMPTS_MAX: usize = 20;
 
-/// What a PROPFIND asks about each file.
+/// The properties that a PROPFIND requests, and the locks needed to report them.
 #[derive(Clone, Debug)]
 pub(super) struct Question {
     pub(super) wanted: WantedProperties,
@@ -71,7 +72,7 @@ impl Question {
         Ok(Question { wanted, locks })
     }
 
-    /// Adds the answer for one file.
+    /// Appends the `response` element for one file to `out`.
     pub(super) async fn answer(
         &self,
         access: &Access,
@@ -126,7 +127,7 @@ impl Question {
         Ok(())
     }
 
-    /// Returns the value of a property that the file has by itself, as XML; `None` if it has none of this name.
+    /// Returns the value of a live property as XML, or `None` if the file has no such property.
     async fn live(
         &self,
         access: &Access,
@@ -186,19 +187,19 @@ async fn room(access: &Access, directory: InodeNumber) -> Result<FreeSpace, Call
         .await
 }
 
-/// Returns the properties that clients have given a file, as elements.
+/// Returns a file's dead properties as XML elements.
 async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(XmlName, String)>, CallError> {
     if found.xattr_count == 0 {
         return Ok(Vec::new());
     }
     let all = match access.xattrs(found.inode).await {
         Ok(all) => all,
-        // It was removed in between.
+        // The file was removed concurrently.
         Err(CallError::PreconditionResult(FsError::Stale)) => Vec::new(),
         Err(other) => return Err(other),
     };
     let property = |(name, value): (XattrName, Bytes)| {
-        // A program on a mount can set any attribute, and must not forge what the file has by itself.
+        // An application can set any extended attribute through a mount, and must not be able to forge a live property.
         let name = property_name(&name).filter(|name| !is_live(name))?;
         let element = stored_element(&name, std::str::from_utf8(&value).ok()?)?;
         Some((name, element))
@@ -210,17 +211,17 @@ fn is_live(name: &XmlName) -> bool {
     ALWAYS.iter().chain(&SPACE).any(|local| name.is_dav(local))
 }
 
-/// Returns the name of the property that an extended attribute keeps; `None` if it keeps none.
+/// Returns the name of the property that an extended attribute stores, if any.
 fn property_name(name: &XattrName) -> Option<XmlName> {
     let text = std::str::from_utf8(name.as_bytes())
         .ok()?
         .strip_prefix(XATTR_PREFIX)?;
-    // No name of an element has a brace.
+    // Split at the last brace: a namespace may contain one, but an element name cannot.
     let (namespace, local) = text.rsplit_once('}')?;
     Some(XmlName::new(namespace, local))
 }
 
-/// Returns the extended attribute that keeps a property; `None` if the name is too long.
+/// Returns the extended attribute that stores a property; `None` if the name is too long.
 fn xattr_name(name: &XmlName) -> Option<XattrName> {
     let text = format!("{XATTR_PREFIX}{}}}{}", name.namespace, name.local);
     XattrName::new(text.into_bytes()).ok()
@@ -232,17 +233,16 @@ fn escaped(text: &str) -> String {
     out
 }
 
-/// What a PROPPATCH does to one property.
+/// The effect of a PROPPATCH on one property.
 enum Effect {
-    /// It sets a time of the file.
+    /// Sets a timestamp of the file.
     Attributes(AttributeChanges),
     Set(XattrName, Bytes),
     Remove(XattrName),
-    /// It cannot be done, with this status.
+    /// The change is rejected with this HTTP status.
     Refused(u16),
 }
 
-/// Returns what a change means.
 fn effect_of(change: &PropertyChange) -> Effect {
     let name = &change.name;
     let is_mtime = name.is_dav("getlastmodified")
@@ -274,7 +274,7 @@ fn effect_of(change: &PropertyChange) -> Effect {
 }
 
 impl Call {
-    /// Changes all properties that the body names, or none.
+    /// Applies all property changes in the body atomically.
     pub(super) async fn proppatch(self, mut place: Resource, body: &[u8]) -> Result<Response, ApiError> {
         let changes = property_changes(body).map_err(|error| bad_xml(&error))?;
         let refused = |change: &PropertyChange| match effect_of(change) {
@@ -308,7 +308,7 @@ impl Call {
             let guard = self.guard(place).await?;
             let inode = Target::Inode(found.inode);
             let mut operations = match place.names.is_empty() {
-                // Nobody replaces the root.
+                // The root cannot be replaced, and has no directory entry to check.
                 true => Vec::new(),
                 false => {
                     let (entry, _) = self.entry(place).await?;
@@ -337,7 +337,7 @@ impl Call {
                             mode,
                         });
                     }
-                    // What is not there is removed already.
+                    // Removing a property that does not exist succeeds without an operation.
                     Effect::Remove(name) if known.remove(&name) => {
                         operations.push(Operation::RemoveXattr { inode, name });
                     }

@@ -1,4 +1,4 @@
-//! The parameters of `GET /files`. Pure.
+//! Parses and validates the query parameters of `GET /files`. Performs no I/O.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 10_000;
 const PATTERN_BYTES_MAX: usize = 1_024;
 
-/// A pattern for names or paths. It is matched in a time that does not depend on its wildcards, because anybody may send one.
+/// A glob pattern for names or paths. Patterns are untrusted input, so matching must not backtrack on wildcards.
 #[derive(Clone, Debug)]
 struct Pattern {
     text: String,
@@ -33,7 +33,7 @@ impl Pattern {
             .backslash_escape(true)
             .case_insensitive(ignores_case)
             .build()?;
-        // A matcher panics if its regular expression is too complex; a set reports that.
+        // `compile_matcher` panics if the pattern is too complex, whereas building a set returns an error, so try that first.
         GlobSetBuilder::new().add(glob.clone()).build()?;
         Ok(Pattern {
             text: text.to_string(),
@@ -41,8 +41,7 @@ impl Pattern {
         })
     }
 
-    /// One without a slash is for the name, like that of find(1)'s `-name`; one with a slash for the path below the directory that is
-    /// listed.
+    /// Matches a pattern without a slash against the file name, like `find -name`, and any other against the relative path `below`.
     fn matches(&self, below: &[u8]) -> bool {
         let from = match self.text.contains('/') {
             true => 0,
@@ -139,26 +138,24 @@ impl ListParameters {
         }
         if let Some(text) = glob {
             if text.len() > PATTERN_BYTES_MAX {
-                return Err(invalid(format!("glob has more than {PATTERN_BYTES_MAX} bytes")));
+                return Err(invalid(format!("glob is longer than {PATTERN_BYTES_MAX} bytes")));
             }
             let pattern = Pattern::new(&text, parameters.ignores_case);
-            let wrong = |error| invalid(format!("glob '{text}' is not a pattern: {error}"));
+            let wrong = |error| invalid(format!("glob '{text}' is not a valid pattern: {error}"));
             parameters.glob = Some(pattern.map_err(wrong)?);
         }
         let has = |name| given.contains(&name);
         if has("dir") && (has("prefix") || has("recursive")) {
-            return Err(invalid(
-                "dir lists one directory: give it without prefix and recursive",
-            ));
+            return Err(invalid("`dir` cannot be combined with `prefix` or `recursive`"));
         }
         if has("sort") && (parameters.depth == Depth::Tree || has("after")) {
             return Err(invalid(
-                "sort is for one directory: give dir, and offset instead of after",
+                "`sort` applies to a single directory; use it with `dir`, and paginate with `offset` instead of `after`",
             ));
         }
         if has("offset") && !has("sort") {
             return Err(invalid(
-                "offset needs sort; without it, pages continue with after",
+                "`offset` requires `sort`; paginate other listings with `after`",
             ));
         }
         Ok(parameters)
@@ -195,7 +192,7 @@ impl ListParameters {
             "sort" => {
                 let unknown = || {
                     invalid(format!(
-                        "sort must be name, size or mtime, or one of them after '-', not '{text}'"
+                        "sort must be name, size or mtime, optionally prefixed with '-', not '{text}'"
                     ))
                 };
                 self.sort = Some(Sort::named(&text).ok_or_else(unknown)?);
@@ -233,7 +230,7 @@ impl ListParameters {
         }
     }
 
-    /// Returns the URL of the next page: after a path, or from an offset on.
+    /// Returns the URL of the next page. `position` is an offset for a sorted listing, and otherwise a path.
     pub(super) fn next_page(&self, position: &str) -> String {
         let name = if self.sort.is_some() { "offset" } else { "after" };
         let mut url = format!("/files?{name}={position}&limit={}", self.limit);

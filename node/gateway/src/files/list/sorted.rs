@@ -1,7 +1,7 @@
-//! One directory in the order of names, sizes or times, from any offset on.
+//! Lists one directory sorted by name, size or modification time, starting at any offset.
 //!
 //! The directory is read once for each page, and only the entries up to the end of the page are kept: the last page of 100,000
-//! entries costs as much time as the first, and some 30 MiB of memory.
+//! entries costs as much time as the first, and up to about 30 MiB of memory.
 
 use std::cmp::Ordering;
 use std::time::Instant;
@@ -13,10 +13,9 @@ use crate::files::walk::{Directories, WalkEntry};
 
 /// Largest offset of a page.
 pub(super) const OFFSET_MAX: usize = 100_000;
-/// Entries that may be kept beyond the end of the page until they are sorted out.
+/// The number of entries past the end of the page that may accumulate before they are discarded.
 const SLACK: usize = 16 << 10;
 
-/// What a directory is sorted by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SortKey {
     Name,
@@ -24,7 +23,7 @@ pub(super) enum SortKey {
     Mtime,
 }
 
-/// An order. Directories come first in each.
+/// A sort order. Directories always come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sort {
     key: SortKey,
@@ -76,7 +75,7 @@ impl Sort {
     }
 }
 
-/// An entry, without the path of the directory: many are kept.
+/// An entry without its directory's path, which saves memory.
 struct Named {
     name: Name,
     attributes: Attributes,
@@ -89,10 +88,10 @@ pub(super) struct SortedPage {
     pub(super) total: usize,
 }
 
-/// Returns the entries from `offset` on, `limit` at most, of the directory `inode`, whose path is `path` with a slash at its end.
+/// Returns up to `limit` entries of the directory `inode`, starting at `offset`. `path` is the directory's path with a trailing slash.
 ///
 /// # Errors
-/// 503 if the directory cannot be read until `deadline`.
+/// 503 if reading the directory does not finish by `deadline`.
 pub(super) async fn sorted_page(
     directories: &impl Directories,
     (inode, path): (InodeNumber, Vec<u8>),
@@ -107,7 +106,7 @@ pub(super) async fn sorted_page(
     while let Some((page, is_last)) = directories.page(inode, after).await? {
         after = page.last().map_or(after, |entry| entry.cookie);
         for entry in page {
-            // Without attributes it was removed meanwhile.
+            // An entry without attributes was removed concurrently.
             let Some(attributes) = entry.attributes else {
                 continue;
             };
@@ -127,7 +126,7 @@ pub(super) async fn sorted_page(
         if Instant::now() >= deadline {
             return Err(
                 ApiError::unavailable("the directory is too large to be sorted in time")
-                    .hint("list it without sort: its pages are in the order of the paths"),
+                    .hint("omit `sort` to list it in path order"),
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Finding, making and deleting snapshots by name, with refusals for people.
+//! Looks up, creates and deletes snapshots by name, and converts failures into descriptive API errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +24,11 @@ use crate::files::{Service, names_of};
 /// A snapshot.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(in crate::files) struct SnapshotView {
-    /// Its name below `.snapshots` of every directory.
+    /// The name, as it appears in every directory's `.snapshots`.
     name: String,
-    /// When it was made (RFC 3339).
+    /// The creation time (RFC 3339).
     time: String,
-    /// `manual`, `automatic` or `before_restore`. Only the first kind never goes by itself.
+    /// `manual`, `automatic` or `before_restore`. Only manual snapshots are never deleted automatically.
     kind: &'static str,
 }
 
@@ -47,7 +47,7 @@ impl From<&Snapshot> for SnapshotView {
 }
 
 impl Service {
-    /// Returns the filesystem; 501 while the cluster has no snapshots. An earlier leader would not even understand the questions.
+    /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could not decode the queries.
     pub(super) async fn access_to_snapshots(&self) -> Result<Access, ApiError> {
         let access = self.access().await?;
         match verdict(
@@ -77,7 +77,8 @@ impl Access {
     }
 
     pub(super) async fn create_snapshot(&self, name: Name, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
-        // The leader may have to evict a silent mount first. `access_to_snapshots` has just found a quorum within the usual timeout.
+        // Extend the timeout, because the leader may have to evict an unresponsive mount first. `access_to_snapshots` has just
+        // confirmed a quorum within the normal timeout.
         let patient = Access {
             timeout: self.timeout + Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into()),
             ..self.clone()
@@ -89,19 +90,19 @@ impl Access {
         match verdict(patient.change(create).await)? {
             Err(FsError::Exists) => Err(ApiError::conflict(
                 "exists",
-                format!("there is a snapshot '{name}' already"),
+                format!("snapshot '{name}' already exists"),
             )
             .hint("choose another name")),
             Err(FsError::TooManyLinks) => {
-                let message = format!("there are {SNAPSHOTS_MAX} snapshots, as many as there can be");
+                let message = format!("the limit of {SNAPSHOTS_MAX} snapshots has been reached");
                 Err(ApiError::conflict("too_many_snapshots", message)
-                    .hint("`quorumfs snapshot delete` makes room"))
+                    .hint("delete some with `quorumfs snapshot delete`"))
             }
-            made => made?.ok_or_else(|| ApiError::internal("the outcome has no snapshot")),
+            made => made?.ok_or_else(|| ApiError::internal("the command returned no snapshot")),
         }
     }
 
-    /// Makes a snapshot that is named after the local time, with `ending`.
+    /// Creates a snapshot whose name is the current time in the schedule's time zone, followed by `ending`.
     pub(super) async fn create_dated(&self, ending: &str, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
         let zone = self.ask(Query::snapshots()).await?.schedule.time_zone;
         let zone = zone
@@ -132,10 +133,10 @@ pub(super) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
     name.ok_or_else(|| {
         ApiError::bad_request(
             "invalid_name",
-            format!("no snapshot can be called '{}'", String::from_utf8_lossy(text)),
+            format!("'{}' is not a valid snapshot name", String::from_utf8_lossy(text)),
         )
         .hint(format!(
-            r#"a name has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes of printable text, is not . or .., and has none of / \ : * ? " < > |"#
+            r#"a name consists of 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes of printable text, is not . or .., and contains none of / \ : * ? " < > |"#
         ))
     })
 }
@@ -145,12 +146,11 @@ pub(super) fn named_in(uri: &Uri) -> Result<Name, ApiError> {
     snapshot_name(names_of(uri)?.first().map_or(b"", Name::as_bytes))
 }
 
-/// Creates a 404.
 pub(super) fn no_snapshot(name: &Name) -> ApiError {
     ApiError::new(
         StatusCode::NOT_FOUND,
         "no_snapshot",
         format!("there is no snapshot '{name}'"),
     )
-    .hint("`quorumfs snapshot list` shows those that there are")
+    .hint("`quorumfs snapshot list` shows the existing snapshots")
 }

@@ -1,6 +1,6 @@
-//! Which ranges of a file a backup stream must carry: neither its holes, nor what the receiver has in an earlier version.
+//! Computes the ranges of a file that a backup stream must carry, omitting holes and data that the receiver already has.
 //!
-//! Two versions have the same bytes where their extents name the same part of the same chunk, because a chunk never changes.
+//! Two versions have the same bytes where their extents reference the same part of the same chunk, because a chunk never changes.
 //!
 //! Invariant: every byte of the file that is in neither list of a [`Layout`] is zero. The lists may overlap.
 
@@ -17,17 +17,17 @@ use crate::files::access::Access;
 const BLOCK_BYTES: u64 = 4096;
 /// Maximum number of sent ranges. Beyond it, ranges that are close to each other are joined.
 const SENT_RANGES_MAX: usize = 256 << 10;
-/// Maximum number of kept ranges. What the receiver has beyond them is sent again.
+/// Maximum number of kept ranges. Any further unchanged data is sent again.
 const KEPT_RANGES_MAX: usize = 64 << 10;
 
-/// How the receiver puts a file together. Both lists are in order.
+/// The ranges from which the receiver assembles a file. Both lists are sorted.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Layout {
     /// The ranges that the stream carries.
     pub(super) sent: Vec<Range<u64>>,
     /// The ranges that are the same in the earlier version.
     pub(super) kept: Vec<Range<u64>>,
-    /// The largest gap between sent ranges that is sent too.
+    /// Sent ranges are merged if the gap between them is at most this large.
     gap_bytes: u64,
 }
 

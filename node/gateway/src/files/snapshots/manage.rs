@@ -1,4 +1,4 @@
-//! `/snapshots` and `/snapshot-schedule`.
+//! `/snapshots` and `/snapshot-schedule`: lists, creates and deletes snapshots, and sets their retention schedule.
 
 use std::sync::Arc;
 
@@ -19,34 +19,34 @@ use crate::files::access::verdict;
 use crate::files::error::{ApiError, ErrorBody};
 use crate::files::json_body::{json_body, json_body_or_none};
 
-/// How far back automatic snapshots reach. If all three numbers are 0, none are made, and none expire.
+/// The retention schedule of automatic snapshots. If all three counts are 0, no automatic snapshots are created or expired.
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::files) struct ScheduleView {
-    /// The state at the beginning of each of so many minutes is kept.
+    /// Keep a snapshot from the start of each minute, for this many minutes.
     minutes: u16,
-    /// The same for hours.
+    /// Keep a snapshot from the start of each hour, for this many hours.
     hours: u16,
-    /// The same for days.
+    /// Keep a snapshot from the start of each day, for this many days.
     days: u16,
-    /// The time zone of names and days, such as `Europe/Berlin`; null for that of the leader's machine.
+    /// The time zone for snapshot names and day boundaries, such as `Europe/Berlin`; null selects the leader's system time zone.
     time_zone: Option<String>,
 }
 
 /// All snapshots.
 #[derive(Debug, Serialize, ToSchema)]
 pub(in crate::files) struct SnapshotsView {
-    /// The oldest first.
+    /// The snapshots, oldest first.
     snapshots: Vec<SnapshotView>,
-    /// When automatic ones are made.
+    /// The schedule of automatic snapshots.
     schedule: ScheduleView,
 }
 
-/// A snapshot to make.
+/// A request to create a snapshot.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::files) struct NewSnapshot {
-    /// Its name; the local time by default.
+    /// The snapshot's name; defaults to the current time in the schedule's time zone.
     name: Option<String>,
 }
 
@@ -58,7 +58,7 @@ pub(in crate::files) struct NewSnapshot {
     responses(
         (status = 200, description = "The snapshots", body = SnapshotsView),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(in crate::files) async fn list(
@@ -86,19 +86,19 @@ pub(in crate::files) async fn list(
     }))
 }
 
-/// Makes a snapshot of everything, with all that programs have written to mounts.
+/// Creates a snapshot of the entire filesystem, including writes that mounts have deferred.
 #[utoipa::path(
     post,
     path = "/snapshots",
     tag = "snapshots",
     request_body = NewSnapshot,
     responses(
-        (status = 201, description = "It is made", body = SnapshotView),
+        (status = 201, description = "The snapshot was created", body = SnapshotView),
         (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 409, description = "The name is taken, or there are 4,096 snapshots", body = ErrorBody),
+        (status = 409, description = "The name is taken, or the limit of 4,096 snapshots has been reached", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(in crate::files) async fn create(
@@ -129,7 +129,7 @@ pub(in crate::files) async fn create(
         (status = 400, description = "The request is invalid", body = ErrorBody),
         (status = 404, description = "There is no such snapshot", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(in crate::files) async fn show(
@@ -144,18 +144,18 @@ pub(in crate::files) async fn show(
     Ok(Json((&found).into()))
 }
 
-/// Deletes a snapshot. What only it has kept is freed in the background.
+/// Deletes a snapshot. Data that nothing else references is freed in the background.
 #[utoipa::path(
     delete,
     path = "/snapshots/{name}",
     tag = "snapshots",
     params(("name" = String, Path, description = "The name of the snapshot")),
     responses(
-        (status = 204, description = "It is deleted"),
+        (status = 204, description = "The snapshot was deleted"),
         (status = 400, description = "The request is invalid", body = ErrorBody),
         (status = 404, description = "There is no such snapshot", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(in crate::files) async fn delete(
@@ -173,18 +173,18 @@ pub(in crate::files) async fn delete(
     }
 }
 
-/// Sets the schedule of automatic snapshots. Those beyond it are deleted within a minute.
+/// Sets the schedule of automatic snapshots. Automatic snapshots that it no longer retains are deleted within a minute.
 #[utoipa::path(
     put,
     path = "/snapshot-schedule",
     tag = "snapshots",
     request_body = ScheduleView,
     responses(
-        (status = 204, description = "It is set"),
+        (status = 204, description = "The schedule was set"),
         (status = 400, description = "The request is invalid", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(in crate::files) async fn set_schedule(
@@ -200,9 +200,9 @@ pub(in crate::files) async fn set_schedule(
     if let Some(unknown) = time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
         return Err(ApiError::bad_request(
             "invalid_schedule",
-            format!("this node knows no time zone '{unknown}'"),
+            format!("unknown time zone '{unknown}'"),
         )
-        .hint("name one of /usr/share/zoneinfo, such as Europe/Berlin; the package tzdata has them"));
+        .hint("use a name from the node's /usr/share/zoneinfo, such as Europe/Berlin; the tzdata package provides them"));
     }
     let action = SnapshotAction::SetSchedule(Schedule {
         minutes,
@@ -219,7 +219,7 @@ pub(in crate::files) async fn set_schedule(
     )? {
         Err(FsError::Range) => {
             let message = format!(
-                "minutes, hours and days together can be at most {}",
+                "the sum of minutes, hours and days must be at most {}",
                 Schedule::COUNT_MAX
             );
             Err(ApiError::bad_request("invalid_schedule", message))

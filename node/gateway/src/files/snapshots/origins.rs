@@ -1,7 +1,7 @@
-//! Finds the earlier versions of files that have moved since the snapshot that the receiver of a backup has.
+//! Detects renames for incremental backups, by finding the paths that moved files had in the receiver's snapshot.
 //!
-//! A file does not know its directory. So the sender notes the names that have gone, and looks for the moved inodes among them when it
-//! has compared all directories. Memory is bounded: a file whose origin is not found is sent whole.
+//! A file's inode does not record its directory. The sender therefore collects the names that have disappeared and, after comparing
+//! all directories, searches them for the moved inodes. Memory is bounded; a file whose old path is not found is sent in full.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -11,22 +11,21 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
 use super::pairs::Pairs;
 use crate::files::access::Access;
 
-/// Maximum number of entries in each table, about 30 MiB. The second half is kept for large files.
+/// Maximum number of entries in each table, about 30 MiB. The second half is reserved for large files.
 const ENTRIES_MAX: usize = 128 << 10;
 const LARGE_BYTES: u64 = 1 << 20;
 /// A file of at most this size is sent again: a reference to it would not be much shorter.
 const SMALL_BYTES: u64 = 2048;
-/// The time of a file's birth may come from the clock of its mount.
+/// The allowance for clock skew, because a file's birth time may come from a mount's clock.
 const CLOCK_ERROR_S: i64 = 3600;
 
-/// A file as the receiver has it.
+/// The version of a file that the receiver already has.
 pub(super) struct Base {
-    /// Its path in the stream.
+    /// The path in the stream.
     pub(super) path: Vec<u8>,
     pub(super) attributes: Attributes,
 }
 
-/// See the module documentation.
 pub(super) struct Origins {
     since: Timestamp,
     files: HashMap<InodeNumber, Base>,
@@ -53,7 +52,7 @@ impl Origins {
         }
     }
 
-    /// Whether to look for an earlier name of `file`, while `waiting` other files wait for that.
+    /// Whether to search for an earlier path of `file`, given that `waiting` files are already queued for the search.
     pub(super) fn may_have_moved(&self, file: &Attributes, waiting: usize) -> bool {
         file.birth_time.seconds <= self.since.seconds.saturating_add(CLOCK_ERROR_S)
             && is_worthwhile(file, waiting)

@@ -1,4 +1,4 @@
-//! Two states of one directory side by side, with a page of each in memory.
+//! Iterates over two versions of a directory in step, pairing entries by name. Only one page of each is kept in memory.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -9,23 +9,23 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use crate::files::access::Access;
 use crate::files::error::CallError;
 
-/// What one name has in the two states; in one at least.
+/// A name and its inode in each version. At least one of the two exists.
 pub(super) struct Pair {
     pub(super) name: Name,
-    /// In the state that is to be reached.
+    /// The inode in the version that is being restored or sent.
     pub(super) wanted: Option<Attributes>,
-    /// In the other.
+    /// The inode in the version that is being replaced.
     pub(super) other: Option<Attributes>,
 }
 
 impl Pair {
-    /// Returns the two if both are directories: then what is in them decides.
+    /// Returns both inodes if both are directories, in which case their entries must be compared.
     pub(super) fn directories(&self) -> Option<(&Attributes, &Attributes)> {
         let both = self.wanted.as_ref().zip(self.other.as_ref());
         both.filter(|(wanted, other)| [wanted.kind, other.kind] == [FileKind::Directory; 2])
     }
 
-    /// Whether this is a file with several names that the restore of a tree leaves in place.
+    /// Whether this is a hard-linked file that restoring a tree leaves in place.
     pub(super) fn is_kept_hard_link(&self) -> bool {
         let both = self.wanted.as_ref().zip(self.other.as_ref());
         both.is_some_and(|(wanted, present)| {
@@ -40,7 +40,7 @@ impl Pair {
     }
 }
 
-/// Whether the two are one inode, to which nothing has happened in between.
+/// Whether both are the same inode, with no change between the two versions.
 pub(super) fn is_unchanged(one: &Attributes, other: Option<&Attributes>) -> bool {
     let state = |of: &Attributes| (of.inode.in_present(), of.ctime, of.content_version);
     other.is_some_and(|other| state(one) == state(other))
@@ -50,7 +50,7 @@ pub(super) fn has_several_names(inode: &Attributes) -> bool {
     inode.kind != FileKind::Directory && inode.links > 1
 }
 
-/// Whether the two are one file that has at most gained or lost names. Extended attributes are not compared, so it must have none.
+/// Whether both are the same file, unchanged except for its hard links. Extended attributes are not compared, so it must have none.
 fn differs_only_in_names(wanted: &Attributes, present: &Attributes) -> bool {
     let state = |of: &Attributes| {
         (
@@ -87,11 +87,11 @@ impl Listing {
     }
 }
 
-/// The names of both states, in the order of their cookies. Those that were returned may be changed meanwhile.
+/// The entries of both versions, in cookie order. The caller may modify entries that have already been returned.
 pub(super) struct Pairs([Listing; 2]);
 
 impl Pairs {
-    /// Without `other`, that state is empty.
+    /// If `other` is `None`, `wanted` is compared with an empty directory.
     pub(super) fn of(wanted: InodeNumber, other: Option<InodeNumber>) -> Pairs {
         Pairs([Some(wanted), other].map(|directory| Listing {
             next: directory.map(|directory| (directory, 0)),

@@ -1,4 +1,4 @@
-//! What a restore would change. It compares the trees as `rebuild` does, and changes nothing.
+//! The dry run of a restore: compares the trees as `rebuild` does, without changing anything.
 
 use std::collections::HashMap;
 
@@ -14,15 +14,15 @@ use crate::files::locate::display_names;
 /// Maximum number of changes that are listed.
 const CHANGES_MAX: usize = 1000;
 
-/// What a restore would do with one name.
+/// The action that a restore would take on an entry.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::files) enum RestoreAction {
-    /// Only the snapshot has it. What is below a directory is not listed.
+    /// The entry exists only in the snapshot. A directory's contents are not listed separately.
     Add,
-    /// It differs from the snapshot.
+    /// The entry differs from its version in the snapshot.
     Replace,
-    /// The snapshot does not have it. What is below a directory is not listed.
+    /// The entry is not in the snapshot. A directory's contents are not listed separately.
     Remove,
 }
 
@@ -31,22 +31,22 @@ pub(in crate::files) enum RestoreAction {
 pub(in crate::files) struct RestoreChange {
     /// The path from the root.
     path: String,
-    /// What would happen to it.
+    /// The action that the restore would take.
     action: RestoreAction,
 }
 
 /// The result of the comparison.
 #[derive(Debug, Default)]
 pub(super) struct Preview {
-    /// Files and directories that would come back.
+    /// The number of files and directories that would be restored.
     pub(super) entries: u64,
-    /// The bytes of these files.
+    /// The total size of those files, in bytes.
     pub(super) bytes: u64,
-    /// Names that would be removed.
+    /// The number of entries that would be removed.
     pub(super) removed: u64,
     /// The first changes.
     pub(super) changes: Vec<RestoreChange>,
-    /// The bytes that each file with several names adds: its size once, or nothing if one of its names still has it.
+    /// The bytes that each hard-linked file contributes: its size, counted once, or 0 if an unchanged link to it remains.
     linked_bytes: HashMap<InodeNumber, u64>,
 }
 

@@ -1,8 +1,8 @@
-//! Makes a present tree like one of a snapshot, with ordinary commands that share its content.
+//! Restores a live tree to its state in a snapshot, using ordinary commands that share the snapshot's chunks.
 //!
-//! Directories that exist stay the same inodes, with their snapshots, quotas, mounts and the programs in them; so do files that have
-//! not changed. Any other entry is replaced in one command, or a file of over a thousand extents in several. The tree as a whole is
-//! not replaced at one moment: a restore that was interrupted is made again.
+//! Existing directories keep their inodes, so their snapshots, quotas, mounts and the processes working in them are unaffected.
+//! Unchanged files also keep their inodes. Every other entry is replaced by one command, or by several for a file with over a
+//! thousand extents. The restore as a whole is not atomic; if it is interrupted, it must be run again.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,17 +22,17 @@ use crate::files::copying::{
 };
 use crate::files::error::CallError;
 
-/// Directories that are worked on at once, so that small ones share the flushes of the log.
+/// The number of directories that are restored concurrently, so that small ones share log flushes.
 const DIRECTORIES_MAX: usize = 4;
-/// Time that removed trees get to leave their quotas, which they do in steps.
+/// How long to retry after a quota error, because removed trees release their quota usage gradually.
 const RECLAIMING_TIME: Duration = Duration::from_secs(30);
 const SET_ID_BITS: u16 = 0o6000;
 
-/// A present directory that is to be like `wanted`.
+/// A live directory to restore to the state `wanted`.
 pub(super) struct Directory {
     pub(super) wanted: Attributes,
     pub(super) inode: InodeNumber,
-    /// How it is; `None` if it was just made.
+    /// The current attributes; `None` if the directory was just created.
     pub(super) present: Option<Attributes>,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Directory {
 #[derive(Default)]
 struct Batch {
     operations: Vec<Operation>,
-    /// What it makes, by the index of the operation.
+    /// The source of each inode that the command creates, with the index of the creating operation.
     made: Vec<(usize, Attributes)>,
     bytes: u64,
     below: Vec<Directory>,
@@ -50,16 +50,16 @@ struct Batch {
 pub(super) struct Rebuild {
     pub(super) access: Access,
     pub(super) listed: Listed,
-    /// Whether set-id bits, capabilities and trusted attributes come back too.
+    /// Whether to also restore setuid and setgid bits, file capabilities and `trusted.` attributes.
     pub(super) is_privileged: bool,
-    /// The present inodes of files with several names.
+    /// Maps each hard-linked file in the snapshot to its live inode.
     pub(super) linked: Mutex<HashMap<InodeNumber, InodeNumber>>,
-    /// Names that the snapshot does not have.
+    /// The number of entries removed because they are not in the snapshot.
     pub(super) removed: AtomicU64,
 }
 
 impl Rebuild {
-    /// Rebuilds one name. Returns the directory that it has then, if any, whose entries are not looked at yet.
+    /// Restores one entry. If it is a directory, returns it without restoring its contents.
     pub(super) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
         let mut batch = Batch::default();
         self.add(&mut batch, parent, pair).await?;
@@ -67,7 +67,7 @@ impl Rebuild {
         Ok(batch.below.pop())
     }
 
-    /// Rebuilds a directory with all below it.
+    /// Restores a directory recursively.
     pub(super) async fn tree(&self, top: Directory) -> Result<(), CallError> {
         self.remove_added(&top).await?;
         let (mut left, mut running) = (vec![top], FuturesUnordered::new());
@@ -84,7 +84,7 @@ impl Rebuild {
         }
     }
 
-    /// Comes first, or a file that was moved would count twice towards a quota.
+    /// Removes the entries that are not in the snapshot. This runs first; otherwise a moved file would count twice against a quota.
     async fn remove_added(&self, top: &Directory) -> Result<(), CallError> {
         let mut left = Vec::from_iter(top.present.as_ref().map(|_| (top.wanted.inode, top.inode)));
         while let Some((wanted, inode)) = left.pop() {
@@ -94,7 +94,8 @@ impl Rebuild {
                     pair.directories()
                         .map(|(wanted, present)| (wanted.inode, present.inode)),
                 );
-                // The other names of a file that stays become links to it. Noted now, because removing one of them changes its ctime.
+                // If a hard-linked file is kept, its other names must be restored as links to it. Record it now, because removing
+                // any of its links changes its ctime.
                 if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
                     && pair.is_kept_hard_link()
                 {
@@ -124,7 +125,7 @@ impl Rebuild {
             self.set_xattrs(&wanted, inode, present.xattr_count).await?;
         }
         while let Some(pair) = pairs.next(&self.access).await? {
-            // It is younger than the restore.
+            // This entry was created after the restore began, so leave it alone.
             if pair.wanted.is_none() {
                 continue;
             }
@@ -134,7 +135,7 @@ impl Rebuild {
                 self.send(&mut batch).await?;
             }
         }
-        // Last, because each entry moves its time.
+        // Set the directory's attributes last, because changing its entries updates its mtime.
         batch
             .operations
             .extend(has_changed.then(|| self.set_attributes(&wanted, Target::Inode(inode))));
@@ -203,14 +204,14 @@ impl Rebuild {
         }
         batch.operations.push(self.set_attributes(&wanted, made));
         batch.made.push((index, wanted));
-        // Its other names need its number.
+        // Send the batch now, because the file's other hard links need the new inode number.
         if let Some(mut linked) = linked {
             linked.extend(self.send(batch).await?.map(|made| (source, made)));
         }
         Ok(())
     }
 
-    /// Returns the last inode that was made.
+    /// Commits the batch, and returns the last inode that it created.
     async fn send(&self, batch: &mut Batch) -> Result<Option<InodeNumber>, CallError> {
         if batch.operations.is_empty() {
             return Ok(None);
@@ -270,7 +271,7 @@ impl Rebuild {
         Operation::SetAttributes { inode, changes }
     }
 
-    /// Gives `to`, which has so many extended attributes now, those of `wanted`.
+    /// Replaces the extended attributes of `to`, which currently has `present_count` of them, with those of `wanted`.
     async fn set_xattrs(
         &self,
         wanted: &Attributes,
@@ -302,7 +303,7 @@ impl Rebuild {
                     .await?;
             }
         }
-        // Each may have 64 KiB, and a command not many of them.
+        // Send one command per attribute: a value can be 64 KiB, and the size of a command is limited.
         for (name, value) in values {
             if is_permitted(&name) {
                 self.access

@@ -1,4 +1,4 @@
-//! `POST /restore/{path}`: which version comes back, and where. The work is in `rebuild`; it goes on when the client is gone.
+//! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if the client disconnects.
 
 use std::sync::Arc;
 
@@ -27,21 +27,22 @@ use crate::files::locate::{self, display_names, locate_directory, no_directory};
 use crate::files::path::{FilePath, encode_path};
 use crate::files::{Service, names_of};
 
-/// Marks a request whose sender is no administrator: it brings back no set-id bits and no capabilities.
+/// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of files.
 #[derive(Clone, Copy, Debug)]
 pub struct Unprivileged;
 
-/// What to restore. Without `snapshot` and `at` it is the last version that differs from the present one.
+/// The options of a restore. If neither `snapshot` nor `at` is given, the newest version that differs from the current one is restored.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::files) struct RestoreRequest {
     /// The name of the snapshot.
     snapshot: Option<String>,
-    /// A time (RFC 3339): the last snapshot up to it.
+    /// Selects the newest snapshot taken at or before this time (RFC 3339).
     at: Option<String>,
-    /// A new path for it, from the root, in a directory that exists; its own by default.
+    /// A new destination path from the root, inside an existing directory. By default, the path is restored in place.
     to: Option<String>,
-    /// How many names of the path stand before `.snapshots` where the version was seen. It matters after directories were renamed.
+    /// The number of components before `.snapshots` in the path at which the version was found. This identifies the version if
+    /// directories have been renamed.
     #[schema(maximum = 65535)]
     depth: Option<u16>,
     /// Change nothing, and report what the restore would do.
@@ -49,44 +50,45 @@ pub(in crate::files) struct RestoreRequest {
     dry_run: bool,
 }
 
-/// What a restore has done.
+/// The result of a restore.
 #[derive(Debug, Serialize, ToSchema)]
 pub(in crate::files) struct Restored {
-    /// Where it is now.
+    /// The destination path.
     path: String,
-    /// Where it came from.
+    /// The source snapshot.
     snapshot: SnapshotView,
-    /// Files and directories that came back; the others had not changed.
+    /// The number of files and directories restored, excluding unchanged ones.
     entries: u64,
-    /// Bytes of these files.
+    /// The total size of those files, in bytes.
     bytes: u64,
-    /// Names that were removed, with all below them, because the snapshot does not have them.
+    /// The number of entries removed because they are not in the snapshot. A directory tree counts as one.
     removed: u64,
-    /// The snapshot that has what was at the path before; null if there was nothing.
+    /// The snapshot that preserves the replaced version; null if nothing was replaced.
     replaced_in: Option<SnapshotView>,
     /// Only with `dry_run`: the first 1000 changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     changes: Option<Vec<RestoreChange>>,
 }
 
-/// Makes a file, or a directory with all below it, as it was in a snapshot.
+/// Restores a file or directory tree from a snapshot.
 ///
-/// Content is shared, not copied. If something is at the path, a snapshot is made first. `/copies` shows the progress.
+/// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken. `/copies` reports the
+/// progress.
 #[utoipa::path(
     post,
     path = "/restore/{path}",
     tag = "snapshots",
-    params(("path" = String, Path, description = "The file or directory, which need not exist any more; empty for the root")),
+    params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
     request_body = RestoreRequest,
     responses(
-        (status = 200, description = "It is restored", body = Restored),
+        (status = 200, description = "The result of the restore or dry run", body = Restored),
         (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "No such snapshot has the path", body = ErrorBody),
-        (status = 409, description = "Something is in the way, or the request must name a version", body = ErrorBody),
+        (status = 404, description = "No matching snapshot contains the path", body = ErrorBody),
+        (status = 409, description = "The destination conflicts with an existing entry, or a version must be specified", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 423, description = "A WebDAV client has locked it", body = ErrorBody),
+        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
         (status = 507, description = "There is no space, or a quota is exceeded", body = ErrorBody),
     )
 )]
@@ -106,7 +108,7 @@ pub(in crate::files) async fn restore(
         None => path.clone(),
     };
     if !to.starts_with(&home) {
-        let message = format!("the token is for /{}/ only", display_names(&home));
+        let message = format!("the token is restricted to /{}/", display_names(&home));
         return Err(ApiError::new(StatusCode::FORBIDDEN, "not_permitted", message));
     }
     let access = service.access_to_snapshots().await?;
@@ -121,12 +123,13 @@ pub(in crate::files) async fn restore(
     )?;
     if to != path && verdict(access.resolve(&to).await)?.is_ok() {
         return Err(
-            ApiError::conflict("exists", format!("'/{}' exists", display_names(&to))).hint("name a new path"),
+            ApiError::conflict("exists", format!("'/{}' already exists", display_names(&to)))
+                .hint("choose a destination that does not exist"),
         );
     }
     if request.dry_run {
         let top = Pair {
-            // The name of the top is not used.
+            // The preview ignores the name of the top-level entry.
             name: version.snapshot.name.clone(),
             wanted: version.found,
             other: present.filter(|_| to == path),
@@ -157,7 +160,7 @@ pub(in crate::files) async fn restore(
 }
 
 impl RestoreRequest {
-    /// Returns the version that is meant; it has something at the path. `all` begins with the newest.
+    /// Selects the requested version from `all`, which is ordered newest first. The path exists in the returned version.
     fn choose(
         &self,
         all: Vec<Version>,
@@ -175,7 +178,7 @@ impl RestoreRequest {
             (Some(_), Some(_)) => {
                 return Err(ApiError::bad_request(
                     "invalid_parameter",
-                    "give `snapshot` or `at`, not both",
+                    "specify either `snapshot` or `at`, not both",
                 ));
             }
             (Some(name), None) => {
@@ -186,13 +189,17 @@ impl RestoreRequest {
             (None, Some(text)) => {
                 let at = text.parse::<jiff::Timestamp>();
                 let at = at.map_err(|_| {
-                    ApiError::bad_request("invalid_parameter", format!("'{text}' is no time as in RFC 3339"))
+                    ApiError::bad_request(
+                        "invalid_parameter",
+                        format!("'{text}' is not an RFC 3339 timestamp"),
+                    )
                 })?;
                 let found = all.find(|version| counts_from(&version.snapshot).seconds <= at.as_second());
-                found.ok_or_else(|| missing(format!("no snapshot is as old as {text}")))?
+                found.ok_or_else(|| missing(format!("no snapshot was taken at or before {text}")))?
             }
             (None, None) if present.is_some_and(|present| present.kind == FileKind::Directory) => {
-                let message = format!("the directory '/{path}' exists: say to which time it is to go back");
+                let message =
+                    format!("the directory '/{path}' still exists; specify the snapshot or time to restore");
                 return Err(ApiError::conflict("version_required", message).hint(HINT));
             }
             (None, None) => {
@@ -201,7 +208,7 @@ impl RestoreRequest {
                 let found = all.find(|version| version.found.as_ref().is_some_and(differs));
                 found.ok_or_else(|| {
                     missing(format!(
-                        "no snapshot has another version of '/{path}' than the present one"
+                        "no snapshot contains a version of '/{path}' that differs from the current one"
                     ))
                 })?
             }
@@ -209,14 +216,14 @@ impl RestoreRequest {
         match version.found {
             Some(_) => Ok(version),
             None => Err(missing(format!(
-                "the snapshot '{}' does not have '/{path}'",
+                "the snapshot '{}' does not contain '/{path}'",
                 version.snapshot.name
             ))),
         }
     }
 }
 
-/// The automatic snapshot of 18:00 is made a moment later, and is meant by that time.
+/// Returns a snapshot's nominal time. The automatic snapshot for 18:00 is taken a moment later, but a request for 18:00 should select it.
 fn counts_from(snapshot: &Snapshot) -> Timestamp {
     const LATE_S_MAX: i64 = 2;
     let late_s = snapshot.time.seconds.rem_euclid(60);
@@ -291,7 +298,7 @@ async fn run(
     })
 }
 
-/// Returns the directory at `path`. Those on the way that are gone come back as `snapshot` has them, without their entries.
+/// Returns the directory at `path`. Missing directories along the path are restored from `snapshot`, without their contents.
 async fn parent_at(
     rebuild: &Rebuild,
     path: &[Name],
@@ -335,14 +342,14 @@ fn stopped(error: CallError, from: &Snapshot, replaced_in: Option<&Snapshot>) ->
         CallError::PreconditionResult(FsError::Exists | FsError::NotFound | FsError::Stale) => {
             ApiError::conflict(
                 "changed_meanwhile",
-                "somebody changed the same names, or deleted the snapshot",
+                "another client changed the same entries or deleted the snapshot during the restore",
             )
         }
         other => other.into(),
     };
-    let back = replaced_in.map(|before| format!("; what was there before is in '{}'", before.name));
+    let back = replaced_in.map(|before| format!("; the previous state is saved in '{}'", before.name));
     error.hint(format!(
-        "the restore may be done in part: remove the cause, and restore the snapshot '{}' again{}",
+        "the restore may be incomplete; fix the cause, and restore the snapshot '{}' again{}",
         from.name,
         back.unwrap_or_default()
     ))

@@ -1,11 +1,13 @@
-//! `GET /snapshots/{name}/stream`: a snapshot, or how it differs from another, as a tar stream (pax).
+//! `GET /snapshots/{name}/stream`: a full or incremental backup of a snapshot, as a tar (pax) stream. Its members are, in order:
 //!
-//! Its members, in this order: `snapshot.json`; for each directory that differs `files/PATH`, lists `removed/NUMBER` of paths that end
-//! in NUL, and its changed entries; files that have several names or may have moved; `end`. An entry replaces whatever has its path, but a
-//! directory keeps its content. Sockets are left out. What cannot be completed aborts the connection.
+//! 1. `snapshot.json`.
+//! 2. For each changed directory: `files/PATH`, its changed entries, and `removed/NUMBER` lists of NUL-terminated paths.
+//! 3. Files that have several hard links or may have been renamed.
+//! 4. `end`.
 //!
-//! In format 1 each file is whole, apart from its holes. In format 2, which the receiver must ask for, a file may build on its earlier
-//! version ([`Base`]).
+//! An entry replaces whatever is at its path, except that an existing directory keeps its contents. Sockets are skipped. An error
+//! aborts the connection. Format 1 carries all data of each file except holes. In format 2, which the receiver must request, a file
+//! may be a delta against its earlier version ([`Base`]).
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -39,32 +41,33 @@ use crate::files::limiter::RequestPermit;
 use crate::files::path::query_value;
 use crate::files::tar_head::{push_head, push_sparse_head};
 
-/// Bytes after which a list of removed paths is sent.
+/// A list of removed paths is sent once it reaches this size.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
 /// A file of at most this size is sent with its holes as zeros, which saves a query.
 const DENSE_BYTES_MAX: u64 = 256 << 10;
-/// What a receiver accepts if it can build on the earlier versions of files.
+/// The `Accept` value with which a receiver requests deltas.
 const FORMAT_2: &str = "application/x-tar; format=2";
-/// What the name of an extended attribute cannot have in a pax record.
+/// The bytes to escape when an extended attribute's name is used as a pax key.
 const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
 
 /// Returns a snapshot as a stream for `quorumfs snapshot receive`, or for tar.
 ///
-/// With `since` and `Accept: application/x-tar; format=2`, files refer to their earlier versions, which tar cannot follow.
+/// With `since` and `Accept: application/x-tar; format=2`, files are sent as deltas against their earlier versions, which tar
+/// cannot unpack.
 #[utoipa::path(
     get,
     path = "/snapshots/{name}/stream",
     tag = "snapshots",
     params(
         ("name" = String, Path, description = "The name of the snapshot"),
-        ("since" = Option<String>, Query, description = "The snapshot that the receiver has: only what differs is sent"),
+        ("since" = Option<String>, Query, description = "Send only the changes since this snapshot, which the receiver must have"),
     ),
     responses(
         (status = 200, description = "The stream", body = Vec<u8>, content_type = "application/x-tar"),
         (status = 400, description = "The request is invalid", body = ErrorBody),
         (status = 404, description = "There is no such snapshot", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(in crate::files) async fn send(
@@ -125,27 +128,28 @@ struct Sender {
     access: Access,
     _walking: RequestPermit,
     reading: Arc<RequestPermit>,
-    /// The paths by which the receiver has files with several names.
+    /// For each hard-linked file, a path at which the receiver already has it.
     linked: HashMap<InodeNumber, Vec<u8>>,
-    /// Such files wait until all their unchanged names are known, and files that may have moved until all earlier names are.
+    /// Files to send at the end: hard-linked files wait until their unchanged links are known, and possibly renamed files until all
+    /// old paths are known.
     last: Vec<(Vec<u8>, Attributes)>,
     lists: u64,
     /// Only in format 2.
     origins: Option<Origins>,
 }
 
-/// A directory: its path in the stream, how it is, and how the receiver has it.
+/// A directory's path in the stream, its new attributes, and its attributes in the receiver's snapshot.
 type Directory = (Vec<u8>, Attributes, Option<Attributes>);
 
-/// Where the receiver gets the content of an entry.
+/// The source from which the receiver gets an entry's data.
 enum Body {
-    /// It is not a regular file.
+    /// The entry is not a regular file, so it has no data.
     Own,
-    /// From another name of it, which was sent before.
+    /// Another hard link to the file, which the receiver already has.
     Link(Vec<u8>),
-    /// From its earlier version, whose content is the same.
+    /// The file's earlier version, whose data is identical.
     Same(Base),
-    /// From the stream, and from its earlier version if one is given.
+    /// The stream, combined with the earlier version if one is given.
     Content(Layout, Option<Base>),
 }
 
@@ -213,7 +217,7 @@ impl Sender {
             .map_err(io::Error::other)
     }
 
-    /// Streams what differs in one directory, and adds its sub-directories to `left`.
+    /// Streams the changes in one directory, and adds its subdirectories to `left`.
     fn directory(
         &mut self,
         (path, wanted, before): Directory,
@@ -221,7 +225,8 @@ impl Sender {
     ) -> impl Stream<Item = io::Result<Bytes>> {
         try_stream! {
             let mut pairs = Pairs::of(wanted.inode, before.as_ref().map(|before| before.inode));
-            // A receiver that is not root must open such a directory for itself to get to the changes below it.
+            // Always send a directory that its owner cannot search: a non-root receiver must change its mode to reach the entries
+            // below it.
             let is_closed = wanted.mode & 0o100 == 0;
             let (mut removed, mut is_sent) = (Vec::new(), is_closed || !is_unchanged(&wanted, before.as_ref()));
             if is_sent {
@@ -237,7 +242,7 @@ impl Sender {
                     self.linked.extend(pair.wanted.filter(|wanted| wanted.links > 1).map(|wanted| (wanted.inode, below)));
                     continue;
                 }
-                // The receiver's directory gets another time by what follows.
+                // The following change updates the directory's mtime on the receiver, so send the directory to restore it.
                 if !std::mem::replace(&mut is_sent, true) {
                     yield self.header(&path, &wanted, &Body::Own).await?;
                 }
@@ -262,8 +267,8 @@ impl Sender {
         }
     }
 
-    /// Returns the earlier version of the file of `pair`, if that is its only name in the new snapshot and it had it before. Otherwise notes
-    /// what the receiver has at `path`.
+    /// Returns the earlier version of the file in `pair`, if it was at the same path and now has no other hard links. Otherwise,
+    /// records the receiver's entry at `path` as the possible source of a rename.
     fn base_in_place(&mut self, path: &[u8], pair: &Pair) -> Option<Base> {
         let (origins, earlier) = (self.origins.as_mut()?, pair.other.as_ref()?);
         let stays = |wanted: &Attributes| {
@@ -325,7 +330,7 @@ impl Sender {
         }
     }
 
-    /// Returns what precedes the content of an entry.
+    /// Returns the pax and tar headers of an entry.
     async fn header(&self, path: &[u8], of: &Attributes, body: &Body) -> io::Result<Bytes> {
         let mut records = vec![("mtime".to_string(), decimal(of.mtime))];
         records.extend(body.records());
@@ -347,7 +352,8 @@ impl Sender {
                     };
                     records.push((format!("SCHILY.acl.{kind}"), acl.to_string()));
                 }
-                // In libarchive's form, which is text: readers take a line feed in GNU tar's for the end of the record.
+                // Use libarchive's base64 form. GNU tar's form is binary, and some readers mistake a line feed in it for the end of
+                // the record.
                 let key = format!("LIBARCHIVE.xattr.{}", percent_encode(name.as_bytes(), IN_RECORD));
                 records.push((key, BASE64_STANDARD.encode(value)));
             }
@@ -405,7 +411,7 @@ fn decimal(time: Timestamp) -> String {
     )
 }
 
-/// Returns a whole member that is no file of the snapshot.
+/// Returns a complete control member, such as `snapshot.json` or a removal list.
 fn note(path: &str, content: &[u8]) -> io::Result<Bytes> {
     let (mut archive, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
     header.set_size(content.len() as u64);

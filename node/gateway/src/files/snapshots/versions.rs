@@ -1,4 +1,4 @@
-//! `/versions/{path}`: what a path was, and what a directory has lost.
+//! `/versions/{path}`: the earlier versions of a path, and the entries that were deleted from a directory.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,42 +21,42 @@ use crate::files::path::joined;
 use crate::files::walk::WalkEntry;
 use crate::files::{Service, names_of};
 
-/// A file or directory as a snapshot has it.
+/// A version of a file or directory in a snapshot.
 #[derive(Debug, Serialize, ToSchema)]
 pub(in crate::files) struct VersionView {
-    /// The last snapshot that has it so.
+    /// The newest snapshot that contains this version.
     snapshot: SnapshotView,
-    /// Its path leads through `.snapshots`; there it can be read.
+    /// The entry, with the path through `.snapshots` at which it can be read.
     entry: FileEntry,
-    /// Whether the file is still so.
+    /// Whether this is also the current version.
     is_present: bool,
 }
 
-/// The past of a path.
+/// The version history of a path.
 #[derive(Debug, Serialize, ToSchema)]
 pub(in crate::files) struct VersionsView {
-    /// Whether there is something at the path now.
+    /// Whether the path currently exists.
     exists: bool,
-    /// The newest first: each version of a file once, a directory for each snapshot.
+    /// The versions, newest first. A file is listed once per distinct version, and a directory once per snapshot.
     versions: Vec<VersionView>,
-    /// What the directory had, and has no more by that name: the last 1,000, the latest first.
+    /// The last 1,000 entries that were deleted from the directory or renamed, newest first.
     deleted: Vec<VersionView>,
-    /// The number of all that it has lost.
+    /// The total number of deleted or renamed entries.
     deleted_total: u64,
 }
 
-/// Returns the earlier versions of a file or directory, and what was deleted in a directory.
+/// Lists the earlier versions of a file or directory, and the entries deleted from a directory.
 #[utoipa::path(
     get,
     path = "/versions/{path}",
     tag = "snapshots",
-    params(("path" = String, Path, description = "The file or directory, which need not exist any more; empty for the root")),
+    params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
     responses(
         (status = 200, description = "The versions", body = VersionsView),
         (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist, and is in no snapshot", body = ErrorBody),
+        (status = 404, description = "The path exists neither now nor in any snapshot", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "No quorum answered in time", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
     )
 )]
 pub(in crate::files) async fn versions(
@@ -127,7 +127,7 @@ pub(in crate::files) async fn versions(
 }
 
 impl Access {
-    /// Returns `path` in each snapshot, the newest first, as far as those of the directory `home` show it.
+    /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories at or below `home`.
     pub(super) async fn versions(&self, path: &[Name], home: &[Name]) -> Result<Vec<Version>, ApiError> {
         let mut versions = self
             .ask(Query::versions(path.to_vec(), home.len() as u16))
@@ -146,7 +146,7 @@ impl Access {
     }
 }
 
-/// Returns the directory that a request must not leave.
+/// Returns the directory to which the request is restricted.
 pub(super) fn home_of(permitted: Option<Extension<PermittedDirectory>>) -> Vec<Name> {
     permitted
         .map(|Extension(PermittedDirectory(home))| home)
@@ -164,14 +164,18 @@ pub(super) fn path_in(version: &Version, path: &[Name]) -> Vec<Name> {
     .concat()
 }
 
-/// Whether a person would call the two one version of a file. Of a directory that cannot be told without a look at all below it.
+/// Whether both are the same version of a file, from a user's point of view. Always false for directories, which would need a
+/// recursive comparison.
 pub(super) fn is_same_version(one: &Attributes, other: &Attributes) -> bool {
     let told = |of: &Attributes| (of.inode.in_present(), of.content_version, of.mode, of.uid, of.gid);
     one.kind != FileKind::Directory && told(one) == told(other)
 }
 
-/// Creates a 404.
 pub(super) fn in_no_snapshot(path: &[Name]) -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "not_found", format!("no snapshot has '/{}'", display_names(path)))
-        .hint("paths begin at the root of the filesystem; `quorumfs history` of a directory shows what was deleted in it")
+    ApiError::new(
+        StatusCode::NOT_FOUND,
+        "not_found",
+        format!("no snapshot contains '/{}'", display_names(path)),
+    )
+    .hint("paths begin at the root of the filesystem; `quorumfs history DIRECTORY` lists deleted entries")
 }

@@ -1,5 +1,5 @@
-//! A cluster in the test process: the real metadata state machine and a map of chunks behind the real gRPC service,
-//! with configurable faults. The real client connects to it, so the complete REST interface is tested.
+//! A cluster in the test process: the real metadata state machine and a map of chunks behind the real gRPC service, with
+//! configurable faults. The real client connects to it, so the complete REST API is tested.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -50,9 +50,9 @@ pub(super) struct State {
     metadata: MetadataStore,
     index: Mutex<u64>,
     pub(super) chunks: Mutex<HashMap<ChunkId, Bytes>>,
-    /// There is no leader: calls and puts are refused.
+    /// There is no leader: calls and puts are rejected.
     pub(super) leaderless: AtomicBool,
-    /// Chunks and commands with content are refused.
+    /// Chunks and commands with content are rejected.
     pub(super) full: AtomicBool,
     /// Number of applied mutations.
     pub(super) mutations: AtomicU64,
@@ -275,7 +275,7 @@ struct Service(Arc<State>);
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Most concurrent requests of one stream.
+/// The maximum number of concurrent requests of one stream.
 const CONCURRENT: usize = 64;
 
 #[tonic::async_trait]

@@ -1,4 +1,4 @@
-//! Downloads: parts, preconditions, and files that change while they are read.
+//! Tests of downloads: ranges, preconditions, and files that change while they are read.
 
 use http_body_util::BodyExt as _;
 use quorumfs_fs::readahead::READAHEAD_CHUNKS_MAX;

@@ -1,4 +1,4 @@
-//! Listings of files.
+//! Tests of `GET /files`.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The complete REST interface with a cluster in the test process.
+//! The harness that tests the complete file API against an in-process cluster.
 
 mod cluster;
 mod downloads;
@@ -25,7 +25,7 @@ use super::{ClientHandle, Filesystem, RestState, filesystem_options, router};
 use crate::connections::ClientTimeouts;
 use cluster::{State, TestCluster};
 
-/// A node's REST interface and the cluster behind it.
+/// A node's REST API and the cluster behind it.
 struct Rest {
     router: Router,
     cluster: TestCluster,
@@ -92,7 +92,7 @@ impl Rest {
         }
     }
 
-    /// Has requests time out as soon as that; returns what served them before.
+    /// Sets the request timeout, and returns the previous router.
     fn hasten(&mut self, request_timeout: Duration) -> Router {
         let hasty = serving(
             self.handle.subscribe(),

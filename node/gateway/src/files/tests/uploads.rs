@@ -1,4 +1,4 @@
-//! Uploads and deletions.
+//! Tests of uploads and deletes.
 
 use std::sync::atomic::Ordering;
 
@@ -70,7 +70,7 @@ async fn names_are_bytes() {
     let reply = rest.put("%ff/caf%C3%A9%20%2B+", "x").await;
     assert_eq!(reply.json()["path_encoded"], "%FF/caf%C3%A9%20%2B%2B");
     assert_eq!(rest.get("/download/%FF/caf%c3%a9%20++").await.body, "x");
-    // What has a meaning in a URL is decoded once, and the longest name is taken.
+    // Reserved URL characters are decoded exactly once, and a name of the maximum length is accepted.
     let long = "n".repeat(255);
     for path in ["%25%20%3F%23", long.as_str()] {
         rest.put(path, "y").await;

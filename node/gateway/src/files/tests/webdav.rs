@@ -1,4 +1,4 @@
-//! WebDAV with a cluster in the test process: what clients rely on, and what they must not be able to do.
+//! Tests of WebDAV against an in-process cluster: the behavior that clients rely on, and the requests that must be rejected.
 
 use super::*;
 use crate::files::dav::PermittedDirectory;
@@ -171,7 +171,7 @@ async fn a_lock_is_for_its_owner_on_every_way_to_the_file() {
         listed.contains(">Ann</owner>") && listed.matches("<D:activelock>").count() == 1,
         "{listed}"
     );
-    // As editors save: the lock stays although another file has the name now.
+    // Editors save by replacing the file. The lock stays on the path.
     let both = [onto[0], ("if", &*format!("</dav/doc> ({token})"))];
     assert_eq!(rest.dav("MOVE", "other", &both, "").await.status, 204);
     assert_eq!(rest.dav("PUT", "doc", &[], "4").await.failure(), locked_out);

@@ -35,14 +35,14 @@ pub(super) struct Alive {
 /// The response to `GET /readyz` if the node is ready.
 #[derive(Clone, Copy, Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct Ready {
-    /// Always true; a node that is not ready answers 503 with the reason in `message`.
+    /// Always true; a node that is not ready responds with 503 and the reason in `message`.
     ready: bool,
 }
 
 /// The response to `GET /health/status`.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct Health {
-    /// How the cluster is.
+    /// The overall health of the cluster.
     health: ClusterHealth,
     #[serde(flatten)]
     probes: HealthReport,
@@ -69,7 +69,7 @@ pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>
     get,
     path = "/healthz",
     tag = "node",
-    responses((status = 200, description = "It serves requests", body = Alive))
+    responses((status = 200, description = "The process is alive", body = Alive))
 )]
 pub(super) async fn alive() -> Json<Alive> {
     Json(Alive { alive: true })
@@ -77,15 +77,14 @@ pub(super) async fn alive() -> Json<Alive> {
 
 /// Returns whether this node can serve reads and writes now.
 ///
-/// 200, or 503 with the reason. The leader is asked for each request, and confirms its leadership with a quorum,
-/// within 2 s.
+/// Responds with 200, or with 503 and the reason. For each request, the leader must confirm its leadership with a quorum within 2 s.
 #[utoipa::path(
     get,
     path = "/readyz",
     tag = "node",
     responses(
-        (status = 200, description = "It is ready", body = Ready),
-        (status = 503, description = "It is not ready, with the reason", body = ErrorBody),
+        (status = 200, description = "The node is ready", body = Ready),
+        (status = 503, description = "The node is not ready; the message gives the reason", body = ErrorBody),
     )
 )]
 pub(super) async fn ready(
@@ -95,7 +94,7 @@ pub(super) async fn ready(
     match readiness(&node, &client).await {
         Ok(()) => (StatusCode::OK, Json(Ready { ready: true })).into_response(),
         Err(reason) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason)
-            .hint("`quorumfs status` and the dashboard show how the cluster is")
+            .hint("`quorumfs status` and the dashboard show the cluster's health")
             .into_response(),
     }
 }

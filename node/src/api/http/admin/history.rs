@@ -1,4 +1,4 @@
-//! `/history`: the last hour, for the dashboard.
+//! `/history`: the last hour of activity, for the dashboard.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new().route("/history", get(history))
 }
 
-/// Returns the rates of the last hour, and the last events.
+/// Returns the last hour of activity rates, and recent events.
 ///
-/// Each node has its own history, of the whole cluster as far as it saw it.
+/// Each node keeps its own history of the cluster, based on what it observed.
 #[utoipa::path(
     get,
     path = "/history",
     tag = "node",
-    responses((status = 200, description = "Samples of the last hour, and the last events", body = HistoryReport))
+    responses((status = 200, description = "The last hour of samples, and recent events", body = HistoryReport))
 )]
 pub(super) async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport> {
     Json(node.history().report())

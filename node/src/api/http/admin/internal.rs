@@ -1,8 +1,7 @@
-//! `/replicate/…` and `/delete-content/…`: for nodes and operators that have the secret of the cluster.
+//! `/replicate/…` and `/delete-content/…`: direct access to chunk replicas, for nodes and operators that have the cluster secret.
 //!
-//! Neither can change the content of a file: a copy is only stored for a chunk that files refer to, and only with the
-//! digest in the metadata; content is only deleted if no file refers to it or ever will. A request without the secret,
-//! or to a node without one, is refused before anything else is checked.
+//! Neither route can change a file's data. A replica is stored only if its chunk is referenced and its digest matches the metadata,
+//! and deleted only if no file references it or ever will. The secret is checked first; a node without one rejects every request.
 
 use std::sync::Arc;
 
@@ -29,12 +28,12 @@ use quorumfs_transport::ClusterSecret;
 /// Header with the SHA-256 of the body, in hexadecimal.
 const SHA256_HEADER: &str = "x-content-sha256";
 
-/// The response to an uploaded copy.
+/// The result of uploading a replica.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct Replicated {
-    /// Id of the chunk.
+    /// The chunk ID.
     chunk: String,
-    /// Its length, in bytes.
+    /// The length, in bytes.
     bytes: u64,
     /// Whether the chunk was missing and is now stored; `false` if it was already held.
     stored: bool,
@@ -43,9 +42,9 @@ pub(super) struct Replicated {
 /// The response to a deletion.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct Deleted {
-    /// Id of the chunk.
+    /// The chunk ID.
     chunk: String,
-    /// Bytes of disk freed at once; the rest is freed with the segment.
+    /// The disk space freed immediately, in bytes. The rest is freed together with the segment.
     freed_bytes: u64,
 }
 
@@ -79,36 +78,36 @@ async fn require_secret(
         Some(_) => Err(ApiError::new(
             StatusCode::FORBIDDEN,
             "wrong_secret",
-            "the secret is not that of the cluster",
+            "the secret does not match the cluster secret",
         )),
         None => Err(ApiError::new(
             StatusCode::UNAUTHORIZED,
             "secret_required",
-            "this endpoint requires the secret of the cluster",
+            "this endpoint requires the cluster secret",
         )
         .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
         .hint("send the content of --secret-file as Authorization: Bearer …")),
     }
 }
 
-/// Stores a copy of a chunk that files refer to, if it is missing on this node.
+/// Stores a replica of a referenced chunk, if this node lacks it.
 #[utoipa::path(
     post,
     path = "/replicate/{name}",
     tag = "internal",
     params(
-        ("name" = String, Path, description = "The chunk, as /repair/verify prints it"),
+        ("name" = String, Path, description = "The chunk ID, as reported by /repair/verify"),
         ("x-content-sha256" = String, Header, description = "SHA-256 of the body, in hexadecimal"),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream"),
     responses(
-        (status = 200, description = "The chunk was already held", body = Replicated),
+        (status = 200, description = "The node already has the chunk", body = Replicated),
         (status = 201, description = "The chunk is stored", body = Replicated),
         (status = 400, description = "The name is invalid, or the digest differs", body = ErrorBody),
         (status = 401, description = "The secret is missing", body = ErrorBody),
         (status = 403, description = "The secret is wrong, or the node has none", body = ErrorBody),
         (status = 404, description = "No file refers to the chunk", body = ErrorBody),
-        (status = 409, description = "The chunk has other content", body = ErrorBody),
+        (status = 409, description = "The data does not match the chunk's metadata", body = ErrorBody),
         (status = 413, description = "The body is larger than a chunk", body = ErrorBody),
         (status = 503, description = "The node is still starting", body = ErrorBody),
         (status = 507, description = "The disk is full", body = ErrorBody),
@@ -131,7 +130,7 @@ pub(super) async fn replicate(
                 "no_digest",
                 format!("the header {SHA256_HEADER} is missing or is not a SHA-256"),
             )
-            .hint("64 hexadecimal digits, as sha256sum prints them")
+            .hint("expected 64 hexadecimal digits, as printed by sha256sum")
         })?;
     let bytes = payload.len() as u64;
     let offered = parts(&node)?.recovery.offer(id, sha256, payload).await;
@@ -152,19 +151,19 @@ pub(super) async fn replicate(
     Ok((status, Json(Replicated { chunk, bytes, stored })))
 }
 
-/// Deletes this node's copy of a chunk that no file refers to or ever will.
+/// Deletes this node's replica of a chunk that no file references or ever will.
 #[utoipa::path(
     post,
     path = "/delete-content/{name}",
     tag = "internal",
-    params(("name" = String, Path, description = "The chunk, as /repair/verify prints it")),
+    params(("name" = String, Path, description = "The chunk ID, as reported by /repair/verify")),
     responses(
-        (status = 200, description = "The copy is deleted", body = Deleted),
+        (status = 200, description = "The replica was deleted", body = Deleted),
         (status = 400, description = "The name is invalid", body = ErrorBody),
         (status = 401, description = "The secret is missing", body = ErrorBody),
         (status = 403, description = "The secret is wrong, or the node has none", body = ErrorBody),
-        (status = 404, description = "This node has no copy", body = ErrorBody),
-        (status = 409, description = "Files refer to the chunk, or may still do so", body = ErrorBody),
+        (status = 404, description = "This node has no replica", body = ErrorBody),
+        (status = 409, description = "The chunk is referenced, or may still become referenced", body = ErrorBody),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]
@@ -182,7 +181,7 @@ pub(super) async fn delete_content(
         Err(DeleteError::NotHeld) => Err(unknown(id)),
         Err(error @ (DeleteError::Referenced | DeleteError::MayBeNamed)) => {
             Err(ApiError::conflict("referenced", error.to_string())
-                .hint("delete the files that refer to it; the content is then freed automatically"))
+                .hint("delete the files that reference the chunk; it is then freed automatically"))
         }
         Err(DeleteError::Unavailable(reason)) => Err(ApiError::unavailable(reason)),
     }
@@ -207,7 +206,7 @@ fn chunk_id(name: &str) -> Result<ChunkId, ApiError> {
     // Only the printed form is accepted, without `+` or capital letters.
     parsed.filter(|id| id.to_string() == name).ok_or_else(|| {
         ApiError::bad_request("invalid_chunk", format!("'{name}' is not a chunk id"))
-            .hint("16 hexadecimal digits, a dot and a number, as /repair/verify prints them")
+            .hint("expected 16 hexadecimal digits, a dot and a number, as reported by /repair/verify")
     })
 }
 

@@ -27,7 +27,7 @@ const NEWS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TransferRequest {
-    /// Its slot. If omitted, the leader chooses the best other voter.
+    /// The node ID. If omitted, the leader chooses the most suitable other voter.
     #[schema(maximum = 65535)]
     slot: Option<u16>,
 }
@@ -35,9 +35,9 @@ pub(super) struct TransferRequest {
 /// The result of a leadership transfer.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct TransferView {
-    /// The slot of the leader.
+    /// The node ID of the leader.
     leader: u32,
-    /// The slot of the leader before the request; equal to `leader` if that node was the leader already.
+    /// The node ID of the leader before the request; equal to `leader` if that node was the leader already.
     previous_leader: u32,
 }
 

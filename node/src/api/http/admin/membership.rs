@@ -1,6 +1,6 @@
-//! `/membership`: the members of the cluster and the number of copies of content; adds and removes nodes.
+//! `/membership`: lists, adds and removes nodes, and sets the replica count.
 //!
-//! Any node accepts a change and forwards it to the leader; after a change of leader, to the new one.
+//! Any node accepts a change and forwards it to the leader, retrying with the new leader after an election.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,45 +25,44 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_transport::{Peer, Purpose};
 
-/// Time limit of a change: the remaining nodes may have to fetch content first.
+/// The timeout of a change. It is long because a removal may have to re-replicate data first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Delay between attempts while leadership changes.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// The largest possible number of members.
 const REPLICAS_MAX: u8 = 9;
-/// Time for which a change is attempted while there is no leader.
+/// How long to keep retrying while there is no leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member of the cluster.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct MemberView {
-    /// Its number in the cluster.
+    /// The node ID.
     slot: u16,
-    /// The random id of its data folder, in hexadecimal.
+    /// The random ID of the node's data directory, in hexadecimal.
     incarnation: String,
     /// The `host:port` of its gRPC service, for nodes and mounts.
     grpc_address: String,
     /// The `host:port` of its HTTP service.
     http_address: String,
-    /// Whether it is a voter; a learner becomes one later.
+    /// Whether the node is a voter, rather than a learner awaiting promotion.
     voter: bool,
-    /// Number of log entries that it lags behind; null if this node is not the leader.
+    /// The member's replication lag, in log entries; null unless the responding node is the leader.
     behind_entries: Option<u64>,
 }
 
-/// The members of the cluster and the number of copies.
+/// The cluster's members and replica count.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct MembershipView {
-    /// The members, by slot.
+    /// The members, sorted by node ID.
     members: Vec<MemberView>,
     /// Number of voters that may fail at the same time.
     failures_tolerated: usize,
-    /// Configured number of copies of each chunk.
+    /// The configured number of replicas of each chunk.
     replicas: u8,
-    /// Actual number of copies of each chunk: `replicas`, but at least a majority of the voters and at most all.
+    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most all of them.
     copies: usize,
-    /// Why a requested removal is not complete; null if there is none. Only the leader knows it, and the response to
-    /// the request itself.
+    /// The reason why a removal is still pending, or null. Reported only by the leader, and in the response to the removal request.
     removal: Option<String>,
 }
 
@@ -71,15 +70,15 @@ pub(super) struct MembershipView {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct AddRequest {
-    /// `HOST:PORT` of the gRPC service of a node that waits for membership.
+    /// The gRPC address (`HOST:PORT`) of a node that is waiting to join.
     grpc_address: String,
 }
 
-/// The number of copies to configure.
+/// The replica count to configure.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ReplicasRequest {
-    /// 1 to 9; the number of copies is at least a majority of the voters.
+    /// From 1 to 9. The effective count is at least a majority of the voters.
     #[schema(minimum = 1, maximum = 9)]
     replicas: u8,
 }
@@ -88,7 +87,7 @@ pub(super) struct ReplicasRequest {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RemoveRequest {
-    /// Their slots; they are removed in one change.
+    /// The IDs of the nodes, which are removed in a single membership change.
     slots: BTreeSet<u16>,
 }
 
@@ -106,7 +105,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     path = "/membership",
     tag = "membership",
     responses(
-        (status = 200, description = "All members, by slot", body = MembershipView),
+        (status = 200, description = "All members, sorted by node ID", body = MembershipView),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]
@@ -140,10 +139,9 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     })
 }
 
-/// Adds a node that waits for membership.
+/// Adds a node that is waiting to join.
 ///
-/// The node becomes a learner. It is promoted to voter when it has all content, if the number of voters is odd with
-/// it.
+/// The node joins as a learner. It is promoted to voter once it has all its data, provided that the number of voters is then odd.
 #[utoipa::path(
     post,
     path = "/membership/add",
@@ -154,7 +152,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         (status = 400, description = "The body is invalid", body = ErrorBody),
         (status = 409, description = "The change is not allowed", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 422, description = "No node answers at the address", body = ErrorBody),
+        (status = 422, description = "No node is reachable at the address", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
     )
 )]
@@ -182,24 +180,24 @@ pub(super) async fn add(
     Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
 }
 
-/// Removes members in one change.
+/// Removes members in a single membership change.
 ///
-/// The remaining nodes first fetch what they will have to hold; then the members are removed and may be stopped.
+/// Their data is first re-replicated to the remaining nodes. The members are then removed and can be stopped.
 ///
-/// - 200: they are removed. If `removal` is not null, the remaining nodes still fetch the latest writes; keep the data
-///   folders of the removed nodes until it is null.
-/// - 202: the removal takes longer than the request waits. The leader continues it while it leads. Repeat the request
-///   to see the progress, and to resume it after a change of leader.
+/// - 200: the members were removed. If `removal` is not null, the remaining nodes are still fetching the latest writes; keep the
+///   removed nodes' data directories until it is null.
+/// - 202: the removal is still in progress, and continues as long as the leader does not change. Repeat the request to see its
+///   progress, or to resume it after an election.
 ///
-/// Another removal replaces a pending one, and `/membership/add` of one of its nodes cancels it.
+/// A new removal replaces a pending one. Calling `/membership/add` for one of the affected nodes cancels it.
 #[utoipa::path(
     post,
     path = "/membership/remove",
     tag = "membership",
     request_body = RemoveRequest,
     responses(
-        (status = 200, description = "They are removed", body = MembershipView),
-        (status = 202, description = "They are removed when the remaining nodes hold everything", body = MembershipView),
+        (status = 200, description = "The members were removed", body = MembershipView),
+        (status = 202, description = "The members will be removed once their data has been re-replicated", body = MembershipView),
         (status = 400, description = "The body is invalid", body = ErrorBody),
         (status = 409, description = "The change is not allowed", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
@@ -214,10 +212,10 @@ pub(super) async fn remove(
     if slots.is_empty() {
         return Err(ApiError::bad_request(
             "no_slots",
-            "slots is empty; give at least one",
+            "`slots` is empty; specify at least one node ID",
         ));
     }
-    // A leader that did not refuse may have applied the change even if its answer was lost.
+    // Unless the leader rejected the request, it may have applied the change even though its response was lost.
     let may_have_been_applied = AtomicBool::new(false);
     let ask = |mut leader: Peer| {
         let request = wire::RemoveMembersRequest {
@@ -231,7 +229,7 @@ pub(super) async fn remove(
                 .remove_members(request)
                 .await
                 .map(|answer| answer.into_inner());
-            // A node that is not the leader refuses at once and has changed nothing.
+            // A node that is not the leader rejects the request immediately, without changing anything.
             if answer.is_err() || began.elapsed() > RETRY_INTERVAL {
                 may_have_been_applied.store(true, Ordering::Relaxed);
             }
@@ -252,7 +250,7 @@ pub(super) async fn remove(
         }
         (false, false) => {
             view.removal = Some(format!(
-                "{pending}. The leader continues; after a change of leader, repeat the request"
+                "{pending}. The removal continues in the background; if the leader changes, repeat the request"
             ));
             StatusCode::ACCEPTED
         }
@@ -260,16 +258,16 @@ pub(super) async fn remove(
     Ok((status, Json(view)))
 }
 
-/// Sets the number of copies of each chunk.
+/// Sets the number of replicas of each chunk.
 ///
-/// Copies are created or deleted after the response; `/recovery/status` shows the progress.
+/// Replicas are created or deleted in the background; `/recovery/status` shows the progress.
 #[utoipa::path(
     post,
     path = "/membership/replicas",
     tag = "membership",
     request_body = ReplicasRequest,
     responses(
-        (status = 200, description = "The number is set", body = MembershipView),
+        (status = 200, description = "The replica count was set", body = MembershipView),
         (status = 400, description = "The body is invalid", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
@@ -296,7 +294,7 @@ pub(super) async fn set_replicas(
         }
     };
     call_leader(&node, ask).await?;
-    // The leader has applied the change; this node shows it as soon as it has applied it too.
+    // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.
     let parts = parts(&node)?;
     let deadline = Instant::now() + LEADER_TIMEOUT;
     while parts.placement.replicas() != replicas && Instant::now() < deadline {
@@ -305,10 +303,10 @@ pub(super) async fn set_replicas(
     view(&node).map(Json)
 }
 
-/// Calls the leader, until one has answered. `ask` returns `None` if it asked a node that is not the leader.
+/// Calls the leader, retrying across elections. `ask` returns `None` if the node that it called is not the leader.
 ///
 /// # Errors
-/// 409 if the leader refuses the change, 422 if it finds no node at an address, 503 if no leader answers in time.
+/// 409 if the leader rejects the change, 422 if it finds no node at an address, 503 if no leader responds in time.
 pub(super) async fn call_leader<Reply, Ask, Asking>(node: &Node, ask: Ask) -> Result<Reply, ApiError>
 where
     Ask: Fn(Peer) -> Asking,
@@ -342,10 +340,10 @@ where
                         "no_node_there",
                         status.message(),
                     )
-                    .hint("start the node with --join and the address of a member, and give its gRPC address"));
+                    .hint("start the new node with --join and the address of a member, then specify the new node's gRPC address here"));
                     }
                     Ok(Err(status)) => reason = status.message().to_string(),
-                    Err(_) => return Err(ApiError::unavailable("the leader did not answer in time")),
+                    Err(_) => return Err(ApiError::unavailable("the leader did not respond in time")),
                 }
             }
         }

@@ -34,7 +34,6 @@ pub(super) struct FormatQuery {
     format: Option<String>,
 }
 
-/// The format of the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
     Json,
@@ -50,7 +49,7 @@ impl Format {
             Some(other) => {
                 let message = format!("format '{other}' is unknown");
                 return Err(ApiError::bad_request("invalid_parameter", message)
-                    .hint("format=json or format=prometheus"));
+                    .hint("use format=json or format=prometheus"));
             }
             None => {}
         }
@@ -111,11 +110,10 @@ pub(super) async fn metrics(
     Ok(response)
 }
 
-/// Returns an analysis of the number of copies: benefits and costs of the current setting and of others, and
-/// recommendations.
+/// Compares the benefits and costs of the current replica count with the alternatives, and makes recommendations.
 ///
-/// It is based on the measurements of this node since it started, so ask the leader. Each figure says whether it was
-/// measured or estimated, and from what.
+/// The analysis uses this node's measurements since it started, so query the leader. Each value states whether it was measured or
+/// estimated, and on what basis.
 #[utoipa::path(
     get,
     path = "/metrics/tradeoffs",

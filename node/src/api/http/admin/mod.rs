@@ -1,7 +1,7 @@
-//! The endpoints for administrators and monitoring.
+//! The administration and monitoring endpoints.
 //!
-//! Each file has the routes of one subject. The handlers only encode what another module of the node knows. Errors are
-//! those of the REST interface.
+//! Each submodule has the routes for one topic. The handlers decode requests, call the node's components and encode the results.
+//! Errors have the same format as in the file API.
 
 mod health;
 mod history;
@@ -30,8 +30,7 @@ use quorumfs_node_gateway::files::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use quorumfs_transport::ClusterSecret;
 
-/// Default limit of a request body: a path of 4,096 bytes with every byte escaped, and more. Routes with other limits
-/// set them.
+/// The default size limit of a request body, which easily fits a fully escaped path of 4,096 bytes. Routes may override it.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the routes for `node`; `secret` authenticates the internal endpoints.
@@ -56,13 +55,14 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .with_state(node)
 }
 
-/// Returns the parts of the node; 503 if it is still starting.
+/// Returns the node's components, or 503 if it is still starting.
 fn parts(node: &Node) -> Result<&Components, ApiError> {
     node.parts()
         .ok_or_else(|| ApiError::unavailable(node.not_ready()))
 }
 
-/// Returns a view with all that was acknowledged so far, and the directory at `path` in it; 404 if there is none.
+/// Returns a metadata view that includes all acknowledged changes, and the directory at `path` in it. Fails with 404 if it does not
+/// exist.
 async fn existing_directory(parts: &Components, path: &[Name]) -> Result<(View, InodeNumber), ApiError> {
     parts
         .repair

@@ -21,7 +21,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     path = "/nodes",
     tag = "membership",
     responses(
-        (status = 200, description = "All members, by slot", body = Vec<NodeView>),
+        (status = 200, description = "All members, sorted by node ID", body = Vec<NodeView>),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]

@@ -22,8 +22,8 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
 #[openapi(
     info(
         title = "QuorumFS",
-        description = "Access to the files of a QuorumFS cluster, and administration of its nodes. Any node serves any \
-                       request about files. Errors are JSON with a code, a message and a hint."
+        description = "Access to the files of a QuorumFS cluster, and administration of its nodes. Any node can serve any file \
+         request. Errors are JSON with a code, a message and a hint."
     ),
     paths(
         super::health::alive,
@@ -60,12 +60,12 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
     components(schemas(ErrorBody)),
     tags(
         (name = "files", description = "Files and directories"),
-        (name = "snapshots", description = "Files and directories as they were"),
+        (name = "snapshots", description = "Snapshots, version history, restore and backup"),
         (name = "node", description = "Status of this node"),
         (name = "membership", description = "Members of the cluster"),
-        (name = "healing", description = "Missing and damaged content, and its repair"),
-        (name = "internal", description = "Endpoints that require the secret of the cluster"),
-        (name = "tokens", description = "Who may use this interface"),
+        (name = "healing", description = "Recovery of missing data and repair of corrupt data"),
+        (name = "internal", description = "Endpoints that require the cluster secret"),
+        (name = "tokens", description = "API tokens and browser login"),
         (name = "metrics", description = "Counters, rates and latencies of this node"),
     )
 )]
@@ -105,8 +105,11 @@ fn document() -> utoipa::openapi::OpenApi {
             operation.operation_id = Some(format!("{method}_{name}"));
             if !is_free {
                 let responses = &mut operation.responses.responses;
-                responses.insert("401".into(), refusal("No valid token is shown").into());
-                responses.insert("403".into(), refusal("The token does not permit this").into());
+                responses.insert("401".into(), refusal("The token is missing or invalid").into());
+                responses.insert(
+                    "403".into(),
+                    refusal("The token does not permit this request").into(),
+                );
             }
         }
     }
@@ -140,8 +143,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::path::Path;
 
-    /// Routes without a path, which report that it is missing, or stand for the root; WebDAV, which has a description of its
-    /// own (RFC 4918); and what only the dashboard asks for.
+    /// Routes that the document omits: variants without a path, WebDAV (described by RFC 4918), and those that only the dashboard uses.
     const BARE: [&str; 19] = [
         "/assets/{name}",
         "/browse",

@@ -1,4 +1,4 @@
-//! `/recovery/…`: missing content of this node, and the progress of fetching it.
+//! `/recovery/…`: the replicas that this node is missing, and its progress in fetching them.
 
 use std::sync::Arc;
 
@@ -18,15 +18,15 @@ pub(super) fn routes() -> Router<Arc<Node>> {
         .route("/recovery/sync", post(sync))
 }
 
-/// Returns the missing content of this node and the progress of recovery.
+/// Returns how much data this node is missing, and the progress of its recovery.
 ///
-/// Everything applied before the request is included.
+/// The result includes every change that was applied before the request.
 #[utoipa::path(
     get,
     path = "/recovery/status",
     tag = "healing",
     responses(
-        (status = 200, description = "Held and missing content", body = RecoveryStatus),
+        (status = 200, description = "The amounts of stored and missing data", body = RecoveryStatus),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]
@@ -34,7 +34,7 @@ pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Recover
     Ok(Json(parts(&node)?.recovery.status_now().await))
 }
 
-/// Starts a pass over all referenced chunks, unless one is running.
+/// Starts a recovery pass over all referenced chunks, unless one is already running.
 #[utoipa::path(
     post,
     path = "/recovery/sync",

@@ -1,4 +1,4 @@
-//! `/repair/…`: results of the scrub on this node, verification of a file on all nodes, and comparison of metadata.
+//! `/repair/…`: this node's scrub results, on-demand verification of a file, and metadata audits.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_transport::Peer;
 
-/// Most bytes of a path (PATH_MAX of Linux).
+/// The maximum length of a decoded path (Linux's PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;
 
 /// The file to verify.
@@ -61,13 +61,13 @@ pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<RepairS
         .map_err(|panicked| ApiError::internal(panicked.to_string()))
 }
 
-/// Returns the result of the last comparison of this node's metadata with the other nodes'.
+/// Returns the result of the last audit, which compared this node's metadata with its peers'.
 #[utoipa::path(
     get,
     path = "/repair/audit",
     tag = "healing",
     responses(
-        (status = 200, description = "The last comparison; null before the first", body = Option<AuditReport>),
+        (status = 200, description = "The last audit; null if none has run", body = Option<AuditReport>),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]
@@ -75,16 +75,16 @@ pub(super) async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<A
     Ok(Json(parts(&node)?.auditor.report()))
 }
 
-/// Starts a comparison of the metadata of all nodes.
+/// Starts an audit, which compares the metadata of all nodes.
 ///
-/// A node whose metadata differs from that of a majority rebuilds it.
+/// A node whose metadata differs from the majority's rebuilds it from its peers.
 #[utoipa::path(
     post,
     path = "/repair/audit",
     tag = "healing",
     responses(
-        (status = 202, description = "The comparison has started; GET returns its result"),
-        (status = 503, description = "There is no leader, or not all members support it", body = ErrorBody),
+        (status = 202, description = "The audit has started; GET returns its result"),
+        (status = 503, description = "There is no leader, or not all members support audits", body = ErrorBody),
     )
 )]
 pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
@@ -96,7 +96,7 @@ pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusC
     Ok(StatusCode::ACCEPTED)
 }
 
-/// Verifies a file: every node reads its copies from disk, and bad copies are repaired.
+/// Verifies a file: every node reads its replicas from disk, and corrupt replicas are repaired.
 #[utoipa::path(
     post,
     path = "/repair/verify",
@@ -106,7 +106,7 @@ pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusC
         (status = 200, description = "The result of each node for each chunk, and the repairs", body = FileResult),
         (status = 400, description = "The body or the path is invalid", body = ErrorBody),
         (status = 404, description = "The file does not exist", body = ErrorBody),
-        (status = 409, description = "It is not a regular file", body = ErrorBody),
+        (status = 409, description = "The path is not a regular file", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
         (status = 503, description = "The node is still starting, or cannot read the metadata", body = ErrorBody),
     )
@@ -137,11 +137,11 @@ pub(super) async fn verify(
     })
 }
 
-/// Splits a path into names. Nothing is resolved: `.` and `..` are refused.
+/// Splits a path into names. Nothing is resolved: `.` and `..` are rejected.
 fn names(path: &str) -> Result<Vec<Name>, ApiError> {
     let invalid = |reason: String| {
         ApiError::bad_request("invalid_path", reason)
-            .hint("names of 1 to 255 bytes with '/' between them, as in docs/letter.txt")
+            .hint("a path consists of names of 1 to 255 bytes, separated by '/', as in docs/letter.txt")
     };
     if path.len() > PATH_BYTES_MAX {
         return Err(invalid(format!("the path is longer than {PATH_BYTES_MAX} bytes")));

@@ -1,4 +1,4 @@
-//! `/tokens`: who may use the REST interface.
+//! `/tokens`: creates, lists and revokes API tokens.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -25,22 +25,21 @@ use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
 use quorumfs_node_gateway::files::times::rfc3339;
 use quorumfs_transport::Peer;
 
-/// Most bytes of a token's name.
 const NAME_BYTES_MAX: usize = 100;
-/// Most days for which a token is valid: a century.
+/// The maximum validity period of a token: a century.
 const DAYS_MAX: u32 = 36_525;
-/// Time for which this node waits until it has applied a change that the leader has applied.
+/// How long to wait for this node to apply a change that the leader has acknowledged.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a token permits. Each scope has those before it.
+/// The permissions of a token. Each scope includes the preceding ones.
 #[derive(Clone, Copy, Debug, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum Scope {
-    /// Read files, and the state of the cluster.
+    /// Read files and cluster status.
     Read,
-    /// Change files.
+    /// Also modify files.
     Write,
-    /// Change the cluster.
+    /// Also administer the cluster.
     Admin,
 }
 
@@ -54,17 +53,17 @@ impl From<Scope> for TokenScope {
     }
 }
 
-/// The token to make.
+/// A request to create a token.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TokenRequest {
-    /// For people: what it is for. At most 100 bytes.
+    /// A label that describes the token's purpose; at most 100 bytes.
     name: String,
-    /// What it permits.
+    /// Permissions to grant.
     scope: Scope,
-    /// The only directory that it permits, with everything below it; everything by default.
+    /// Restrict the token to this directory tree. By default, it is unrestricted.
     directory: Option<String>,
-    /// Days until it ends; never by default.
+    /// Number of days until the token expires. By default, it never expires.
     #[schema(minimum = 1, maximum = 36_525)]
     days: Option<u32>,
 }
@@ -72,29 +71,29 @@ pub(super) struct TokenRequest {
 /// A token, without its secret.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct TokenView {
-    /// Its id, in hexadecimal.
+    /// The token ID, in hexadecimal.
     id: String,
-    /// What it is for.
+    /// A label that describes the token's purpose.
     name: String,
     /// `read`, `write` or `admin`.
     scope: &'static str,
-    /// The only directory that it permits; empty for everything.
+    /// The directory to which the token is restricted; empty if it is unrestricted.
     directory: String,
-    /// When it was made (RFC 3339).
+    /// The creation time (RFC 3339).
     created: String,
-    /// When it ends (RFC 3339); null if it does not.
+    /// The expiry time (RFC 3339); null if the token never expires.
     expires: Option<String>,
 }
 
 /// A new token.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct NewToken {
-    /// The token. It is shown only now.
+    /// The secret token. It cannot be retrieved again.
     token: String,
     /// Present if the directory does not exist yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
-    /// What is kept of it.
+    /// The token's stored attributes.
     #[serde(flatten)]
     view: TokenView,
 }
@@ -140,7 +139,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
     ))
 }
 
-/// Makes a token.
+/// Creates a token.
 #[utoipa::path(
     post,
     path = "/tokens",
@@ -188,7 +187,8 @@ pub(super) async fn create(
             Ok(_) => {}
             Err(missing) if missing.status == StatusCode::NOT_FOUND => {
                 warning = Some(format!(
-                    "the directory /{} does not exist yet; its path begins at the root of the filesystem, not of a machine",
+                    "the directory /{} does not exist yet; note that paths begin at the root of the filesystem and \
+                     do not include a mount point",
                     display(&joined(&token.directory))
                 ));
             }
@@ -220,9 +220,9 @@ fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     delete,
     path = "/tokens/{id}",
     tag = "tokens",
-    params(("id" = String, Path, description = "Its id, in hexadecimal")),
+    params(("id" = String, Path, description = "The token ID, in hexadecimal")),
     responses(
-        (status = 204, description = "The token is not valid any more"),
+        (status = 204, description = "The token was revoked"),
         (status = 404, description = "There is no such token", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
     )
@@ -236,7 +236,7 @@ pub(super) async fn revoke(
     let (Some(parsed), Some(true)) = (parsed, known) else {
         let message = format!("there is no token '{id}'");
         return Err(ApiError::new(StatusCode::NOT_FOUND, "no_such_token", message)
-            .hint("`quorumfs token list` shows their ids"));
+            .hint("`quorumfs token list` shows the token IDs"));
     };
     set(&node, parsed, None).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -247,7 +247,7 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
     Ok(view.token(id).map_err(unreadable)?.is_some())
 }
 
-/// Lets the leader set or remove a token, and waits until this node knows it.
+/// Asks the leader to store or remove a token, and waits for this node to apply the change.
 async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
     let token_bytes: Bytes = token.map(codec::encode).unwrap_or_default();
     let ask = |mut leader: Peer| {

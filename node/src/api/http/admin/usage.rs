@@ -1,4 +1,4 @@
-//! `/usage`: who uses the space. Counted in this node's own metadata, without a quota.
+//! `/usage`: disk usage per directory. It is computed from this node's local metadata, and requires no quota.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -20,45 +20,45 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::names_of;
 use quorumfs_node_gateway::files::path::display;
 
-/// Time for which large trees are not counted again.
+/// How long the totals of large trees are cached.
 const REMEMBERED_FOR: Duration = Duration::from_mins(1);
-/// Most sub-directories in an answer.
+/// The maximum number of subdirectories in a response.
 const LARGEST_MAX: usize = 10_000;
 
-/// The answer for a directory with so many entries of its own is remembered as a whole.
+/// The entire report is cached for a directory with at least this many direct entries.
 const WIDE_ENTRIES_MIN: u64 = 10_000;
 
-/// What was counted lately.
+/// Recently computed totals.
 #[derive(Default)]
 pub(super) struct Counted {
-    /// When the first of the counts was complete.
+    /// The time at which the oldest cached total was computed.
     since: Option<Instant>,
     trees: CountedTrees,
     last_wide: Option<(InodeNumber, UsageReport)>,
 }
 
-/// Locked during a count: the next request profits from it.
+/// The lock is held while counting, so that concurrent requests reuse the result.
 type Remembered = Arc<Mutex<Counted>>;
 
-/// What is below a directory.
+/// The totals of a directory tree.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct DirectoryUsage {
-    /// Its name; empty for the root.
+    /// The name; empty for the root.
     name: String,
-    /// Bytes of files, without holes and without the copies on other nodes. Each hard link has an equal share of its file.
+    /// The size of all files in bytes, excluding holes and replication. A file's size is divided equally among its hard links.
     bytes: u64,
-    /// Number of everything but directories.
+    /// The number of entries other than directories.
     files: u64,
     /// Number of directories.
     directories: u64,
 }
 
-/// The answer of `GET /usage/{path}`.
+/// The response of `GET /usage/{path}`.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct UsageReport {
     /// The directory itself.
     total: DirectoryUsage,
-    /// Its sub-directories, the largest first; at most 10,000.
+    /// The subdirectories, the largest first; at most 10,000.
     largest: Vec<DirectoryUsage>,
 }
 
@@ -89,9 +89,9 @@ pub(super) fn routes() -> Router<Arc<Node>> {
         .layer(Extension(Remembered::default()))
 }
 
-/// Returns how much is below a directory, and below each of its sub-directories.
+/// Returns the disk usage of a directory and of each of its subdirectories.
 ///
-/// The figures of large directories are up to a minute old, unless `Cache-Control` has `max-age=0`.
+/// Totals for large directories are cached for up to a minute; `Cache-Control: max-age=0` bypasses the cache.
 #[utoipa::path(
     get,
     path = "/usage/{path}",
@@ -115,7 +115,7 @@ pub(super) async fn usage(
         .typed_get::<CacheControl>()
         .and_then(|wanted| wanted.max_age());
     let age_max = wanted.unwrap_or(REMEMBERED_FOR).min(REMEMBERED_FOR);
-    // First, so that those who wait keep no view open.
+    // Lock first, so that waiting requests do not hold a metadata view open.
     let mut counted = remembered.lock_owned().await;
     let (view, directory) = existing_directory(parts(&node)?, &path).await?;
     if counted.since.is_some_and(|since| since.elapsed() >= age_max) {

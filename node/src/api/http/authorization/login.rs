@@ -1,4 +1,4 @@
-//! `/login`: lets a browser keep a token in a cookie that its pages cannot read.
+//! `/login`: stores a token in an HttpOnly cookie, which scripts in the browser cannot read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::origin::reject_cross_site;
 use quorumfs_node_gateway::files::path::{display, joined};
 
-/// Time after which a browser forgets the token, in seconds: a month.
+/// The cookie's lifetime: 30 days.
 const AGE_S_MAX: u32 = 30 * 86_400;
 const BODY_BYTES_MAX: usize = 1 << 10;
-/// Anybody may send this body, so a client that sends it byte by byte must not keep its connection for hours.
+/// This route needs no authentication, so a client must not be able to hold a connection for hours by trickling the body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A token to keep.
+/// A login request.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::api) struct LoginRequest {
@@ -42,7 +42,7 @@ pub(super) fn routes(authority: Arc<Authorizer>) -> Router {
         .with_state(authority)
 }
 
-/// Lets the browser keep a token, in a cookie.
+/// Logs a browser in by storing its token in a cookie.
 #[utoipa::path(
     post,
     path = "/login",
@@ -65,29 +65,29 @@ pub(in crate::api) async fn login(
     let LoginRequest { token } = json_body(body, r#"{"token": "qfs_…"}"#)?;
     let token = token
         .parse()
-        .map_err(|_| refused("this is not a token").hint("a token begins with qfs_"))?;
+        .map_err(|_| refused("the supplied credential is not a token").hint("a token begins with qfs_"))?;
     authority.permission(&token)?;
     Ok(cookie(&authority, &token.to_string(), AGE_S_MAX))
 }
 
-/// What a token permits.
+/// The permissions of a token.
 #[derive(Serialize, ToSchema)]
 pub(in crate::api) struct Permitted {
     /// `read`, `write` or `admin`.
     scope: &'static str,
-    /// The only directory; empty for all.
+    /// The directory to which the token is restricted; empty if it is unrestricted.
     directory: String,
 }
 
-/// Returns what the token of this request permits.
+/// Returns the permissions of the request's token.
 #[utoipa::path(
     get,
     path = "/login",
     tag = "tokens",
     responses(
-        (status = 200, description = "Its scope and its directory", body = Permitted),
-        (status = 401, description = "No valid token is shown", body = ErrorBody),
-        (status = 404, description = "The node serves without tokens", body = ErrorBody),
+        (status = 200, description = "The token's scope and directory", body = Permitted),
+        (status = 401, description = "The token is missing or invalid", body = ErrorBody),
+        (status = 404, description = "Authentication is disabled on this node", body = ErrorBody),
         (status = 503, description = "The node is still starting", body = ErrorBody),
     )
 )]
@@ -95,7 +95,7 @@ pub(in crate::api) async fn permission(
     State(authority): State<Arc<Authorizer>>,
     headers: HeaderMap,
 ) -> Result<Json<Permitted>, ApiError> {
-    let token = shown_token(&headers)?.ok_or_else(|| refused("no token is shown"))?;
+    let token = shown_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
     let permission = authority.permission(&token)?;
     Ok(Json(Permitted {
         scope: scope_name(permission.scope),
@@ -103,7 +103,7 @@ pub(in crate::api) async fn permission(
     }))
 }
 
-/// Lets the browser forget its token.
+/// Logs a browser out by clearing its cookie.
 #[utoipa::path(
     delete,
     path = "/login",

@@ -1,13 +1,12 @@
-//! Who may send which HTTP request.
+//! Authenticates and authorizes HTTP requests.
 //!
-//! A request shows a token: as `Authorization: Bearer TOKEN`, as the password of `Authorization: Basic`, or in the cookie
-//! that `POST /login` sets for the dashboard. Or its connection has shown a client certificate. [`requirement_of`] says what
-//! the request must be permitted; the most that is shown counts.
+//! A client authenticates with a TLS certificate or a token. The token is sent as `Authorization: Bearer TOKEN`, as the password of
+//! `Authorization: Basic`, or in the cookie that `POST /login` sets. [`requirement_of`] determines the permission that a request
+//! needs, and the request is allowed if either credential grants it.
 //!
-//! Tokens are in the replicated metadata, as digests, so every node knows them, with or without a quorum. One more belongs
-//! to each node: it is in a file of the data folder, for the administrator who makes the first tokens ([`own_token`]).
-//!
-//! With `--open` this module is not used. It does not know what the endpoints do.
+//! Token digests are stored in the replicated metadata, so every node can check them even without a quorum. Each node also has a
+//! local admin token in its data directory, which is used to create the first tokens ([`own_token`]). `--open` disables this
+//! module.
 
 pub(in crate::api) mod login;
 pub(crate) mod own_token;
@@ -44,11 +43,11 @@ use quorumfs_node_gateway::files::path::{display, joined};
 /// The cookie with the token of a browser.
 const COOKIE_NAME: &str = "quorumfs_token";
 
-/// What the sender of a request may do.
+/// The access that a credential grants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Permission {
     scope: TokenScope,
-    /// The only directory; the root if empty.
+    /// The directory to which the client is restricted; empty if it is unrestricted.
     directory: Vec<Name>,
 }
 
@@ -73,27 +72,27 @@ impl Permission {
     }
 }
 
-/// What a client certificate permits.
+/// Returns the access that a client certificate with this role grants.
 fn permission_of(role: Role) -> Permission {
     Permission::everywhere(match role {
         Role::Node | Role::Administrator => TokenScope::Admin,
-        // What a mount can do anyway.
+        // The holder can already modify any file through a mount.
         Role::Mount => TokenScope::Write,
     })
 }
 
-/// Knows the tokens.
+/// Validates tokens and looks up their permissions.
 pub struct Authorizer {
     node: Arc<Node>,
     own: OwnToken,
-    /// The warning that nobody needs a token.
+    /// Rate-limits the warning that authentication is disabled.
     said: Mutex<RecentMessages>,
-    /// Whether connections are encrypted, so that cookies may be kept from others.
+    /// Whether the node serves HTTPS, in which case the cookie is marked `Secure`.
     is_encrypted: bool,
 }
 
 impl Authorizer {
-    /// Makes one for `node`, whose own token is `own`.
+    /// Creates an authorizer for `node`, whose local admin token is `own`.
     pub fn new(node: Arc<Node>, own: OwnToken, is_encrypted: bool) -> Authorizer {
         Authorizer {
             node,
@@ -103,7 +102,7 @@ impl Authorizer {
         }
     }
 
-    /// Whether nobody needs a token: see [`quorumfs_metadata::View::is_open_until_token`].
+    /// Whether authentication is still disabled; see [`quorumfs_metadata::View::is_open_until_token`].
     fn is_open(&self) -> bool {
         let is_open = self.node.is_open_until_token();
         if is_open && self.said.lock().is_new(OPEN_WARNING) {
@@ -112,16 +111,13 @@ impl Authorizer {
         is_open
     }
 
-    /// Returns what `token` permits.
-    ///
-    /// # Errors
-    /// 401 if there is no such token; 503 if this node does not know the cluster's tokens yet.
+    /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this node is still starting.
     fn permission(&self, token: &TokenText) -> Result<Permission, ApiError> {
         if token.id == OwnToken::ID {
             return match self.own.is(token) {
                 true => Ok(Permission::everywhere(TokenScope::Admin)),
-                false => Err(refused("this is not the token of this node")
-                    .hint("it is in the file admin-token of the data folder, different on each node")),
+                false => Err(refused("this is not the admin token of this node")
+                    .hint("each node has its own, in the file admin-token in its data directory")),
             };
         }
         let Some(parts) = self.node.parts() else {
@@ -150,9 +146,9 @@ fn unreadable(fault: &dyn std::fmt::Display) -> ApiError {
     ApiError::unavailable("this node cannot read its metadata")
 }
 
-/// The way out of every 401.
-const WAY_TO_A_TOKEN: &str = "send Authorization: Bearer TOKEN; `quorumfs token create` makes one, on a node's own machine without \
-    any; the file admin-token in each node's data folder has one for its administrator";
+/// The default hint of a 401.
+const WAY_TO_A_TOKEN: &str = "send Authorization: Bearer TOKEN; to get a token, run `quorumfs token create` as root on a node, or read the file \
+ admin-token in this node's data directory";
 
 fn refused(message: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, "token_refused", message)
@@ -160,7 +156,7 @@ fn refused(message: impl Into<String>) -> ApiError {
         .hint(WAY_TO_A_TOKEN)
 }
 
-/// Adds `/login`, and serves `router` only to those who may.
+/// Adds `/login` to `router`, and wraps it in the authorization check.
 pub fn protected(router: Router, authority: Authorizer) -> Router {
     let authority = Arc::new(authority);
     router
@@ -176,7 +172,7 @@ async fn check(
     if is_free(endpoint_of(request.uri())) || authority.is_open() {
         return Ok(next.run(request).await);
     }
-    // Paths and queries are parsed only for a client that has shown who it is.
+    // Parse paths and queries only after the client has authenticated.
     let required = |request: &Request| requirement_of(request.method(), request.uri(), request.headers());
     if let Some(role) = request.extensions().get::<Role>().copied()
         && permission_of(role).covers(&required(&request)?)
@@ -184,7 +180,7 @@ async fn check(
         return Ok(next.run(request).await);
     }
     let Some(token) = shown_token(request.headers())? else {
-        // File managers ask for a password then; a browser must not, where the dashboard asks for the token.
+        // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt: the dashboard has its own.
         let way = match request.uri().path().starts_with("/dav") {
             true => r#"Basic realm="QuorumFS: any name, and a token as the password""#,
             false => "Bearer",
@@ -233,7 +229,8 @@ fn not_permitted(permission: &Permission, requirement: &Requirement) -> ApiError
         false => {
             let directory = display(&joined(&permission.directory));
             error.hint(format!(
-                "the token is for /{directory}/ only: paths and listings must begin with it, and the directory itself cannot be removed"
+                "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory \
+                 itself cannot be removed"
             ))
         }
     }
@@ -248,10 +245,7 @@ pub(in crate::api) fn scope_name(scope: TokenScope) -> &'static str {
     }
 }
 
-/// Returns the token that a request shows.
-///
-/// # Errors
-/// 401 if it shows something else.
+/// Returns the request's token, if any. Fails with 401 if the request has credentials but none is a well-formed token.
 fn shown_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     let bearer = headers.typed_get::<Authorization<Bearer>>();
     let basic = headers.typed_get::<Authorization<Basic>>();
@@ -267,7 +261,7 @@ fn shown_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     .collect();
     let token = shown.iter().find_map(|text| text.parse().ok());
     match token.is_none() && !shown.is_empty() {
-        true => Err(refused("what is shown is not a token").hint("a token begins with qfs_")),
+        true => Err(refused("the supplied credential is not a token").hint("a token begins with qfs_")),
         false => Ok(token),
     }
 }

@@ -1,4 +1,5 @@
-//! The token of one node, in its data folder: who can read that file may administer the cluster anyway.
+//! A node's local admin token. It is stored in plain text in the data directory, because anyone who can read that directory can
+//! administer the cluster anyway.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write as _};
@@ -11,20 +12,19 @@ use quorumfs_proto::Sha256;
 use super::token_text::TokenText;
 use quorumfs_node_core::private_files::FILE_MODE;
 
-/// Name of the file in the data folder.
 const FILE: &str = "admin-token";
 
-/// The token of this node.
+/// The digest of this node's admin token.
 pub struct OwnToken(Sha256);
 
 impl OwnToken {
-    /// The id of every node's own token.
+    /// The ID that is reserved for local admin tokens.
     pub(super) const ID: TokenId = TokenId(0);
 
-    /// Reads the token in `folder`, or makes one.
+    /// Reads the token in `folder`, or creates one if it is missing or invalid.
     ///
     /// # Errors
-    /// If the file can be neither read nor written.
+    /// If the file cannot be read or written.
     pub fn load_or_make(folder: &Path) -> io::Result<OwnToken> {
         let file = folder.join(FILE);
         let text = match std::fs::read_to_string(&file) {

@@ -1,4 +1,4 @@
-//! What a request must be permitted. Pure.
+//! Maps an HTTP request to the permission that it requires. Performs no I/O.
 
 use axum::http::{HeaderMap, Method, Uri};
 use quorumfs_metadata::TokenScope;
@@ -9,25 +9,24 @@ use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::list::listed_directory;
 use quorumfs_node_gateway::files::names_of;
 
-/// What a request must be permitted.
+/// The permission that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Requirement {
     /// Nothing: see [`is_free`].
     Nothing,
-    /// A scope, for the files in this directory, or at this path.
+    /// A scope on this file or directory.
     Files(TokenScope, Vec<Name>),
-    /// The same at an endpoint that finds names in other forms of Unicode, too, and keeps to the permitted directory itself.
+    /// Like `Files`, but names match in any Unicode normalization form. The handler must check the resolved path again.
     FilesInAnyForm(TokenScope, Vec<Name>),
     /// A scope for the whole cluster.
     Cluster(TokenScope),
 }
 
-/// Whether everybody may call an endpoint, named by the first segment of its path: the answer has nothing of the cluster,
-/// or the endpoint checks the request itself.
+/// Whether an endpoint, identified by its first path segment, needs no token: it exposes no stored data, or does its own authentication.
 pub(in crate::api) fn is_free(endpoint: &str) -> bool {
     matches!(
         endpoint,
-        // The pages and the description of the endpoints are in the program; the last two have the secret of the cluster.
+        // The pages and the OpenAPI document are static. The last two endpoints check the cluster secret.
         "" | "assets"
             | "browse"
             | "healthz"
@@ -45,7 +44,7 @@ pub(super) fn endpoint_of(uri: &Uri) -> &str {
     path.split('/').next().unwrap_or_default()
 }
 
-/// Returns what `method` on `uri` requires. `headers` name the destination of a copy by WebDAV.
+/// Returns the permission that a request requires. `headers` supplies the destination of a WebDAV COPY or MOVE.
 ///
 /// # Errors
 /// 400 if the path is invalid.
@@ -82,14 +81,15 @@ pub(super) fn requirement_of(
     })
 }
 
-/// Returns the directory that a removal changes. A token that could remove its own directory would shed its quota and its owner.
+/// Returns the parent directory, on which a removal requires permission. Otherwise a token could delete and recreate its own
+/// directory to escape the quota and change the owner.
 fn parent_of(uri: &Uri) -> Result<Vec<Name>, ApiError> {
     let mut names = names_of(uri)?;
     names.pop();
     Ok(names)
 }
 
-/// Returns the directory that has both paths below it.
+/// Returns the longest common prefix of two paths.
 fn common(one: &[Name], other: &[Name]) -> Vec<Name> {
     let both = one.iter().zip(other).take_while(|(one, other)| one == other);
     both.map(|(name, _)| name.clone()).collect()

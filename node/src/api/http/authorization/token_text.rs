@@ -1,4 +1,4 @@
-//! Tokens as text: `qfs_ID_SECRET`, both in hexadecimal.
+//! The text format of tokens: `qfs_ID_SECRET`, where the ID and the secret are hexadecimal.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ const PREFIX: &str = "qfs_";
 const ID_DIGITS: usize = 16;
 const SECRET_DIGITS: usize = 32;
 
-/// A token as its holder shows it.
+/// A token as a client presents it, including the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub(in crate::api) struct TokenText {
     pub(in crate::api) id: TokenId,
@@ -19,20 +19,20 @@ pub(in crate::api) struct TokenText {
 }
 
 impl TokenText {
-    /// Draws a token that nobody can guess.
+    /// Generates a token with a random ID and secret.
     pub(in crate::api) fn random() -> TokenText {
-        // 0 is the node's own.
+        // ID 0 is reserved for the node's local admin token.
         let id = TokenId(rand::random_range(1..=u64::MAX));
         TokenText::with_id(id)
     }
 
-    /// Draws the secret of the token `id`.
+    /// Generates a token with the given ID and a random secret.
     pub(in crate::api) fn with_id(id: TokenId) -> TokenText {
         let secret = format!("{:0SECRET_DIGITS$x}", rand::random::<u128>());
         TokenText { id, secret }
     }
 
-    /// Returns the digest of the secret part, by which it is checked.
+    /// Returns the digest of the secret, which is stored for verification.
     pub(in crate::api) fn digest(&self) -> Sha256 {
         Sha256::of(self.secret.as_bytes())
     }
