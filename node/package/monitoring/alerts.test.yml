@@ -17,8 +17,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumfs }
             exp_annotations:
-              summary: A node does not answer
-              description: The others go on without it. `quorumfs status` says which one, and how many more may fail.
+              summary: A node is unreachable
+              description: Run `quorumfs status` to see which node is unreachable and how many more failures the cluster tolerates.
       - eval_time: 17m
         alertname: QuorumFSNotWritable
         exp_alerts: []
@@ -27,8 +27,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: quorumfs }
             exp_annotations:
-              summary: Programs that change files wait
-              description: No node sees a majority with free space. Start the nodes that are down; `quorumfs status` names them.
+              summary: The cluster cannot accept writes
+              description: No node can reach a majority with free space. Run `quorumfs status`, then start the nodes that are down or free some space.
   - interval: 1m
     input_series:
       - { series: 'quorumfs_corrupt_copies_total{job="quorumfs", instance="b"}', values: "0x30 1x60" }
@@ -41,5 +41,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumfs, instance: b }
             exp_annotations:
-              summary: The disk of b returns wrong data
-              description: Good copies replace the bad ones. Look at the disk (smartctl).
+              summary: The disk of b returned corrupt data
+              description: Corrupt replicas are repaired from healthy ones automatically. Check the disk, for example with smartctl.
