@@ -95,19 +95,7 @@ pub enum Command {
     ///
     /// To renew a certificate, repeat the command that issued it with --renew, then copy the new NAME.pem over the old one. The
     /// private key does not change. Nodes and mounts reload the certificate within seconds, without a restart.
-    Tls {
-        /// Directory for the CA and the certificates it issues.
-        #[arg(long, default_value = "quorumfs-tls", value_name = "DIR", global = true)]
-        dir: PathBuf,
-        /// Validity period of the certificate, in days.
-        #[arg(long, default_value_t = 3650, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
-        days: u32,
-        /// Renew an existing certificate, keeping its key and host names.
-        #[arg(long, global = true)]
-        renew: bool,
-        #[command(subcommand)]
-        action: TlsAction,
-    },
+    Tls(TlsArgs),
     /// Verify a file's replicas on every node, and repair corrupt ones.
     Verify {
         /// Path from the root of the filesystem.
@@ -166,22 +154,7 @@ pub enum Command {
         path: String,
     },
     /// Restore a file or directory from a snapshot. Anything it replaces is first saved in a new snapshot.
-    Restore {
-        /// Path from the root of the filesystem; may refer to a deleted file or directory. `/` restores everything, after
-        /// confirmation if run on a terminal.
-        path: String,
-        /// Snapshot name or local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A date without a time
-        /// means 00:00. Defaults to the newest version that differs from the current one; required for a directory that still
-        /// exists.
-        #[arg(long, value_name = "TIME")]
-        at: Option<String>,
-        /// Restore to this new path instead of replacing the original. If it ends in `/`, the original name is appended.
-        #[arg(long, value_name = "PATH")]
-        to: Option<String>,
-        /// List what would be added, replaced and removed, without changing anything.
-        #[arg(long)]
-        dry_run: bool,
-    },
+    Restore(RestoreArgs),
     /// Show live cluster status and I/O activity. Press `q` to quit.
     Top {
         /// Refresh interval, in seconds.
@@ -225,6 +198,59 @@ pub enum Command {
     },
 }
 
+#[derive(Debug, Args)]
+pub struct TlsArgs {
+    /// Directory for the CA and the certificates it issues.
+    #[arg(long, default_value = "quorumfs-tls", value_name = "DIR", global = true)]
+    pub dir: PathBuf,
+    /// Validity period of the certificate, in days.
+    #[arg(long, default_value_t = 3650, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    pub days: u32,
+    /// Renew an existing certificate, keeping its key and host names.
+    #[arg(long, global = true)]
+    pub renew: bool,
+    #[command(subcommand)]
+    pub action: TlsAction,
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// Path from the root of the filesystem; may refer to a deleted file or directory. `/` restores everything, after
+    /// confirmation if run on a terminal.
+    pub path: String,
+    /// Snapshot name or local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A date without a time
+    /// means 00:00. Defaults to the newest version that differs from the current one; required for a directory that still
+    /// exists.
+    #[arg(long, value_name = "TIME")]
+    pub at: Option<String>,
+    /// Restore to this new path instead of replacing the original. If it ends in `/`, the original name is appended.
+    #[arg(long, value_name = "PATH")]
+    pub to: Option<String>,
+    /// List what would be added, replaced and removed, without changing anything.
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct SendArgs {
+    /// Snapshot name.
+    pub name: String,
+    /// Send only the changes since this snapshot, which the receiver must have. With --to, defaults to the snapshot in that backup.
+    #[arg(long, value_name = "BASE")]
+    pub since: Option<String>,
+    /// Update the backup in this local directory, as `receive` does, instead of writing to standard output.
+    #[arg(long, value_name = "DIR")]
+    pub to: Option<PathBuf>,
+    /// Send only the changed ranges of files, and no data for renamed files. Plain tar cannot unpack such a stream. --to does
+    /// this automatically when it can.
+    #[arg(long, requires = "since", conflicts_with = "to")]
+    pub reuse: bool,
+    /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed files may be
+    /// missing from the backup.
+    #[arg(long, requires = "to")]
+    pub remove_first: bool,
+}
+
 /// The arguments of `ls`.
 #[derive(Debug, clap::Args)]
 pub struct Listing {
@@ -265,24 +291,7 @@ pub enum SnapshotAction {
     /// Show or change the retention schedule of automatic snapshots.
     Schedule(ScheduleChanges),
     /// Write a full or incremental backup of a snapshot to standard output, as a tar stream.
-    Send {
-        /// Snapshot name.
-        name: String,
-        /// Send only the changes since this snapshot, which the receiver must have. With --to, defaults to the snapshot in that backup.
-        #[arg(long, value_name = "BASE")]
-        since: Option<String>,
-        /// Update the backup in this local directory, as `receive` does, instead of writing to standard output.
-        #[arg(long, value_name = "DIR")]
-        to: Option<PathBuf>,
-        /// Send only the changed ranges of files, and no data for renamed files. Plain tar cannot unpack such a stream. --to does
-        /// this automatically when it can.
-        #[arg(long, requires = "since", conflicts_with = "to")]
-        reuse: bool,
-        /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed files may be
-        /// missing from the backup.
-        #[arg(long, requires = "to")]
-        remove_first: bool,
-    },
+    Send(SendArgs),
     /// Update a local backup from a `send` stream on standard input.
     ///
     /// Afterwards, DIR/files matches the snapshot. This command does not connect to a cluster.
@@ -389,7 +398,8 @@ pub enum QuotaAction {
 }
 
 /// The permissions of a token. Each scope includes the preceding ones.
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, clap::ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Scope {
     /// Read files and cluster status.
     Read,
@@ -397,17 +407,6 @@ pub enum Scope {
     Write,
     /// Also administer the cluster.
     Admin,
-}
-
-impl Scope {
-    /// The name in the REST API.
-    pub fn name(self) -> &'static str {
-        match self {
-            Scope::Read => "read",
-            Scope::Write => "write",
-            Scope::Admin => "admin",
-        }
-    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -40,32 +40,22 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
     }
     let report: Option<Report> =
         Deserialize::deserialize(&answer).context("cannot parse the audit report")?;
+    let has_problem = report
+        .as_ref()
+        .is_some_and(|report| report.outcome.as_deref() != Some(AGREED));
     if json {
         say!("{answer}");
-    }
-    let Some(report) = report else {
-        if !json {
-            say!("No audit has run since this node started.");
+    } else if let Some(report) = report {
+        let (index, same, different) = (report.index, slots(&report.same), slots(&report.different));
+        say!("Nodes with the same metadata at log entry {index}: {same}.");
+        if has_problem {
+            say!("Nodes with different metadata: {different}.");
+            say!("A node that differs from the majority rebuilds its metadata from its peers.");
         }
-        return Ok(ExitCode::SUCCESS);
-    };
-    if !json {
-        let Report { index, same, .. } = &report;
-        say!(
-            "Nodes with the same metadata at log entry {index}: {}.",
-            slots(same)
-        );
+    } else {
+        say!("No audit has run since this node started.");
     }
-    if report.outcome.as_deref() == Some(AGREED) {
-        return Ok(ExitCode::SUCCESS);
-    }
-    if !json {
-        say!(
-            "Nodes with different metadata: {}. A node that differs from the majority rebuilds its metadata from its peers.",
-            slots(&report.different)
-        );
-    }
-    Ok(ExitCode::from(ATTENTION))
+    Ok(ExitCode::from(if has_problem { ATTENTION } else { 0 }))
 }
 
 fn slots(slots: &[u16]) -> String {

@@ -3,7 +3,6 @@
 //! It collects no secrets: the config file contains only the paths of keys, and tokens are not requested.
 
 use std::fs::File;
-use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
@@ -57,11 +56,17 @@ struct Member {
 
 pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
     let output = File::create_new(file).with_context(|| format!("cannot create {}", file.display()))?;
-    let mut archive = Archive::new(output);
+    let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::default()));
+    let mut add = |name: &str, content: &[u8]| {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o600);
+        archive.append_data(&mut header, format!("quorumfs-debug/{name}"), content)
+    };
     let mut members: Vec<Member> = match node.get("/nodes") {
         Ok(members) => members,
         Err(error) => {
-            archive.add("nodes.txt", format!("{error:#}\n").as_bytes())?;
+            add("nodes.txt", format!("{error:#}\n").as_bytes())?;
             Vec::new()
         }
     };
@@ -73,26 +78,25 @@ pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
                 .send(&Method::GET, path)
                 .and_then(|answer| Ok(answer.bytes()?));
             match said {
-                Ok(said) => archive.add(&format!("node-{slot}/{name}"), &said)?,
+                Ok(said) => add(&format!("node-{slot}/{name}"), &said)?,
                 // Skip the remaining reports, because an unreachable node would time out on each.
                 Err(error) => {
-                    archive.add(&format!("node-{slot}/{name}"), format!("{error:#}\n").as_bytes())?;
+                    add(&format!("node-{slot}/{name}"), format!("{error:#}\n").as_bytes())?;
                     break;
                 }
             }
         }
     }
     for (program, arguments) in COMMANDS {
-        archive.add(&format!("here/{program}.txt"), &answer_of(program, arguments))?;
+        add(&format!("here/{program}.txt"), &answer_of(program, arguments))?;
     }
     for path in FILES {
         if let Ok(content) = std::fs::read(path) {
-            archive.add(&format!("here{path}"), &content)?;
+            add(&format!("here{path}"), &content)?;
         }
     }
-    archive
-        .end()
-        .with_context(|| format!("cannot write {}", file.display()))?;
+    let written = archive.into_inner().and_then(GzEncoder::finish);
+    written.with_context(|| format!("cannot write {}", file.display()))?;
     say!("{}", file.display());
     Ok(())
 }
@@ -109,26 +113,5 @@ fn answer_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u
         Ok(Ok(output)) => [output.stdout, output.stderr].concat(),
         Ok(Err(error)) => format!("{error}\n").into_bytes(),
         Err(_) => format!("timed out after {} s\n", REPLY_TIMEOUT.as_secs()).into_bytes(),
-    }
-}
-
-/// A gzip-compressed tar archive.
-struct Archive<W: Write>(tar::Builder<GzEncoder<W>>);
-
-impl<W: Write> Archive<W> {
-    fn new(output: W) -> Archive<W> {
-        Archive(tar::Builder::new(GzEncoder::new(output, Compression::default())))
-    }
-
-    fn add(&mut self, name: &str, content: &[u8]) -> std::io::Result<()> {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(content.len() as u64);
-        header.set_mode(0o600);
-        self.0
-            .append_data(&mut header, format!("quorumfs-debug/{name}"), content)
-    }
-
-    fn end(self) -> std::io::Result<W> {
-        self.0.into_inner()?.finish()
     }
 }

@@ -30,13 +30,7 @@ struct Entry {
 impl Entry {
     /// Formats the entry as a line of output, displayed as `name`.
     fn line(&self, name: &str, long: bool) -> String {
-        let Entry {
-            mode,
-            uid,
-            gid,
-            mtime,
-            ..
-        } = self;
+        let (mode, uid, gid, mtime) = (&self.mode, self.uid, self.gid, &self.mtime);
         let slash = if self.kind == "directory" { "/" } else { "" };
         match long {
             true => format!(

@@ -42,29 +42,23 @@ struct Inside<'a> {
 pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyhow::Result<()> {
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mounts = Vec::from_iter(String::from_utf8_lossy(&table).lines().filter_map(Mount::parse));
-    let (current, is_watched) = (
-        std::env::current_dir().unwrap_or_default(),
-        io::stderr().is_terminal(),
-    );
+    let current = std::env::current_dir().unwrap_or_default();
+    let is_watched = io::stderr().is_terminal();
     for path in paths_of(command) {
         let is_plain = matches!(Path::new(path).components().next(), Some(Component::Normal(_)));
         if path.is_empty() || mounts.is_empty() || (is_plain && !is_watched) {
             continue;
         }
-        let Some(Inside {
-            mount,
-            entrance,
-            below,
-        }) = locate(&mounts, &current.join(path), LINKS_MAX)
-        else {
+        let Some(inside) = locate(&mounts, &current.join(path), LINKS_MAX) else {
             continue;
         };
+        let (mount, entrance) = (inside.mount, inside.entrance);
         let directory = match &mount.directory {
             None if mount.shows_root(&node()?) => Some(Path::new("/")),
             known => known.as_deref(),
         };
         let from_root = normalized(Path::new(path));
-        let advice = match directory.map(|directory| normalized(&directory.join(below))) {
+        let advice = match directory.map(|directory| normalized(&directory.join(inside.below))) {
             Some(meant) if meant == from_root && !path.starts_with("../") => continue,
             Some(meant) => format!("you probably mean '{}'", meant.display()),
             None => format!("{} is a mount of a different directory", mount.point.display()),
@@ -83,15 +77,10 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
             "'{path}' is in a mount, but paths begin at the root of the filesystem, not at the current directory or \
              the root of this machine; {advice} (for '/{literal}' in the cluster, write '{literal}')"
         );
-        let destroys = matches!(
-            command,
-            Command::Rm { .. }
-                | Command::Restore {
-                    dry_run: false,
-                    to: None,
-                    ..
-                }
-        );
+        let destroys = match command {
+            Command::Restore(restore) => !restore.dry_run && restore.to.is_none(),
+            other => matches!(other, Command::Rm { .. }),
+        };
         if is_watched && destroys && io::stdin().is_terminal() {
             ensure!(confirm(&warning)?, "nothing was changed");
         } else if is_watched {
@@ -114,7 +103,7 @@ fn paths_of(command: &Command) -> Vec<&String> {
         } => vec![path],
         Command::Ls(listing) => vec![&listing.prefix],
         Command::Rm { paths, .. } => paths.iter().collect(),
-        Command::Restore { path, to, .. } => std::iter::once(path).chain(to).collect(),
+        Command::Restore(restore) => std::iter::once(&restore.path).chain(&restore.to).collect(),
         Command::Token {
             action: TokenAction::Create { directory, .. },
         } => directory.iter().collect(),

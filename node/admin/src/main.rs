@@ -78,60 +78,32 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 }
 
 fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let node = || Node::of(arguments);
+    let (node, json) = (|| Node::of(arguments), arguments.json);
     local_paths::check(&arguments.command, node)?;
     match &arguments.command {
-        Command::Status => return status::show(&node()?, arguments.json),
-        Command::Members { action } => members::run(&node()?, action.as_ref(), arguments.json)?,
-        Command::Quota { action } => quota::run(&node()?, action, arguments.json)?,
-        Command::Durability(change) => durability::run(&node()?, change, arguments.json)?,
-        Command::Token { action } => token::run(&node()?, action, arguments.json)?,
-        Command::Tls {
-            dir,
-            days,
-            renew,
-            action,
-        } => tls::run(
-            &tls::Order {
-                folder: dir,
-                days: *days,
-                renews: *renew,
-            },
-            action,
-        )?,
-        Command::Verify { path } => return verify::run(&node()?, path, arguments.json),
-        Command::Ls(wanted) => listing::list(&node()?, wanted, arguments.json)?,
-        Command::Du { directory, fresh } => listing::usage(&node()?, directory, *fresh, arguments.json)?,
+        Command::Status => return status::show(&node()?, json),
+        Command::Members { action } => members::run(&node()?, action.as_ref(), json)?,
+        Command::Quota { action } => quota::run(&node()?, action, json)?,
+        Command::Durability(change) => durability::run(&node()?, change, json)?,
+        Command::Token { action } => token::run(&node()?, action, json)?,
+        Command::Tls(options) => tls::run(options)?,
+        Command::Verify { path } => return verify::run(&node()?, path, json),
+        Command::Ls(wanted) => listing::list(&node()?, wanted, json)?,
+        Command::Du { directory, fresh } => listing::usage(&node()?, directory, *fresh, json)?,
         Command::Get { path, file } => files::get(&node()?, path, file.as_deref())?,
         Command::Put { file, path } => files::put(&node()?, file, path)?,
         Command::Rm { paths, recursive } => files::remove(&node()?, paths, *recursive)?,
-        Command::Snapshot { action } => snapshot::run(node, action.as_ref(), arguments.json)?,
-        Command::History { path } => undo::history(&node()?, path, arguments.json)?,
-        Command::Restore {
-            path,
-            at,
-            to,
-            dry_run,
-        } => undo::restore(
-            &node()?,
-            path,
-            (at.as_deref(), to.as_deref()),
-            *dry_run,
-            arguments.json,
-        )?,
+        Command::Snapshot { action } => snapshot::run(node, action.as_ref(), json)?,
+        Command::History { path } => undo::history(&node()?, path, json)?,
+        Command::Restore(options) => undo::restore(&node()?, options, json)?,
         Command::Top { interval } => top::run(&node()?, Duration::from_secs_f64(*interval))?,
-        Command::Audit { last } => return audit::run(&node()?, *last, arguments.json),
-        Command::Doctor => return doctor::run(&arguments.config, arguments.json),
+        Command::Audit { last } => return audit::run(&node()?, *last, json),
+        Command::Doctor => return doctor::run(&arguments.config, json),
         Command::Bench {
             directory,
             time,
             size,
-        } => bench::run(
-            directory,
-            Duration::from_secs_f64(*time),
-            (*size).into(),
-            arguments.json,
-        )?,
+        } => bench::run(directory, Duration::from_secs_f64(*time), (*size).into(), json)?,
         Command::Debug {
             action: DebugAction::Bundle { file },
         } => bundle::write(&node()?, file)?,

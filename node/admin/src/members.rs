@@ -63,15 +63,10 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
     }
     let shown: Membership = serde_json::from_value(answer).context("cannot parse the membership response")?;
     say!("{:<5} {:<8} {:<28} HTTP", "NODE", "VOTER", "GRPC");
-    for Member {
-        slot,
-        grpc_address,
-        http_address,
-        voter,
-    } in &shown.members
-    {
-        let votes = if *voter { "yes" } else { "not yet" };
-        say!("{slot:<5} {votes:<8} {grpc_address:<28} {http_address}");
+    for member in &shown.members {
+        let (slot, grpc, http) = (member.slot, &member.grpc_address, &member.http_address);
+        let votes = if member.voter { "yes" } else { "not yet" };
+        say!("{slot:<5} {votes:<8} {grpc:<28} {http}");
     }
     say!(
         "Node failures tolerated: {}; replicas of file data: {}",

@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::arguments::{ScheduleChanges, SnapshotAction};
+use crate::arguments::{ScheduleChanges, SendArgs, SnapshotAction};
 use crate::node::{Node, encoded, is_refusal};
 use crate::output::{complain, say};
 use crate::{backup, local_time, progress};
@@ -51,14 +51,11 @@ pub fn run(
             let made: Value = node()?
                 .send_json(&Method::POST, "/snapshots", Some(&json!({"name": name})))?
                 .json()?;
-            say!(
-                "{}",
-                if json {
-                    made.to_string()
-                } else {
-                    ListedSnapshot::deserialize(made)?.name
-                }
-            );
+            if json {
+                say!("{made}");
+            } else {
+                say!("{}", ListedSnapshot::deserialize(made)?.name);
+            }
         }
         SnapshotAction::List if json => say!("{}", node()?.get::<Value>("/snapshots")?),
         SnapshotAction::List => {
@@ -89,20 +86,7 @@ pub fn run(
                 .try_for_each(|name| node.send(&Method::DELETE, &url_of(name)).map(drop))?;
         }
         SnapshotAction::Schedule(changes) => schedule(&node()?, changes, json)?,
-        SnapshotAction::Send {
-            name,
-            since,
-            to,
-            reuse,
-            remove_first,
-        } => send(
-            &node()?,
-            name,
-            since.clone(),
-            to.as_deref(),
-            *reuse,
-            removal(*remove_first),
-        )?,
+        SnapshotAction::Send(options) => send(&node()?, &options.name, options)?,
         SnapshotAction::Receive { folder, remove_first } => {
             ensure!(
                 !io::stdin().is_terminal(),
@@ -131,24 +115,17 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
     if now != before || changes.off {
         node.send_json(&Method::PUT, "/snapshot-schedule", Some(&json!(now)))?;
     }
-    match now {
-        _ if json => say!("{}", json!(now)),
-        Schedule {
-            minutes: 0,
-            hours: 0,
-            days: 0,
-            ..
-        } => say!("Automatic snapshots are disabled."),
-        Schedule {
-            minutes,
-            hours,
-            days,
-            time_zone,
-        } => say!(
-            "One snapshot is kept for each of the last {minutes} minutes, {hours} hours and {days} days, if anything \
-             changed.\nTime zone: {}",
-            time_zone.as_deref().unwrap_or("the leader's system time zone")
-        ),
+    let (minutes, hours, days) = (now.minutes, now.hours, now.days);
+    if json {
+        say!("{}", json!(now));
+    } else if [minutes, hours, days] == [0; 3] {
+        say!("Automatic snapshots are disabled.");
+    } else {
+        let zone = now.time_zone.as_deref();
+        say!(
+            "One snapshot is kept for each of the last {minutes} minutes, {hours} hours and {days} days, if anything changed."
+        );
+        say!("Time zone: {}", zone.unwrap_or("the leader's system time zone"));
     }
     Ok(())
 }
@@ -160,20 +137,15 @@ fn removal(is_first: bool) -> backup::Removal {
     }
 }
 
-fn send(
-    node: &Node,
-    name: &str,
-    mut since: Option<String>,
-    to: Option<&Path>,
-    mut reuses: bool,
-    removal: backup::Removal,
-) -> anyhow::Result<()> {
+fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
+    let (to, removal) = (options.to.as_deref(), removal(options.remove_first));
+    let (mut since, mut reuses) = (options.since.clone(), options.reuse);
     match to {
         Some(folder) => {
             if let Some(earlier) =
                 backup::interrupted(folder)?.filter(|earlier| earlier != name && since.is_none())
             {
-                send(node, &earlier, None, to, false, removal).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot was deleted, start over in a new directory"))?;
+                send(node, &earlier, options).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot was deleted, start over in a new directory"))?;
             }
             since = since.or(backup::last_received(folder)?);
             reuses = removal == backup::Removal::Last && backup::interrupted(folder)?.is_none();

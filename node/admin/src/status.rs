@@ -157,22 +157,15 @@ impl Status {
         let mut lines = vec![judgement.sentence.clone(), String::new()];
         if !judgement.removed && !self.members.is_empty() {
             lines.push(row(["NODE", "ROLE", "HTTP", "DATA", "FREE", "OPS/S", "VERSION"]));
-            lines.extend(
-                self.members
-                    .iter()
-                    .filter(|member| !member.replaced)
-                    .map(Member::row),
-            );
+            let members = self.members.iter().filter(|member| !member.replaced);
+            lines.extend(members.map(Member::row));
             lines.push(String::new());
             lines.extend(self.space_line());
             lines.extend(self.snapshots_line());
             // Only the leader knows all mounts.
             let leader = self.members.iter().filter(|member| member.leader);
-            lines.extend(
-                leader
-                    .flat_map(|leader| &leader.says)
-                    .flat_map(|says| says.mounts.clone()),
-            );
+            let reports = leader.flat_map(|leader| &leader.says);
+            lines.extend(reports.flat_map(|says| says.mounts.clone()));
         }
         lines.extend(
             judgement
@@ -212,10 +205,8 @@ impl Status {
     }
 
     fn snapshots_line(&self) -> Option<String> {
-        let (count, kept_bytes) = (
-            self.snapshots["count"].as_u64()?,
-            self.snapshots["kept_bytes"].as_u64()?,
-        );
+        let count = self.snapshots["count"].as_u64()?;
+        let kept_bytes = self.snapshots["kept_bytes"].as_u64()?;
         Some(format!(
             "snapshots: {count}; space used only by snapshots: {}",
             size(kept_bytes)

@@ -13,20 +13,18 @@ const HEADER_BYTES_MAX: u64 = 256 << 20;
 
 pub struct TarStream<R: Read> {
     archive: Archive<Limited<R>>,
-    read_bytes: Rc<Cell<u64>>,
-    end: Rc<Cell<u64>>,
+    remaining_bytes: Rc<Cell<u64>>,
 }
 
-/// A reader that fails at an offset that its owner moves.
+/// A reader that fails when its budget is used up. [`TarStream`] renews the budget for each member.
 pub struct Limited<R> {
     stream: R,
-    read_bytes: Rc<Cell<u64>>,
-    end: Rc<Cell<u64>>,
+    remaining_bytes: Rc<Cell<u64>>,
 }
 
 impl<R: Read> Read for Limited<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.end.get().saturating_sub(self.read_bytes.get());
+        let left = self.remaining_bytes.get();
         if left == 0 {
             return Err(io::Error::other(format!(
                 "the stream is corrupt: the headers of an entry exceed {} MiB",
@@ -34,23 +32,21 @@ impl<R: Read> Read for Limited<R> {
             )));
         }
         let count = (&mut self.stream).take(left).read(buffer)?;
-        self.read_bytes.set(self.read_bytes.get() + count as u64);
+        self.remaining_bytes.set(left - count as u64);
         Ok(count)
     }
 }
 
 impl<R: Read> TarStream<R> {
     pub fn new(stream: R) -> TarStream<R> {
-        let (read_bytes, end) = (Rc::default(), Rc::new(Cell::new(HEADER_BYTES_MAX)));
+        let remaining_bytes = Rc::new(Cell::new(HEADER_BYTES_MAX));
         let archive = Archive::new(Limited {
             stream,
-            read_bytes: Rc::clone(&read_bytes),
-            end: Rc::clone(&end),
+            remaining_bytes: Rc::clone(&remaining_bytes),
         });
         TarStream {
             archive,
-            read_bytes,
-            end,
+            remaining_bytes,
         }
     }
 
@@ -64,8 +60,8 @@ impl<R: Read> TarStream<R> {
             } else {
                 member.size()
             };
-            self.end
-                .set((self.read_bytes.get() + HEADER_BYTES_MAX).saturating_add(data_bytes));
+            self.remaining_bytes
+                .set(HEADER_BYTES_MAX.saturating_add(data_bytes));
             Ok(member)
         }))
     }

@@ -16,7 +16,7 @@ use time::{Duration, OffsetDateTime};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
-use crate::arguments::TlsAction;
+use crate::arguments::{TlsAction, TlsArgs};
 use crate::output::say;
 
 /// The mode of a key, which only its owner may read.
@@ -29,32 +29,22 @@ const AUTHORITY_KEY: &str = "ca-key.pem";
 /// The host list of certificates that do not identify a server.
 const NO_HOSTS: &[String] = &[];
 
-/// The options that all `tls` subcommands share.
-pub struct Order<'a> {
-    /// The directory that contains the CA.
-    pub folder: &'a Path,
-    /// The validity period.
-    pub days: u32,
-    /// Whether to renew an existing certificate, keeping its key and host names.
-    pub renews: bool,
-}
-
 /// Creates the CA, or issues a certificate.
-pub fn run(order: &Order<'_>, action: &TlsAction) -> anyhow::Result<()> {
-    let (name, role, hosts) = match action {
-        TlsAction::Init if order.renews => {
+pub fn run(options: &TlsArgs) -> anyhow::Result<()> {
+    let (name, role, hosts) = match &options.action {
+        TlsAction::Init if options.renew => {
             bail!("a CA created by this command does not expire, so it needs no renewal")
         }
-        TlsAction::Init => return init(order.folder),
+        TlsAction::Init => return init(&options.dir),
         TlsAction::Node { hosts } => (&hosts[0], "quorumfs:node", &hosts[..]),
         TlsAction::Mount { name } => (name, "quorumfs:mount", NO_HOSTS),
         TlsAction::Admin { name } => (name, "quorumfs:admin", NO_HOSTS),
     };
-    sign(order, name, role, hosts)?;
+    sign(options, name, role, hosts)?;
     let copy = format!("Copy {AUTHORITY}, {name}.pem and {name}-key.pem to");
     let flags = format!("--tls-ca {AUTHORITY} --tls-cert {name}.pem --tls-key {name}-key.pem");
-    match action {
-        _ if order.renews => {
+    match &options.action {
+        _ if options.renew => {
             say!("Copy {name}.pem over the old certificate. The key is unchanged, and no restart is needed.")
         }
         TlsAction::Node { .. } => say!("{copy} the node, and start it with\n  {flags}"),
@@ -95,8 +85,8 @@ fn authority() -> anyhow::Result<CertificateParams> {
 }
 
 /// Issues a certificate with a new key, or renews an existing one.
-fn sign(order: &Order<'_>, name: &str, role: &str, hosts: &[String]) -> anyhow::Result<()> {
-    let Order { folder, days, renews } = *order;
+fn sign(options: &TlsArgs, name: &str, role: &str, hosts: &[String]) -> anyhow::Result<()> {
+    let folder = &options.dir;
     ensure!(
         !name.is_empty() && !name.starts_with('.') && !name.contains(['/', ',']),
         "{name:?} cannot be used as a file name: it must not be empty, start with '.', or contain '/' or ','"
@@ -129,10 +119,10 @@ fn sign(order: &Order<'_>, name: &str, role: &str, hosts: &[String]) -> anyhow::
     let now = OffsetDateTime::now_utc();
     // Backdate the certificate to allow for clock skew.
     certificate.not_before = now - Duration::days(1);
-    certificate.not_after = now + Duration::days(days.into());
+    certificate.not_after = now + Duration::days(options.days.into());
     let (own, own_key) = (format!("{name}.pem"), format!("{name}-key.pem"));
     let file = folder.join(&own);
-    if renews {
+    if options.renew {
         let renewed = renew(&file, certificate, role, &authority);
         return renewed.with_context(|| format!("cannot renew {}", file.display()));
     }

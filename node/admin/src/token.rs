@@ -53,7 +53,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             directory,
             days,
         } => {
-            let wanted = json!({"name": name, "scope": scope.name(), "directory": directory, "days": days});
+            let wanted = json!({"name": name, "scope": scope, "directory": directory, "days": days});
             let made: Value = node
                 .send_json(&Method::POST, "/tokens", Some(&wanted))?
                 .json()

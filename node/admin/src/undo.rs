@@ -8,6 +8,7 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::arguments::RestoreArgs;
 use crate::local_time::{parse, shown};
 use crate::node::{Node, Unanswered, encoded, is_refusal};
 use crate::output::{complain, confirm, printable, say};
@@ -194,14 +195,10 @@ fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Restores `path` and prints a summary. With `dry_run`, only prints what would change.
-pub fn restore(
-    node: &Node,
-    path: &str,
-    (at, to): (Option<&str>, Option<&str>),
-    dry_run: bool,
-    json: bool,
-) -> anyhow::Result<()> {
+/// Restores a path and prints a summary. With `dry_run`, only prints what would change.
+pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result<()> {
+    let (path, dry_run) = (&options.path, options.dry_run);
+    let (at, to) = (options.at.as_deref(), options.to.as_deref());
     let is_absolute = path.starts_with('/');
     let (path, seen) = match without_snapshot(path) {
         Some((present, (name, depth))) if at.is_none() && !is_real(node, path, depth + 1)? => {

@@ -19,6 +19,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, bail, ensure};
+use nix::libc::S_IRWXU;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use tar::{Entry, EntryType};
 
@@ -32,8 +33,6 @@ const BLOCK_BYTES: usize = 64 << 10;
 pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// The name of the entry that is being received, in the staging directory.
 const INCOMING: &str = "incoming";
-/// The permissions that a directory needs while it is being updated.
-const OWNER_ALL: u32 = 0o700;
 
 /// When the files that a stream removes or replaces are deleted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -188,7 +187,7 @@ impl Tree {
         let found = path.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
         if was_directory {
-            fs::set_permissions(path, Permissions::from_mode(OWNER_ALL))?;
+            fs::set_permissions(path, Permissions::from_mode(S_IRWXU))?;
         }
         if found.is_some() && was_directory != kind.is_dir() {
             self.keep(path, |from, to| fs::rename(from, to))?;
@@ -196,7 +195,7 @@ impl Tree {
         }
         if kind.is_dir() {
             if !was_directory {
-                fs::DirBuilder::new().mode(OWNER_ALL).create(path)?;
+                fs::DirBuilder::new().mode(S_IRWXU).create(path)?;
             }
             self.directories.push((path.to_path_buf(), metadata));
             return Ok(());
@@ -224,11 +223,7 @@ impl Tree {
 
     /// Returns the path of `name` in the staging directory, creating that directory if necessary.
     fn staged(&self, name: &str) -> io::Result<PathBuf> {
-        let mut directories = fs::DirBuilder::new();
-        directories
-            .recursive(true)
-            .mode(OWNER_ALL)
-            .create(&self.staging)?;
+        create_private_dirs(&self.staging)?;
         Ok(self.staging.join(name))
     }
 
@@ -238,11 +233,7 @@ impl Tree {
             return Ok(());
         }
         let kept = self.kept_at(path);
-        let mut directories = fs::DirBuilder::new();
-        directories
-            .recursive(true)
-            .mode(OWNER_ALL)
-            .create(kept.with_file_name(""))?;
+        create_private_dirs(&kept.with_file_name(""))?;
         match kept.symlink_metadata() {
             Ok(_) => Ok(()),
             Err(_) => transfer(path, &kept),
@@ -405,6 +396,10 @@ impl Tree {
     }
 }
 
+fn create_private_dirs(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(S_IRWXU).create(path)
+}
+
 /// Validates a path from the stream: it must start with `files` and must not contain `..`.
 fn plain(path: &[u8]) -> anyhow::Result<&Path> {
     let path = Path::new(OsStr::from_bytes(path));
@@ -457,7 +452,7 @@ fn remove(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Ok(found) if found.is_dir() => {
-            fs::set_permissions(path, Permissions::from_mode(OWNER_ALL))?;
+            fs::set_permissions(path, Permissions::from_mode(S_IRWXU))?;
             let below: Vec<PathBuf> = path
                 .read_dir()?
                 .map(|entry| Ok(entry?.path()))

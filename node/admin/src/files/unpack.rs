@@ -11,11 +11,9 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
+use nix::libc::{S_IRWXU, S_ISGID};
 
 use crate::tar_members::TarStream;
-
-const SET_GROUP_ID: u32 = 0o2000;
-const OWNER_ALL: u32 = 0o700;
 
 /// An unpacked directory, with the attributes to set once all its entries are written.
 struct Directory {
@@ -29,7 +27,7 @@ impl Directory {
         let timed = self
             .mtime
             .map_or(Ok(()), |mtime| File::open(place)?.set_modified(mtime));
-        let inherited = place.metadata()?.permissions().mode() & SET_GROUP_ID;
+        let inherited = place.metadata()?.permissions().mode() & S_ISGID;
         match timed.and_then(|()| fs::set_permissions(place, Permissions::from_mode(self.mode | inherited))) {
             // The directory already existed and belongs to another user.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
@@ -108,16 +106,13 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory
         let is_new = !place.exists();
         fs::create_dir_all(&place).with_context(|| format!("cannot create {}", place.display()))?;
         let found = place.metadata()?.permissions().mode();
-        if found & OWNER_ALL != OWNER_ALL {
-            fs::set_permissions(&place, Permissions::from_mode(found | OWNER_ALL))?;
+        if found & S_IRWXU != S_IRWXU {
+            fs::set_permissions(&place, Permissions::from_mode(found | S_IRWXU))?;
         }
         let (mode, mtime) = (member.header().mode()? & 0o777, member.header().mtime()?);
         if is_new {
             // A private directory must not be open to others while it is filled.
-            fs::set_permissions(
-                &place,
-                Permissions::from_mode(mode | OWNER_ALL | (found & SET_GROUP_ID)),
-            )?;
+            fs::set_permissions(&place, Permissions::from_mode(mode | S_IRWXU | (found & S_ISGID)))?;
         }
         let mtime = UNIX_EPOCH.checked_add(Duration::from_secs(mtime));
         directories.push(Directory { path, mode, mtime });
