@@ -23,9 +23,7 @@ pub use tls::{Introduce, Tls};
 
 use std::convert::Infallible;
 use std::io::Write as _;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
@@ -34,8 +32,8 @@ use axum::extract::Request;
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Extensions, HeaderValue, Version};
 use axum::response::Response;
-use bytes::Bytes;
-use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body::Body as HttpBody;
+use http_body_util::BodyExt;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -274,32 +272,11 @@ fn monitored(mut response: Response, progress: Arc<ClientProgress>) -> Response 
     response.map(|body| monitored_body(body.into_data_stream(), progress))
 }
 
+/// Keeps `guard` alive until the response body is dropped. Unlike `map_frame`, `map_err` preserves the body's size hint.
 fn with_guard(response: Response, guard: RequestGuard) -> Response {
-    response.map(|body| Body::new(GuardedBody { body, _guard: guard }))
-}
-
-/// The body of a response; its request is in progress until the body is dropped.
-struct GuardedBody {
-    body: Body,
-    _guard: RequestGuard,
-}
-
-impl HttpBody for GuardedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    let owns_guard = move |error| {
+        let _guard = &guard;
+        error
+    };
+    response.map(|body| Body::new(body.map_err(owns_guard)))
 }

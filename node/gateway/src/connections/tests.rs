@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use axum::extract::rejection::BytesRejection;
 use axum::routing::{get, post};
+use bytes::Bytes;
 use futures::stream;
 use http_body_util::{BodyExt as _, Empty};
 

@@ -275,3 +275,27 @@ pub(super) fn verdict<T>(result: Result<T, CallError>) -> Result<Result<T, FsErr
         Err(unavailable) => Err(unavailable.into()),
     }
 }
+
+/// Converts the errors that mean "no such path" into `None`.
+pub(super) fn if_exists<T>(result: Result<T, CallError>) -> Result<Option<T>, ApiError> {
+    match verdict(result)? {
+        Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+/// The maximum number of attempts when concurrent changes interfere with a request.
+pub(super) const ATTEMPTS_MAX: usize = 20;
+
+/// Whether `error` may be due to a concurrent change to the namespace, so that a retry could succeed.
+pub(super) fn is_outdated(error: FsError) -> bool {
+    use FsError::{Exists, IsDirectory, NotDirectory, NotEmpty, NotFound, Stale};
+    matches!(
+        error,
+        NotFound | Exists | Stale | NotDirectory | IsDirectory | NotEmpty
+    )
+}
+
+pub(super) fn changed_each_time() -> ApiError {
+    ApiError::unavailable("the path kept changing during the request")
+}

@@ -17,9 +17,9 @@ use futures::{Stream, TryStreamExt as _};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use tar::{EntryType, Header};
 
-use super::access::{Access, OpenFile, verdict};
+use super::access::{ATTEMPTS_MAX, Access, OpenFile, verdict};
 use super::content::Content;
-use super::download::{ATTEMPTS_MAX, open_inode};
+use super::download::open_inode;
 use super::error::{ApiError, ErrorBody};
 use super::limiter::RequestPermit;
 use super::list::{find_directory, no_directory};

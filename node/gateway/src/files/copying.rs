@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorumfs_proto::command::{FileRange, NewKind, Privileges, Target};
-use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, OperationResult};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, OperationResult, XattrName};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -120,6 +120,11 @@ impl Drop for Listed {
     fn drop(&mut self) {
         self.copies.running.lock().remove(&self.number);
     }
+}
+
+/// Whether an ordinary user may set this extended attribute: a `user.` attribute or an ACL.
+pub(super) fn is_unprivileged_xattr(name: &XattrName) -> bool {
+    name.as_bytes().starts_with(b"user.") || name.as_bytes().starts_with(b"system.")
 }
 
 /// Returns the type of inode to create for a copy of `source`.

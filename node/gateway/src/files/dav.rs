@@ -124,25 +124,13 @@ impl Call {
                 }
             },
             "PUT" => self.put(place, request).await,
-            "PROPFIND" => {
-                let body = body_of(request).await?;
-                self.propfind(place, &body).await
-            }
-            "PROPPATCH" => {
-                let body = body_of(request).await?;
-                self.proppatch(place, &body).await
-            }
-            "MKCOL" => {
-                let body = body_of(request).await?;
-                self.mkcol(place, &body).await
-            }
+            "PROPFIND" => self.propfind(place, &body_of(request).await?).await,
+            "PROPPATCH" => self.proppatch(place, &body_of(request).await?).await,
+            "MKCOL" => self.mkcol(place, &body_of(request).await?).await,
             "DELETE" => self.delete(place).await,
             "MOVE" => self.move_or_copy(place, changes::Transfer::Move).await,
             "COPY" => self.move_or_copy(place, changes::Transfer::Copy).await,
-            "LOCK" => {
-                let body = body_of(request).await?;
-                self.lock(place, &body).await
-            }
+            "LOCK" => self.lock(place, &body_of(request).await?).await,
             "UNLOCK" => self.unlock(place).await,
             other => {
                 let message = format!("this WebDAV server does not support the {other} method");

@@ -9,7 +9,7 @@ use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{FileKind, FsError, Operation};
 
 use super::Service;
-use super::access::verdict;
+use super::access::{changed_each_time, verdict};
 use super::error::{ApiError, ErrorBody};
 use super::guard::{Entry, Guard};
 use super::locate::{self, display_names};
@@ -70,7 +70,7 @@ pub(super) async fn delete(
             Err(other) => return Err(other.into()),
         }
     }
-    Err(ApiError::unavailable("the path kept changing during the request"))
+    Err(changed_each_time())
 }
 
 fn not_empty(path: &FilePath) -> ApiError {

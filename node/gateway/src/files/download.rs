@@ -10,11 +10,11 @@ use axum::http::header::{
     HeaderValue, LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, Method, StatusCode};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use quorumfs_fs::OpenFlags;
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
 
-use super::access::{Access, OpenFile, verdict};
+use super::access::{ATTEMPTS_MAX, Access, OpenFile, verdict};
 use super::conditional::{self, PreconditionResult};
 use super::content::Content;
 use super::error::{ApiError, ErrorBody};
@@ -25,8 +25,6 @@ use super::times;
 use super::{SMALL_BYTES_MAX, Service};
 use crate::connections::{ClientProgress, monitored_body};
 
-/// The maximum number of attempts when concurrent changes interfere.
-pub(super) const ATTEMPTS_MAX: usize = 20;
 const ATTEMPT_PAUSE_MS: u64 = 5;
 
 /// Downloads a file, or a byte range of it.
@@ -120,8 +118,7 @@ pub(super) async fn download_from(
                 monitored_body(content.stream(), Arc::clone(&progress))
             }
         };
-        let mut response = Response::new(body);
-        *response.status_mut() = status;
+        let mut response = (status, body).into_response();
         describe(response.headers_mut(), &path, &attributes, start, end);
         if status == StatusCode::PARTIAL_CONTENT {
             let range = format!("bytes {start}-{}/{size}", end - 1);
@@ -194,8 +191,7 @@ fn validators(headers: &mut HeaderMap, attributes: &Attributes) {
 }
 
 fn empty(status: StatusCode, attributes: &Attributes) -> Response {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
+    let mut response = status.into_response();
     validators(response.headers_mut(), attributes);
     response
 }

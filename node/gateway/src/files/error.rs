@@ -74,6 +74,16 @@ impl ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, code, message)
     }
 
+    /// Creates a 403: the client is not allowed to make this request.
+    pub fn forbidden(code: &'static str, message: impl Into<String>) -> ApiError {
+        ApiError::new(StatusCode::FORBIDDEN, code, message)
+    }
+
+    /// Creates a 404: the target of the request does not exist.
+    pub fn not_found(code: &'static str, message: impl Into<String>) -> ApiError {
+        ApiError::new(StatusCode::NOT_FOUND, code, message)
+    }
+
     /// Creates a 409: the request conflicts with the current state.
     pub fn conflict(code: &'static str, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::CONFLICT, code, message)
@@ -201,7 +211,7 @@ mod tests {
         assert_eq!(body["message"], "no leader since 12 s");
         assert_eq!(
             body["hint"],
-            "try again later; the status of this node shows whether it can write and why not"
+            "try again later; `quorumfs status` or GET /status shows whether the cluster is available"
         );
     }
 

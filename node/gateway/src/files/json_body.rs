@@ -30,16 +30,10 @@ pub fn json_body_or_none<T: DeserializeOwned>(
     body: Result<Bytes, BytesRejection>,
     example: &str,
 ) -> Result<T, ApiError> {
-    json_body(
-        body.map(|body| {
-            if body.is_empty() {
-                Bytes::from_static(b"{}")
-            } else {
-                body
-            }
-        }),
-        example,
-    )
+    match body {
+        Ok(body) if body.is_empty() => json_body(Ok(Bytes::from_static(b"{}")), example),
+        body => json_body(body, example),
+    }
 }
 
 #[cfg(test)]

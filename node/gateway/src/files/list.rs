@@ -11,7 +11,7 @@ use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LINK};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Name};
+use quorumfs_proto::{FileKind, InodeNumber, Name};
 use serde::Serialize;
 use serde_json::json;
 use utoipa::ToSchema;
@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 use self::parameters::ListParameters;
 use self::sorted::{OFFSET_MAX, sorted_page};
 use super::Service;
-use super::access::{Access, verdict};
+use super::access::{Access, if_exists};
 use super::conditional::etag;
 use super::error::{ApiError, ErrorBody};
 use super::locate::kind_name;
@@ -187,20 +187,13 @@ async fn walked_page(
 /// Creates the 404 for a directory that does not exist.
 pub fn no_directory(path: &[Name]) -> ApiError {
     let path = display(&joined(path));
-    ApiError::new(
-        StatusCode::NOT_FOUND,
-        "not_found",
-        format!("there is no directory '{path}'"),
-    )
+    ApiError::not_found("not_found", format!("there is no directory '{path}'"))
 }
 
 /// Returns the directory at `path`; `None` if there is none.
 pub(super) async fn find_directory(access: &Access, path: &[Name]) -> Result<Option<InodeNumber>, ApiError> {
-    match verdict(access.resolve(path).await)? {
-        Ok(found) if found.kind == FileKind::Directory => Ok(Some(found.inode)),
-        Ok(_) | Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => Ok(None),
-        Err(other) => Err(other.into()),
-    }
+    let found = if_exists(access.resolve(path).await)?;
+    Ok(found.and_then(|found| (found.kind == FileKind::Directory).then_some(found.inode)))
 }
 
 pub(super) fn file_entry(found: &WalkEntry) -> FileEntry {

@@ -3,10 +3,9 @@
 //! Symbolic links are never followed: the meaning of a target depends on the mount point, which HTTP does not know, and an absolute
 //! target is outside the tree.
 
-use axum::http::StatusCode;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
-use super::access::{Access, verdict};
+use super::access::{Access, if_exists};
 use super::error::ApiError;
 use super::path::{FilePath, display, joined};
 
@@ -28,24 +27,18 @@ pub(super) enum Directory {
 
 /// Resolves the directory `names`.
 pub(super) async fn locate_directory(access: &Access, names: &[Name]) -> Result<Directory, ApiError> {
-    match verdict(access.resolve(names).await)? {
-        Ok(found) if found.kind == FileKind::Directory => return Ok(Directory::Found(found)),
-        Ok(_) | Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {}
-        Err(other) => return Err(other.into()),
+    if let Some(found) = if_exists(access.resolve(names).await)?
+        && found.kind == FileKind::Directory
+    {
+        return Ok(Directory::Found(found));
     }
     // The path does not resolve to a directory: find out where it ends.
     let mut nearest = access.attributes(InodeNumber::ROOT).await?;
-    for (at, name) in names.iter().enumerate() {
-        match verdict(access.lookup(nearest.inode, name).await)? {
-            Ok(found) if found.kind == FileKind::Directory => nearest = found,
-            Ok(by) => return Ok(Directory::Blocked { by, at }),
-            Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {
-                return Ok(Directory::Missing {
-                    nearest,
-                    existing: at,
-                });
-            }
-            Err(other) => return Err(other.into()),
+    for (existing, name) in names.iter().enumerate() {
+        match if_exists(access.lookup(nearest.inode, name).await)? {
+            Some(found) if found.kind == FileKind::Directory => nearest = found,
+            Some(by) => return Ok(Directory::Blocked { by, at: existing }),
+            None => return Ok(Directory::Missing { nearest, existing }),
         }
     }
     Ok(Directory::Found(nearest))
@@ -53,10 +46,8 @@ pub(super) async fn locate_directory(access: &Access, names: &[Name]) -> Result<
 
 /// Returns the attributes of the inode at `path`; otherwise a 404 that names the first missing component.
 pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attributes, ApiError> {
-    match verdict(access.resolve(path.names()).await)? {
-        Ok(found) => return Ok(found),
-        Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {}
-        Err(other) => return Err(other.into()),
+    if let Some(found) = if_exists(access.resolve(path.names()).await)? {
+        return Ok(found);
     }
     let (parents, _) = path.split();
     let why = match locate_directory(access, parents).await? {
@@ -75,7 +66,7 @@ pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attri
         Directory::Found(_) => "the parent directory has no such entry".to_string(),
     };
     let message = format!("'{}' does not exist: {why}", display_names(path.names()));
-    Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", message)
+    Err(ApiError::not_found("not_found", message)
         .hint("paths begin at the root of the filesystem and are case-sensitive"))
 }
 

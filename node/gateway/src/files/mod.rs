@@ -295,26 +295,16 @@ pub struct StatusClient {
     reason: Option<String>,
 }
 
-impl StatusClient {
-    /// Creates the status; `obstacle` is the reason if there is no session.
-    pub fn new(obstacle: Option<String>) -> StatusClient {
-        StatusClient {
-            connected: obstacle.is_none(),
-            reason: obstacle,
-        }
-    }
-}
-
 /// Returns the node's status, adding the session state and the running copies. The daemon supplies the OpenAPI description.
 async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
     let mut status = (service.status)();
-    let obstacle = match &*service.client.borrow() {
+    let reason = match &*service.client.borrow() {
         ClientHandle::Connecting { reason } => Some(reason.clone()),
         ClientHandle::Ready(_) => None,
     };
-    status["client"] = json!(StatusClient::new(obstacle));
-    let copies: Vec<StatusCopy> = service.copies.running(&[]);
-    status["copies"] = json!(copies);
+    let connected = reason.is_none();
+    status["client"] = json!(StatusClient { connected, reason });
+    status["copies"] = json!(service.copies.running(&[]));
     Json(status)
 }
 
@@ -335,7 +325,7 @@ async fn copies(State(service): State<Arc<Service>>, uri: Uri) -> Result<Json<Ve
 
 async fn not_found(uri: Uri) -> ApiError {
     let message = format!("there is no endpoint {}", uri.path());
-    ApiError::new(StatusCode::NOT_FOUND, "no_such_endpoint", message)
+    ApiError::not_found("no_such_endpoint", message)
         .hint("the main endpoints are /upload/PATH, /download/PATH, /files and /status; /openapi.json describes all of them")
 }
 

@@ -7,7 +7,7 @@
 
 use axum::extract::Request;
 use axum::http::header::{HOST, ORIGIN};
-use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::http::{HeaderMap, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
@@ -16,8 +16,7 @@ use super::error::ApiError;
 /// Rejects cross-site requests whose method could change state.
 pub async fn reject_cross_site(request: Request, next: Next) -> Response {
     if is_cross_site(request.method(), request.headers()) {
-        return ApiError::new(
-            StatusCode::FORBIDDEN,
+        return ApiError::forbidden(
             "cross_site",
             "cross-site requests are not allowed with this method",
         )

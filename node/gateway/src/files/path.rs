@@ -3,7 +3,6 @@
 //! A path is bytes, not UTF-8. Nothing is normalised: components that a browser would resolve (`..`, `//`) are refused, so that a
 //! request always refers to the file that it appears to name.
 
-use axum::http::StatusCode;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 use quorumfs_proto::limits::NAME_BYTES_MAX;
@@ -54,7 +53,7 @@ pub enum PathError {
 
 impl From<PathError> for ApiError {
     fn from(error: PathError) -> ApiError {
-        ApiError::new(StatusCode::BAD_REQUEST, "invalid_path", error.to_string()).hint(
+        ApiError::bad_request("invalid_path", error.to_string()).hint(
             "a path consists of percent-encoded names of 1 to 255 bytes, separated by '/', as in docs/a%20b.txt",
         )
     }

@@ -85,7 +85,7 @@ impl Named {
         match error {
             FsError::NoAttribute => {
                 let message = format!("'/{}' has no quota of its own", display_names(&self.names));
-                ApiError::new(StatusCode::NOT_FOUND, "no_quota", message)
+                ApiError::not_found("no_quota", message)
                     .hint("set one with `quorumfs quota set` or a PUT request")
             }
             other => other.into(),

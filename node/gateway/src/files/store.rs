@@ -17,7 +17,7 @@ use quorumfs_proto::{
     Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Sha256, Timestamp, XattrName,
 };
 
-use super::access::{Access, OpenFile, verdict};
+use super::access::{ATTEMPTS_MAX, Access, OpenFile, if_exists, is_outdated, verdict};
 use super::error::{ApiError, CallError};
 use super::guard::{Entry, Guard};
 use super::locate::{self, Directory, display_names};
@@ -25,9 +25,6 @@ use super::path::FilePath;
 use super::upload_body::UploadBody;
 use super::{SMALL_BYTES_MAX, Service};
 use crate::connections::ClientProgress;
-
-/// The maximum number of attempts when concurrent changes interfere.
-const LINK_ATTEMPTS_MAX: usize = 20;
 
 /// Age after which the target of an upload is resolved again, because it may have changed.
 const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
@@ -233,25 +230,21 @@ impl Upload {
             required: Vec::new(),
             is_new: true,
         };
-        let existing = match verdict(existing)? {
-            Ok(_) if self.replace == Replace::Never => return Err(exists(&self.path)),
-            Ok(found) => {
-                if let Some(refusal) =
-                    locate::refuse_unless_file(&self.access, self.path.names(), &found).await
-                {
-                    return Err(refusal);
-                }
-                (target.uid, target.gid) = (found.uid, found.gid);
-                target.mode = found.mode & KEPT_MODE_BITS;
-                if found.xattr_count > 0 {
-                    target.attributes = self.kept_attributes(found.inode).await?;
-                }
-                target.is_new = false;
-                Some(found)
+        let existing = if_exists(existing)?;
+        if let Some(found) = &existing {
+            if self.replace == Replace::Never {
+                return Err(exists(&self.path));
             }
-            Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => None,
-            Err(other) => return Err(other.into()),
-        };
+            if let Some(refusal) = locate::refuse_unless_file(&self.access, self.path.names(), found).await {
+                return Err(refusal);
+            }
+            (target.uid, target.gid) = (found.uid, found.gid);
+            target.mode = found.mode & KEPT_MODE_BITS;
+            if found.xattr_count > 0 {
+                target.attributes = self.kept_attributes(found.inode).await?;
+            }
+            target.is_new = false;
+        }
         if target.is_new
             && let Some(default) = self.access.default_acl(&directory).await?
         {
@@ -306,17 +299,10 @@ impl Upload {
     where
         Linking: Future<Output = Result<T, CallError>>,
     {
-        for _ in 0..LINK_ATTEMPTS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             match verdict(link(&target, self.destination(&target)).await)? {
                 Ok(linked) => return Ok((linked, target.is_new)),
-                Err(
-                    FsError::NotFound
-                    | FsError::Exists
-                    | FsError::NotDirectory
-                    | FsError::IsDirectory
-                    | FsError::NotEmpty
-                    | FsError::Stale,
-                ) => {
+                Err(error) if is_outdated(error) => {
                     file.map_or(Ok(()), check_written)?;
                     target = self.resolve_target().await?;
                 }

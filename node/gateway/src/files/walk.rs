@@ -13,9 +13,9 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::time::Instant;
 
 use quorumfs_proto::query::DirectoryEntry;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber};
 
-use super::access::{Access, verdict};
+use super::access::{Access, if_exists};
 use super::error::ApiError;
 
 /// The maximum number of buffered entries per directory (about 5 MiB).
@@ -70,11 +70,8 @@ impl Directories for Access {
         directory: InodeNumber,
         after: u64,
     ) -> Result<Option<(Vec<DirectoryEntry>, bool)>, ApiError> {
-        match verdict(self.list_directory(directory, after).await)? {
-            Ok(page) => Ok(Some((page.entries, page.end))),
-            Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => Ok(None),
-            Err(other) => Err(other.into()),
-        }
+        let page = if_exists(self.list_directory(directory, after).await)?;
+        Ok(page.map(|page| (page.entries, page.end)))
     }
 }
 

@@ -9,16 +9,13 @@ use quorumfs_proto::command::{Held, NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{FileKind, FsError, Name, Operation};
 
-use super::super::access::verdict;
+use super::super::access::{ATTEMPTS_MAX, changed_each_time, is_outdated, verdict};
 use super::super::error::ApiError;
 use super::super::guard::{Entry, Guard, needs_newer_nodes};
 use super::super::locate::display_names;
 use super::super::store::{DIRECTORY_MODE, UMASK};
 use super::place::{Resource, destination};
 use super::{Call, bad_header};
-
-/// The maximum number of attempts when concurrent changes interfere.
-const ATTEMPTS_MAX: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
@@ -33,23 +30,6 @@ pub(super) struct Places {
     pub(super) to: Resource,
     /// Whether an existing destination may be replaced.
     pub(super) may_replace: bool,
-}
-
-/// Whether the error may be due to a concurrent change to the namespace, so that a retry could succeed.
-pub(super) fn is_outdated(verdict: FsError) -> bool {
-    matches!(
-        verdict,
-        FsError::NotFound
-            | FsError::Exists
-            | FsError::Stale
-            | FsError::NotDirectory
-            | FsError::IsDirectory
-            | FsError::NotEmpty
-    )
-}
-
-pub(super) fn changed_each_time() -> ApiError {
-    ApiError::unavailable("the path kept changing during the request")
 }
 
 /// Returns the operation that removes `entry` recursively.
@@ -262,7 +242,7 @@ fn refuse_overlap(from: &[Name], to: &[Name]) -> Result<(), ApiError> {
         display_names(from),
         display_names(to)
     );
-    Err(ApiError::new(StatusCode::FORBIDDEN, "onto_itself", message))
+    Err(ApiError::forbidden("onto_itself", message))
 }
 
 fn exists_already(names: &[Name]) -> ApiError {

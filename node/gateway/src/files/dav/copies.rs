@@ -20,18 +20,15 @@ use quorumfs_proto::{
     Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult,
 };
 
-use super::super::access::{OpenFile, verdict};
+use super::super::access::{ATTEMPTS_MAX, OpenFile, changed_each_time, is_outdated, verdict};
 use super::super::copying::{
-    COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, kind_like, processed, share, share_rest,
+    COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share, share_rest,
 };
 use super::super::error::ApiError;
 use super::super::guard::{Version, needs_newer_nodes};
 use super::super::locate::display_names;
 use super::Call;
-use super::changes::{Places, changed_each_time, is_outdated, removal};
-
-/// The maximum number of attempts when concurrent changes interfere.
-const ATTEMPTS_MAX: usize = 20;
+use super::changes::{Places, removal};
 
 /// A copy in progress.
 struct Running {
@@ -39,13 +36,6 @@ struct Running {
     listed: Listed,
     /// The default ACL of the destination's parent directory.
     default_acl: Option<Acl>,
-}
-
-/// What a command is about to make in a directory.
-enum Made {
-    Directory,
-    File,
-    Other,
 }
 
 /// A copy that has no name yet.
@@ -185,11 +175,7 @@ impl Running {
             0 => Vec::new(),
             _ => access.xattrs(source.inode).await?,
         };
-        found.retain(|(name, _)| {
-            [&b"user."[..], b"system."]
-                .iter()
-                .any(|own| name.as_bytes().starts_with(own))
-        });
+        found.retain(|(name, _)| is_unprivileged_xattr(name));
         let mut inherited = None;
         if let Some(default) = self
             .default_acl
@@ -281,17 +267,10 @@ impl Running {
             let copy = Target::Created(index);
             if source.kind == FileKind::File {
                 operations.push(share(source.inode, copy, 0, source.size));
+                operations.push(written_at(copy, &source));
                 bytes += source.size;
             }
-            let kind = match source.kind {
-                FileKind::Directory => Made::Directory,
-                FileKind::File => {
-                    operations.push(written_at(copy, &source));
-                    Made::File
-                }
-                _ => Made::Other,
-            };
-            made.push((usize::from(index), kind, source));
+            made.push((usize::from(index), source));
             if operations.len() >= OPERATIONS_MAX || bytes >= COMMAND_BYTES_MAX {
                 self.make(std::mem::take(&mut operations), std::mem::take(&mut made), left)
                     .await?;
@@ -304,7 +283,7 @@ impl Running {
     async fn make(
         &self,
         operations: Vec<Operation>,
-        made: Vec<(usize, Made, Attributes)>,
+        made: Vec<(usize, Attributes)>,
         left: &mut Vec<(InodeNumber, InodeNumber)>,
     ) -> Result<(), ApiError> {
         if operations.is_empty() {
@@ -312,14 +291,14 @@ impl Running {
         }
         let outcome = self.call.access.together(operations).await?;
         self.listed.count(made.len() as u64, 0);
-        for (index, kind, source) in made {
+        for (index, source) in made {
             let Some(OperationResult::Entry { inode: copy, .. }) = outcome.results.get(index).cloned() else {
                 return Err(ApiError::internal("a create operation returned no entry"));
             };
             self.copy_attributes(&source, copy).await?;
-            match kind {
-                Made::Directory => left.push((source.inode, copy)),
-                Made::File => {
+            match source.kind {
+                FileKind::Directory => left.push((source.inode, copy)),
+                FileKind::File => {
                     let shared = processed(outcome.results.get(index + 1));
                     self.listed.count(0, source.size);
                     // A command shares a bounded number of extents.
@@ -329,7 +308,7 @@ impl Running {
                         self.call.access.together(vec![written]).await?;
                     }
                 }
-                Made::Other => {}
+                _ => {}
             }
         }
         Ok(())

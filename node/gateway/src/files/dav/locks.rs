@@ -19,7 +19,7 @@ use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::path_lock::{LockToken, LockedPath, PathLock, PathLockAction, PathUse};
 use quorumfs_proto::{FileKind, FsError, Name, Operation, Timestamp};
 
-use super::super::access::{Access, verdict};
+use super::super::access::{Access, changed_each_time, verdict};
 use super::super::conditional::{etag, not_as_demanded};
 use super::super::error::ApiError;
 use super::super::guard::{Guard, needs_newer_nodes};
@@ -255,7 +255,7 @@ impl Call {
                 Err(other) => return Err(other.into()),
             }
         }
-        Err(ApiError::unavailable("the path kept changing during the request"))
+        Err(changed_each_time())
     }
 
     async fn extend(self, place: &Resource, expires: Timestamp) -> Result<Response, ApiError> {
@@ -302,7 +302,7 @@ impl Call {
         // A restricted client can discover the token of a lock on an ancestor directory, but must not refresh or release that lock.
         if path.len() < self.permitted.len() {
             let message = "the lock is on a parent of the directory to which the API token is restricted";
-            return Err(ApiError::new(StatusCode::FORBIDDEN, "not_permitted", message));
+            return Err(ApiError::forbidden("not_permitted", message));
         }
         let operations = vec![Operation::LockPath { path, action }];
         match verdict(self.access.together(operations).await)? {

@@ -6,9 +6,9 @@
 
 use axum::http::HeaderMap;
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
-use super::super::access::verdict;
+use super::super::access::if_exists;
 use super::super::error::ApiError;
 use super::super::guard::Entry;
 use super::super::locate;
@@ -39,7 +39,7 @@ impl Resource {
         let found = self.found.as_ref().filter(|found| is_shown(found.kind));
         found.ok_or_else(|| {
             let message = format!("'{}' does not exist", locate::display_names(&self.names));
-            ApiError::new(axum::http::StatusCode::NOT_FOUND, "not_found", message)
+            ApiError::not_found("not_found", message)
         })
     }
 }
@@ -47,13 +47,9 @@ impl Resource {
 impl Call {
     /// Resolves a path. Fails with 403 if it is outside the client's permitted directory.
     pub(super) async fn place(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
-        let place = match verdict(self.access.resolve(&names).await)? {
-            Ok(found) => Resource {
-                names,
-                found: Some(found),
-            },
-            Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => self.spelled(names).await?,
-            Err(other) => return Err(other.into()),
+        let place = match if_exists(self.access.resolve(&names).await)? {
+            None => self.spelled(names).await?,
+            found => Resource { names, found },
         };
         match place.names.starts_with(&self.permitted) {
             true => Ok(place),
@@ -62,11 +58,7 @@ impl Call {
                     "the token does not grant access to '{}'",
                     locate::display_names(&place.names)
                 );
-                Err(ApiError::new(
-                    axum::http::StatusCode::FORBIDDEN,
-                    "not_permitted",
-                    message,
-                ))
+                Err(ApiError::forbidden("not_permitted", message))
             }
         }
     }
@@ -81,14 +73,10 @@ impl Call {
         for at in 0..place.names.len() {
             let mut found = None;
             for form in forms(&place.names[at]) {
-                match verdict(self.access.lookup(directory, &form).await)? {
-                    Ok(attributes) => {
-                        found = Some(attributes);
-                        place.names[at] = form;
-                        break;
-                    }
-                    Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {}
-                    Err(other) => return Err(other.into()),
+                found = if_exists(self.access.lookup(directory, &form).await)?;
+                if found.is_some() {
+                    place.names[at] = form;
+                    break;
                 }
             }
             let Some(attributes) = found else {
@@ -106,19 +94,14 @@ impl Call {
     /// missing.
     pub(super) async fn entry(&self, place: &Resource) -> Result<(Entry, Attributes), ApiError> {
         let Some((_, parents)) = place.names.split_last() else {
-            return Err(ApiError::new(
-                axum::http::StatusCode::FORBIDDEN,
+            return Err(ApiError::forbidden(
                 "root",
                 "the root directory cannot be created, moved, replaced or deleted",
             ));
         };
-        let parent = match verdict(self.access.resolve(parents).await)? {
-            Ok(parent) if parent.kind == FileKind::Directory => parent,
-            Ok(_) | Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {
-                return Err(locate::no_directory(parents));
-            }
-            Err(other) => return Err(other.into()),
-        };
+        let parent = if_exists(self.access.resolve(parents).await)?
+            .filter(|parent| parent.kind == FileKind::Directory)
+            .ok_or_else(|| locate::no_directory(parents))?;
         let entry = Entry {
             path: place.names.clone(),
             parent: parent.inode,

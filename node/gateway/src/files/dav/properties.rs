@@ -18,11 +18,10 @@ use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp, XattrName};
 
-use super::super::access::{Access, verdict};
+use super::super::access::{ATTEMPTS_MAX, Access, changed_each_time, is_outdated, verdict};
 use super::super::conditional::etag;
 use super::super::error::{ApiError, CallError};
 use super::super::times;
-use super::changes::{changed_each_time, is_outdated};
 use super::locks::KnownLocks;
 use super::place::{Resource, url_of};
 use super::{Call, bad_xml, xml};
@@ -44,8 +43,6 @@ const ALWAYS: [&str; 9] = [
 ];
 /// The quota properties of a directory, which are returned only when requested by name (RFC 4331).
 const SPACE: [&str; 2] = ["quota-available-bytes", "quota-used-bytes"];
-/// The maximum number of attempts when concurrent changes interfere.
-const ATTEMPTS_MAX: usize = 20;
 
 /// The properties that a PROPFIND requests, and the locks needed to report them.
 #[derive(Clone, Debug)]

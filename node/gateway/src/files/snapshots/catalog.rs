@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{StatusCode, Uri};
+use axum::http::Uri;
 use jiff::tz::TimeZone;
 use quorumfs_client::{Client, without_time_limit};
 use quorumfs_fs::Filesystem;
@@ -147,10 +147,6 @@ pub(super) fn named_in(uri: &Uri) -> Result<Name, ApiError> {
 }
 
 pub(super) fn no_snapshot(name: &Name) -> ApiError {
-    ApiError::new(
-        StatusCode::NOT_FOUND,
-        "no_snapshot",
-        format!("there is no snapshot '{name}'"),
-    )
-    .hint("`quorumfs snapshot list` shows the existing snapshots")
+    ApiError::not_found("no_snapshot", format!("there is no snapshot '{name}'"))
+        .hint("`quorumfs snapshot list` shows the existing snapshots")
 }

@@ -64,24 +64,15 @@ pub(in crate::files) struct NewSnapshot {
 pub(in crate::files) async fn list(
     State(service): State<Arc<Service>>,
 ) -> Result<Json<SnapshotsView>, ApiError> {
-    let all = service
-        .access_to_snapshots()
-        .await?
-        .ask(Query::snapshots())
-        .await?;
-    let Schedule {
-        minutes,
-        hours,
-        days,
-        time_zone,
-    } = all.schedule;
+    let access = service.access_to_snapshots().await?;
+    let all = access.ask(Query::snapshots()).await?;
     Ok(Json(SnapshotsView {
         snapshots: all.snapshots.iter().map(SnapshotView::from).collect(),
         schedule: ScheduleView {
-            minutes,
-            hours,
-            days,
-            time_zone,
+            minutes: all.schedule.minutes,
+            hours: all.schedule.hours,
+            days: all.schedule.days,
+            time_zone: all.schedule.time_zone,
         },
     }))
 }
@@ -136,11 +127,8 @@ pub(in crate::files) async fn show(
     State(service): State<Arc<Service>>,
     uri: Uri,
 ) -> Result<Json<SnapshotView>, ApiError> {
-    let found = service
-        .access_to_snapshots()
-        .await?
-        .snapshot(&named_in(&uri)?)
-        .await?;
+    let access = service.access_to_snapshots().await?;
+    let found = access.snapshot(&named_in(&uri)?).await?;
     Ok(Json((&found).into()))
 }
 
@@ -163,11 +151,8 @@ pub(in crate::files) async fn delete(
     uri: Uri,
 ) -> Result<StatusCode, ApiError> {
     let (name, access) = (named_in(&uri)?, service.access_to_snapshots().await?);
-    match verdict(
-        access
-            .change_snapshots(SnapshotAction::Delete(name.clone()))
-            .await,
-    )? {
+    let action = SnapshotAction::Delete(name.clone());
+    match verdict(access.change_snapshots(action).await)? {
         Err(FsError::NotFound) => Err(no_snapshot(&name)),
         deleted => Ok(deleted.map(|_| StatusCode::NO_CONTENT)?),
     }
@@ -191,13 +176,8 @@ pub(in crate::files) async fn set_schedule(
     State(service): State<Arc<Service>>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, ApiError> {
-    let ScheduleView {
-        minutes,
-        hours,
-        days,
-        time_zone,
-    } = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
-    if let Some(unknown) = time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
+    let new: ScheduleView = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
+    if let Some(unknown) = new.time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
         return Err(ApiError::bad_request(
             "invalid_schedule",
             format!("unknown time zone '{unknown}'"),
@@ -205,18 +185,13 @@ pub(in crate::files) async fn set_schedule(
         .hint("use a name from the node's /usr/share/zoneinfo, such as Europe/Berlin; the tzdata package provides them"));
     }
     let action = SnapshotAction::SetSchedule(Schedule {
-        minutes,
-        hours,
-        days,
-        time_zone,
+        minutes: new.minutes,
+        hours: new.hours,
+        days: new.days,
+        time_zone: new.time_zone,
     });
-    match verdict(
-        service
-            .access_to_snapshots()
-            .await?
-            .change_snapshots(action)
-            .await,
-    )? {
+    let access = service.access_to_snapshots().await?;
+    match verdict(access.change_snapshots(action).await)? {
         Err(FsError::Range) => {
             let message = format!(
                 "the sum of minutes, hours and days must be at most {}",

@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 use super::pairs::{Pair, Pairs, has_several_names, is_unchanged};
 use crate::files::access::Access;
 use crate::files::copying::{
-    COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, kind_like, processed, share, share_rest,
+    COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share, share_rest,
 };
 use crate::files::error::CallError;
 
@@ -281,12 +281,7 @@ impl Rebuild {
         if wanted.xattr_count + present_count == 0 {
             return Ok(());
         }
-        let is_permitted = |name: &XattrName| {
-            self.is_privileged
-                || [&b"user."[..], b"system."]
-                    .iter()
-                    .any(|own| name.as_bytes().starts_with(own))
-        };
+        let is_permitted = |name: &XattrName| self.is_privileged || is_unprivileged_xattr(name);
         let (inode, mode, values) = (
             Target::Inode(to),
             XattrMode::Set,

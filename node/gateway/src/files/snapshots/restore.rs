@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
-use axum::http::{StatusCode, Uri};
+use axum::http::Uri;
 use axum::{Extension, Json};
 use bytes::Bytes;
 use quorumfs_proto::command::Condition;
@@ -109,7 +109,7 @@ pub(in crate::files) async fn restore(
     };
     if !to.starts_with(&home) {
         let message = format!("the token is restricted to /{}/", display_names(&home));
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "not_permitted", message));
+        return Err(ApiError::forbidden("not_permitted", message));
     }
     let access = service.access_to_snapshots().await?;
     let present = verdict(access.resolve(&path).await)?.ok();
@@ -168,8 +168,7 @@ impl RestoreRequest {
         present: Option<&Attributes>,
     ) -> Result<Version, ApiError> {
         const HINT: &str = "`quorumfs history PATH` lists the versions, and --at chooses one";
-        let missing =
-            |message: String| ApiError::new(StatusCode::NOT_FOUND, "no_version", message).hint(HINT);
+        let missing = |message: String| ApiError::not_found("no_version", message).hint(HINT);
         if all.iter().all(|version| version.found.is_none()) {
             return Err(in_no_snapshot(path));
         }
@@ -249,17 +248,12 @@ async fn run(
         tokens: Vec::new(),
     };
     access.together(vec![Operation::Require(unlocked)]).await?;
-    let (replaced_in, other) = match replaces {
-        true => (
-            Some(
-                access
-                    .create_dated("-before-restore", SnapshotKind::BeforeRestore)
-                    .await?,
-            ),
-            verdict(access.resolve(to).await)?.ok(),
-        ),
-        false => (None, None),
-    };
+    let (mut replaced_in, mut other) = (None, None);
+    if replaces {
+        let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
+        replaced_in = Some(saved.await?);
+        other = verdict(access.resolve(to).await)?.ok();
+    }
     let stopped = |error| stopped(error, &version.snapshot, replaced_in.as_ref());
     let wanted = version.found;
     let top = match to.split_last() {
@@ -270,17 +264,9 @@ async fn run(
         }),
         Some((name, above)) => {
             let parent = parent_at(&rebuild, above, home, &version.snapshot).await?;
-            rebuild
-                .name(
-                    parent,
-                    Pair {
-                        name: name.clone(),
-                        wanted,
-                        other,
-                    },
-                )
-                .await
-                .map_err(stopped)?
+            let name = name.clone();
+            let pair = Pair { name, wanted, other };
+            rebuild.name(parent, pair).await.map_err(stopped)?
         }
     };
     if let Some(top) = top {
@@ -321,16 +307,8 @@ async fn parent_at(
             .find(|version| version.snapshot.id == snapshot.id)
             .and_then(|version| version.found);
         let wanted = then.filter(|then| then.kind == FileKind::Directory);
-        let made = rebuild
-            .name(
-                parent,
-                Pair {
-                    name: path[at].clone(),
-                    wanted,
-                    other: None,
-                },
-            )
-            .await?;
+        let (name, other) = (path[at].clone(), None);
+        let made = rebuild.name(parent, Pair { name, wanted, other }).await?;
         parent = made.ok_or_else(|| no_directory(&path[..=at]))?.inode;
     }
     Ok(parent)

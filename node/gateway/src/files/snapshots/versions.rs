@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::{StatusCode, Uri};
+use axum::http::Uri;
 use axum::{Extension, Json};
 use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, Name, Query};
@@ -104,16 +104,9 @@ pub(in crate::files) async fn versions(
         }
         _ => DeletedEntries::default(),
     };
-    let deleted = |DeletedEntry {
-                       name,
-                       snapshot,
-                       found,
-                   }| {
-        view(
-            &snapshot,
-            [&path[..], &[Name::of_snapshots(), snapshot.name.clone(), name]].concat(),
-            found,
-        )
+    let deleted = |entry: DeletedEntry| {
+        let below = [Name::of_snapshots(), entry.snapshot.name.clone(), entry.name];
+        view(&entry.snapshot, [&path[..], &below].concat(), entry.found)
     };
     Ok(Json(VersionsView {
         exists: present.is_some(),
@@ -172,8 +165,7 @@ pub(super) fn is_same_version(one: &Attributes, other: &Attributes) -> bool {
 }
 
 pub(super) fn in_no_snapshot(path: &[Name]) -> ApiError {
-    ApiError::new(
-        StatusCode::NOT_FOUND,
+    ApiError::not_found(
         "not_found",
         format!("no snapshot contains '/{}'", display_names(path)),
     )

@@ -64,8 +64,7 @@ async fn require_secret(
     next: Next,
 ) -> Result<Response, ApiError> {
     let Some(secret) = secret.as_ref() else {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
+        return Err(ApiError::forbidden(
             "no_secret_configured",
             "this node has no secret, so the request cannot be authenticated",
         )
@@ -75,8 +74,7 @@ async fn require_secret(
     let shown = shown.and_then(|value| value.strip_prefix(b"Bearer "));
     match shown {
         Some(shown) if secret.is(shown) => Ok(next.run(request).await),
-        Some(_) => Err(ApiError::new(
-            StatusCode::FORBIDDEN,
+        Some(_) => Err(ApiError::forbidden(
             "wrong_secret",
             "the secret does not match the cluster secret",
         )),
@@ -188,11 +186,7 @@ pub(super) async fn delete_content(
 }
 
 fn unknown(id: ChunkId) -> ApiError {
-    ApiError::new(
-        StatusCode::NOT_FOUND,
-        "no_such_chunk",
-        format!("chunk {id} does not exist"),
-    )
+    ApiError::not_found("no_such_chunk", format!("chunk {id} does not exist"))
 }
 
 /// Parses a chunk id in the form that logs and `/repair/verify` print.

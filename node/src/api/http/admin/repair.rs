@@ -122,11 +122,9 @@ pub(super) async fn verify(
         .verify_file(path, &request.file_path, request.from)
         .await;
     verified.map(Json).map_err(|error| match error {
-        VerifyError::Rejected(FsError::NotFound | FsError::Stale) => ApiError::new(
-            StatusCode::NOT_FOUND,
-            "not_found",
-            format!("'{}' does not exist", request.file_path),
-        ),
+        VerifyError::Rejected(FsError::NotFound | FsError::Stale) => {
+            ApiError::not_found("not_found", format!("'{}' does not exist", request.file_path))
+        }
         VerifyError::Rejected(FsError::InvalidArgument) => ApiError::conflict(
             "not_a_file",
             format!("'{}' is not a regular file", request.file_path),

@@ -235,8 +235,9 @@ pub(super) async fn revoke(
     let known = parsed.map(|id| is_known(parts(&node)?, id)).transpose()?;
     let (Some(parsed), Some(true)) = (parsed, known) else {
         let message = format!("there is no token '{id}'");
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "no_such_token", message)
-            .hint("`quorumfs token list` shows the token IDs"));
+        return Err(
+            ApiError::not_found("no_such_token", message).hint("`quorumfs token list` shows the token IDs")
+        );
     };
     set(&node, parsed, None).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -63,20 +63,12 @@ pub(super) struct UsageReport {
 }
 
 impl DirectoryUsage {
-    fn of(
-        name: Option<&Name>,
-        Usage {
-            bytes,
-            files,
-            directories,
-        }: Usage,
-    ) -> DirectoryUsage {
-        let name = name.map(|name| display(name.as_bytes())).unwrap_or_default();
+    fn of(name: Option<&Name>, usage: Usage) -> DirectoryUsage {
         DirectoryUsage {
-            name,
-            bytes,
-            files,
-            directories,
+            name: name.map(|name| display(name.as_bytes())).unwrap_or_default(),
+            bytes: usage.bytes,
+            files: usage.files,
+            directories: usage.directories,
         }
     }
 }

@@ -215,8 +215,7 @@ fn not_permitted(permission: &Permission, requirement: &Requirement) -> ApiError
         Requirement::Files(scope, _) | Requirement::FilesInAnyForm(scope, _) => (*scope, ""),
         Requirement::Cluster(scope) => (*scope, " for the whole cluster"),
     };
-    let error = ApiError::new(
-        StatusCode::FORBIDDEN,
+    let error = ApiError::forbidden(
         "not_permitted",
         format!(
             "the request requires the scope {}{place}; the token has {}",
