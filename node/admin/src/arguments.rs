@@ -298,7 +298,7 @@ pub enum SnapshotAction {
     Receive {
         /// Backup directory; must be new or empty for the first stream.
         #[arg(value_name = "DIR")]
-        folder: PathBuf,
+        dir: PathBuf,
         /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed files may be
         /// missing from the backup.
         #[arg(long)]

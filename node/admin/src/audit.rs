@@ -29,22 +29,22 @@ struct Report {
 
 /// Runs an audit and prints its result. With `last`, prints the previous result instead.
 pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
-    let mut answer: Value = node.get("/repair/audit")?;
+    let mut response: Value = node.get("/repair/audit")?;
     if !last {
-        let before = answer.get("index").cloned();
+        let before = response.get("index").cloned();
         node.send(&Method::POST, "/repair/audit")?;
-        while answer.get("index") == before.as_ref() || answer.get("outcome").is_none_or(Value::is_null) {
+        while response.get("index") == before.as_ref() || response.get("outcome").is_none_or(Value::is_null) {
             std::thread::sleep(INTERVAL);
-            answer = node.get("/repair/audit")?;
+            response = node.get("/repair/audit")?;
         }
     }
     let report: Option<Report> =
-        Deserialize::deserialize(&answer).context("cannot parse the audit report")?;
+        Deserialize::deserialize(&response).context("cannot parse the audit report")?;
     let has_problem = report
         .as_ref()
         .is_some_and(|report| report.outcome.as_deref() != Some(AGREED));
     if json {
-        say!("{answer}");
+        say!("{response}");
     } else if let Some(report) = report {
         let (index, same, different) = (report.index, slots(&report.same), slots(&report.different));
         say!("Nodes with the same metadata at log entry {index}: {same}.");

@@ -32,7 +32,7 @@ const NO_STREAM: &str = "the input is not a stream from `quorumfs snapshot send`
 
 /// The first member of a stream.
 #[derive(Deserialize, Serialize)]
-struct About {
+struct Manifest {
     format: u32,
     snapshot: Identity,
     since: Option<Identity>,
@@ -60,48 +60,48 @@ impl std::fmt::Display for Identity {
     }
 }
 
-fn read_about(file: &Path) -> anyhow::Result<Option<About>> {
-    let about = match fs::read(file) {
+fn read_manifest(file: &Path) -> anyhow::Result<Option<Manifest>> {
+    let manifest = match fs::read(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         text => text.and_then(|text| Ok(serde_json::from_slice(&text)?)),
     };
-    about.with_context(|| format!("cannot read {}", file.display()))
+    manifest.with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// Returns the name of the last snapshot that was completely received into `folder`.
-pub fn last_received(folder: &Path) -> anyhow::Result<Option<String>> {
-    Ok(read_about(&folder.join(COMPLETE))?.map(|about| about.snapshot.name))
+/// Returns the name of the last snapshot that was completely received into `dir`.
+pub fn last_received(dir: &Path) -> anyhow::Result<Option<String>> {
+    Ok(read_manifest(&dir.join(COMPLETE))?.map(|manifest| manifest.snapshot.name))
 }
 
-/// Returns the name of the snapshot whose transfer into `folder` was interrupted, if any.
-pub fn interrupted(folder: &Path) -> anyhow::Result<Option<String>> {
-    Ok(read_about(&folder.join(IN_FLIGHT))?.map(|about| about.snapshot.name))
+/// Returns the name of the snapshot whose transfer into `dir` was interrupted, if any.
+pub fn interrupted(dir: &Path) -> anyhow::Result<Option<String>> {
+    Ok(read_manifest(&dir.join(IN_FLIGHT))?.map(|manifest| manifest.snapshot.name))
 }
 
-/// Applies `stream` to the backup in `folder`. The result is durable when this returns.
-pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Result<()> {
+/// Applies `stream` to the backup in `dir`. The result is durable when this returns.
+pub fn receive(stream: impl Read, dir: &Path, removal: Removal) -> anyhow::Result<()> {
     let mut archive = TarStream::new(io::BufReader::new(stream));
     let mut members = archive.members()?;
     let first = members
         .next()
         .and_then(Result::ok)
         .filter(|first| *first.path_bytes() == *COMPLETE.as_bytes());
-    let mut about: About =
+    let mut manifest: Manifest =
         serde_json::from_reader(first.context(NO_STREAM)?.take(TEXT_BYTES_MAX)).context(NO_STREAM)?;
     ensure!(
-        [FORMAT_WHOLE, FORMAT_REUSING].contains(&about.format),
+        [FORMAT_WHOLE, FORMAT_REUSING].contains(&manifest.format),
         "stream format {} is not supported; upgrade `quorumfs` on this machine",
-        about.format
+        manifest.format
     );
     ensure!(
-        about.format == FORMAT_WHOLE || removal == Removal::Last,
+        manifest.format == FORMAT_WHOLE || removal == Removal::Last,
         "--remove-first deletes the earlier versions that this stream depends on; send it without --reuse"
     );
-    let locked = begin(&mut about, folder)
-        .with_context(|| format!("cannot receive the stream into {}", folder.display()))?;
+    let locked = begin(&mut manifest, dir)
+        .with_context(|| format!("cannot receive the stream into {}", dir.display()))?;
     let unpack = || {
-        let staging = format!(".quorumfs-receiving-{}", about.staging.unwrap_or_default());
-        let mut tree = Tree::new(folder, &staging, removal)?;
+        let staging = format!(".quorumfs-receiving-{}", manifest.staging.unwrap_or_default());
+        let mut tree = Tree::new(dir, &staging, removal)?;
         for member in members {
             let member = member?;
             if *member.path_bytes() == *b"end" {
@@ -118,59 +118,59 @@ pub fn receive(stream: impl Read, folder: &Path, removal: Removal) -> anyhow::Re
             true => " (free some space first, or use --remove-first)",
             false => "",
         };
-        let folder = folder.display();
+        let dir = dir.display();
         error.context(format!(
-            "the backup in {folder} is incomplete; send the same snapshot again to finish it{remedy}"
+            "the backup in {dir} is incomplete; send the same snapshot again to finish it{remedy}"
         ))
     })?;
-    fs::rename(folder.join(IN_FLIGHT), folder.join(COMPLETE))?;
+    fs::rename(dir.join(IN_FLIGHT), dir.join(COMPLETE))?;
     // Drain the stream, so that the sender does not fail with a broken pipe.
     io::copy(&mut archive.into_rest(), &mut io::sink())?;
     Ok(locked.sync_all()?)
 }
 
 /// Checks that the stream applies to the backup, and records that it is in progress. Returns the locked backup directory.
-fn begin(about: &mut About, folder: &Path) -> anyhow::Result<File> {
+fn begin(manifest: &mut Manifest, dir: &Path) -> anyhow::Result<File> {
     // Keep other users out: the backup contains setuid programs and device nodes from other machines.
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let locked = File::open(folder)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let locked = File::open(dir)?;
     locked
         .try_lock()
         .ok()
         .context("another stream is already being received there")?;
-    let interrupted = read_about(&folder.join(IN_FLIGHT))?;
+    let interrupted = read_manifest(&dir.join(IN_FLIGHT))?;
     match &interrupted {
         Some(interrupted) => ensure!(
-            (&interrupted.snapshot, &interrupted.since) == (&about.snapshot, &about.since),
+            (&interrupted.snapshot, &interrupted.since) == (&manifest.snapshot, &manifest.since),
             "snapshot {} was only partly received; send it again first, or start over in a new directory",
             interrupted.snapshot
         ),
-        None => check_fit(about, folder)?,
+        None => check_base(manifest, dir)?,
     }
     ensure!(
-        about.format == FORMAT_WHOLE || interrupted.is_none(),
+        manifest.format == FORMAT_WHOLE || interrupted.is_none(),
         "the interrupted transfer may have replaced earlier versions of files; send the same snapshot without --reuse"
     );
-    about.staging = interrupted.and_then(|interrupted| interrupted.staging);
-    if about.staging.is_none() {
-        about.staging = Some(UNIX_EPOCH.elapsed()?.as_micros().try_into()?);
-        let mut note = tempfile::NamedTempFile::new_in(folder)?;
-        note.write_all(&serde_json::to_vec(about)?)?;
+    manifest.staging = interrupted.and_then(|interrupted| interrupted.staging);
+    if manifest.staging.is_none() {
+        manifest.staging = Some(UNIX_EPOCH.elapsed()?.as_micros().try_into()?);
+        let mut note = tempfile::NamedTempFile::new_in(dir)?;
+        note.write_all(&serde_json::to_vec(manifest)?)?;
         note.as_file().sync_all()?;
-        note.persist(folder.join(IN_FLIGHT))?;
+        note.persist(dir.join(IN_FLIGHT))?;
         locked.sync_all()?;
     }
     Ok(locked)
 }
 
-/// Checks that the stream's base snapshot is the one in `folder`.
-fn check_fit(about: &About, folder: &Path) -> anyhow::Result<()> {
+/// Checks that the stream's base snapshot is the one in `dir`.
+fn check_base(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     match (
-        read_about(&folder.join(COMPLETE))?.map(|has| has.snapshot),
-        &about.since,
+        read_manifest(&dir.join(COMPLETE))?.map(|has| has.snapshot),
+        &manifest.since,
     ) {
         (None, None) => ensure!(
-            folder.join("files").symlink_metadata().is_err(),
+            dir.join("files").symlink_metadata().is_err(),
             "it contains `files`, which is not a backup; choose a new directory"
         ),
         (None, Some(since)) => bail!(

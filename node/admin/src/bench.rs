@@ -53,10 +53,10 @@ pub fn run(directory: &Path, time: Duration, mib: usize, json: bool) -> anyhow::
     Ok(())
 }
 
-fn measure(folder: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> {
+fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> {
     let row = |what, value, unit| Row { what, value, unit };
     let per_s = |what, value| row(what, value, "per s");
-    let large = folder.join("large");
+    let large = dir.join("large");
     // Random data defeats compression and deduplication.
     let mut random: SmallRng = rand::make_rng();
     let mut block = vec![0; LARGE];
@@ -99,7 +99,7 @@ fn measure(folder: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row
     })?;
     rows.push(per_s("write 4 KiB anywhere, and fdatasync", rate));
 
-    let name = |number: u64| folder.join(format!("small-{number}"));
+    let name = |number: u64| dir.join(format!("small-{number}"));
     let mut made = 0;
     let rate = repeat(time, |number| {
         made = number + 1;
@@ -109,7 +109,7 @@ fn measure(folder: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row
     let rate = repeat(time, |number| fs::metadata(name(number % made)).map(drop))?;
     rows.push(per_s("stat", rate));
     let rate = repeat(time, |number| {
-        let (from, to) = (name(number % made), folder.join("renamed"));
+        let (from, to) = (name(number % made), dir.join("renamed"));
         fs::rename(&from, &to)?;
         fs::rename(&to, &from)
     })?;
@@ -117,9 +117,7 @@ fn measure(folder: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row
     let begin = Instant::now();
     (0..made).try_for_each(|number| fs::remove_file(name(number)))?;
     rows.push(per_s("unlink", made as f64 / seconds(begin)));
-    let rate = repeat(time, |number| {
-        fs::create_dir(folder.join(format!("folder-{number}")))
-    })?;
+    let rate = repeat(time, |number| fs::create_dir(dir.join(format!("dir-{number}"))))?;
     rows.push(per_s("mkdir", rate));
     Ok(rows)
 }

@@ -88,7 +88,7 @@ pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
         }
     }
     for (program, arguments) in COMMANDS {
-        add(&format!("here/{program}.txt"), &answer_of(program, arguments))?;
+        add(&format!("here/{program}.txt"), &output_of(program, arguments))?;
     }
     for path in FILES {
         if let Ok(content) = std::fs::read(path) {
@@ -103,7 +103,7 @@ pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
 
 /// Returns a program's output, or the reason why there is none. A program that hangs is abandoned: `df` blocks on an unresponsive
 /// mount, where it may not even be killable.
-fn answer_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u8> {
+fn output_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u8> {
     let (sender, answer) = mpsc::channel();
     std::thread::spawn(move || {
         // The receiver is gone if the command timed out.

@@ -14,7 +14,7 @@ use indicatif::ProgressBar;
 use reqwest::Method;
 use reqwest::blocking::{Body, Response};
 
-use crate::node::{Node, encoded, is_refusal};
+use crate::node::{Node, encoded, has_error_code};
 use crate::output::complain;
 use crate::progress;
 
@@ -28,13 +28,13 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
         return get_directory(node, path, to);
     }
     let mut response = match node.send(&Method::GET, &format!("/download/{}", encoded(path))) {
-        Err(error) if is_refusal(&error, "is_a_directory") => return get_directory(node, path, to),
+        Err(error) if has_error_code(&error, "is_a_directory") => return get_directory(node, path, to),
         response => response?,
     };
     let to = match to {
         None => return print(response),
-        Some(folder) if folder.is_dir() => {
-            let file = folder.join(path.rsplit('/').next().unwrap_or_default());
+        Some(dir) if dir.is_dir() => {
+            let file = dir.join(path.rsplit('/').next().unwrap_or_default());
             // An earlier download of a directory may have created a link here, with a target chosen by another user.
             ensure!(
                 !file.is_symlink(),
@@ -112,7 +112,7 @@ fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Re
 }
 
 fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
-    let (mut files, mut left_out) = (Vec::new(), 0);
+    let (mut files, mut skipped) = (Vec::new(), 0);
     let mut directories = vec![(top.to_path_buf(), to.trim_end_matches('/').to_string())];
     while let Some((directory, to)) = directories.pop() {
         let found_before = files.len() + directories.len();
@@ -128,7 +128,7 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
                 }
                 _ => {
                     bar.suspend(|| complain!("skipping {}", pair.0.display()));
-                    left_out += 1;
+                    skipped += 1;
                 }
             }
         }
@@ -139,8 +139,8 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
     }
     put_files(node, &files, bar)?;
     ensure!(
-        left_out == 0,
-        "symbolic links and special files were skipped ({left_out}); everything else was copied. Use `cp -a` into a \
+        skipped == 0,
+        "symbolic links and special files were skipped ({skipped}); everything else was copied. Use `cp -a` into a \
          mount to preserve them"
     );
     Ok(())
@@ -168,7 +168,7 @@ fn put_files(node: &Node, files: &[(PathBuf, String)], bar: &ProgressBar) -> any
 /// Creates the directory at the percent-encoded `path` and any missing parents.
 fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
     match node.send(&Method::GET, &format!("/files?limit=1&dir={path}")) {
-        Err(error) if is_refusal(&error, "not_found") => {}
+        Err(error) if has_error_code(&error, "not_found") => {}
         found => return found.map(drop),
     }
     if let Some((parent, _)) = path.rsplit_once('/') {
@@ -188,7 +188,7 @@ pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<
             "the root cannot be removed; specify the entries to remove"
         );
         let done = match node.send(&Method::DELETE, &format!("/upload/{path}")) {
-            Err(error) if recursive && is_refusal(&error, "directory_not_empty") => {
+            Err(error) if recursive && has_error_code(&error, "directory_not_empty") => {
                 node.send(&Method::DELETE, &format!("/dav/{path}/"))
             }
             done => done,

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::arguments::Listing;
-use crate::node::{Node, encoded, is_refusal};
+use crate::node::{Node, encoded, has_error_code};
 use crate::output::{columns, for_stdout, printable};
 use crate::status::size;
 
@@ -87,7 +87,7 @@ fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
             .collect()
     };
     match lines("dir") {
-        Err(none) if is_refusal(&none, "not_found") => Some(lines("recursive=false&prefix")?)
+        Err(none) if has_error_code(&none, "not_found") => Some(lines("recursive=false&prefix")?)
             .filter(|lines| !lines.is_empty())
             .ok_or(none),
         lines => lines,

@@ -113,9 +113,9 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             clap_complete::generate(*shell, &mut Arguments::command(), "quorumfs", &mut script);
             std::io::stdout().write_all(&script)?;
         }
-        Command::Man { dir: Some(folder) } => {
-            let written = clap_mangen::generate_to(Arguments::command(), folder);
-            written.with_context(|| format!("cannot write into {}", folder.display()))?;
+        Command::Man { dir: Some(dir) } => {
+            let written = clap_mangen::generate_to(Arguments::command(), dir);
+            written.with_context(|| format!("cannot write into {}", dir.display()))?;
         }
         Command::Man { dir: None } => {
             clap_mangen::Man::new(Arguments::command().disable_help_subcommand(true))

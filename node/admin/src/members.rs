@@ -33,7 +33,7 @@ struct Transfer {
 
 pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::Result<()> {
     let change = |path: &str, body: Value| node.send_json(&Method::POST, path, Some(&body));
-    let answer = match action {
+    let response = match action {
         None => node.send(&Method::GET, "/membership")?,
         Some(MembersAction::Add { address }) => change("/membership/add", json!({"grpc_address": address}))?,
         Some(MembersAction::Remove { slots }) => change("/membership/remove", json!({"slots": slots}))?,
@@ -44,16 +44,16 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
             change("/membership/transfer-leader", json!({"slot": slot}))?
         }
     };
-    let answer: Value = answer.json().context("cannot parse the membership response")?;
+    let response: Value = response.json().context("cannot parse the membership response")?;
     if json {
-        say!("{answer}");
+        say!("{response}");
         return Ok(());
     }
     if let Some(MembersAction::TransferLeader { .. }) = action {
         let Transfer {
             leader,
             previous_leader,
-        } = serde_json::from_value(answer).context("cannot parse the leadership transfer response")?;
+        } = serde_json::from_value(response).context("cannot parse the leadership transfer response")?;
         if leader == previous_leader {
             say!("Node {leader} is already the leader.");
         } else {
@@ -61,7 +61,8 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
         }
         return Ok(());
     }
-    let shown: Membership = serde_json::from_value(answer).context("cannot parse the membership response")?;
+    let shown: Membership =
+        serde_json::from_value(response).context("cannot parse the membership response")?;
     say!("{:<5} {:<8} {:<28} HTTP", "NODE", "VOTER", "GRPC");
     for member in &shown.members {
         let (slot, grpc, http) = (member.slot, &member.grpc_address, &member.http_address);

@@ -29,13 +29,13 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
 
 /// The body of an error response.
 #[derive(Debug, Deserialize)]
-struct Refusal {
+struct ErrorResponse {
     code: String,
     message: String,
     hint: Option<String>,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let hint = match self.code.as_str() {
             // The node's hints for these errors describe HTTP requests, so replace them with command-line advice.
@@ -53,20 +53,20 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ErrorResponse {}
 
 /// Whether `error` is an error response with this code.
-pub fn is_refusal(error: &anyhow::Error, code: &str) -> bool {
+pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
     error
-        .downcast_ref::<Refusal>()
-        .is_some_and(|refusal| refusal.code == code)
+        .downcast_ref::<ErrorResponse>()
+        .is_some_and(|response| response.code == code)
 }
 
 /// A request was sent but got no response, so it may or may not have taken effect.
 #[derive(Debug)]
-pub struct Unanswered(String);
+pub struct NoResponse(String);
 
-impl std::fmt::Display for Unanswered {
+impl std::fmt::Display for NoResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
@@ -134,21 +134,21 @@ impl Node {
             client = client.no_proxy();
         }
         if let Some(file) = &identity.tls_ca {
-            let authority = Certificate::from_pem(&read(file)?);
-            let authority = authority.with_context(|| format!("{} is not a certificate", file.display()))?;
-            client = client.tls_certs_only([authority]);
+            let ca = Certificate::from_pem(&read(file)?);
+            let ca = ca.with_context(|| format!("{} is not a certificate", file.display()))?;
+            client = client.tls_certs_only([ca]);
         }
         match (&identity.tls_cert, &identity.tls_key) {
             (Some(certificate), Some(key)) => {
-                let papers = [read(certificate)?, read(key)?].concat();
-                let papers = reqwest::Identity::from_pem(&papers).with_context(|| {
+                let credentials = [read(certificate)?, read(key)?].concat();
+                let credentials = reqwest::Identity::from_pem(&credentials).with_context(|| {
                     format!(
                         "{} and {} are not a valid certificate and private key",
                         certificate.display(),
                         key.display()
                     )
                 })?;
-                client = client.identity(papers);
+                client = client.identity(credentials);
             }
             (None, None) => {}
             _ => bail!("--tls-cert and --tls-key must be used together"),
@@ -214,7 +214,7 @@ impl Node {
         path: &str,
         complete: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> anyhow::Result<Response> {
-        refuse_dots(path)?;
+        reject_dots(path)?;
         let mut problems = Vec::new();
         for address in &self.addresses {
             match complete(self.request(method, address, path)).send() {
@@ -223,7 +223,7 @@ impl Node {
                 Err(error) if error.is_connect() => {
                     problems.push(format!("{address}: {}", innermost(&error)))
                 }
-                Err(error) => bail!(Unanswered(format!(
+                Err(error) => bail!(NoResponse(format!(
                     "no response from {address} (check that this is the HTTP port of a node): {}",
                     innermost(&error)
                 ))),
@@ -237,7 +237,7 @@ impl Node {
 
     /// Uploads `body`. It cannot be replayed, so a reachable node is chosen first.
     pub fn upload(&self, path: &str, body: Body) -> anyhow::Result<Response> {
-        refuse_dots(path)?;
+        reject_dots(path)?;
         let address = self.reachable()?;
         let request = self.request(&Method::PUT, address, path).body(body);
         match request.send() {
@@ -248,7 +248,7 @@ impl Node {
                 let asked = self.request(&Method::GET, address, path).send();
                 match asked
                     .ok()
-                    .filter(|answer| answer.status() == StatusCode::CONFLICT)
+                    .filter(|response| response.status() == StatusCode::CONFLICT)
                 {
                     Some(refused) => accepted(refused),
                     None => bail!("cannot send to {address}: {}", innermost(&error)),
@@ -278,7 +278,7 @@ impl Node {
 }
 
 /// Rejects `..`, which the HTTP library would resolve, sending the request to a different file or endpoint.
-fn refuse_dots(path: &str) -> anyhow::Result<()> {
+fn reject_dots(path: &str) -> anyhow::Result<()> {
     let mut names = path.split('?').next().unwrap_or_default().split('/');
     anyhow::ensure!(
         !names.any(|name| name == ".."),
@@ -293,8 +293,8 @@ fn accepted(response: Response) -> anyhow::Result<Response> {
     if status.is_success() {
         return Ok(response);
     }
-    match response.json::<Refusal>() {
-        Ok(refusal) => Err(refusal.into()),
+    match response.json::<ErrorResponse>() {
+        Ok(response) => Err(response.into()),
         Err(_) => bail!("the node responded with {status}"),
     }
 }

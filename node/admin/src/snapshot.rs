@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::arguments::{ScheduleChanges, SendArgs, SnapshotAction};
-use crate::node::{Node, encoded, is_refusal};
+use crate::node::{Node, encoded, has_error_code};
 use crate::output::{complain, say};
 use crate::{backup, local_time, progress};
 
@@ -87,12 +87,12 @@ pub fn run(
         }
         SnapshotAction::Schedule(changes) => schedule(&node()?, changes, json)?,
         SnapshotAction::Send(options) => send(&node()?, &options.name, options)?,
-        SnapshotAction::Receive { folder, remove_first } => {
+        SnapshotAction::Receive { dir, remove_first } => {
             ensure!(
                 !io::stdin().is_terminal(),
                 "pipe the output of `quorumfs snapshot send` into this command"
             );
-            backup::receive(io::stdin().lock(), folder, removal(*remove_first))?;
+            backup::receive(io::stdin().lock(), dir, removal(*remove_first))?;
         }
     }
     Ok(())
@@ -141,14 +141,14 @@ fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
     let (to, removal) = (options.to.as_deref(), removal(options.remove_first));
     let (mut since, mut reuses) = (options.since.clone(), options.reuse);
     match to {
-        Some(folder) => {
+        Some(dir) => {
             if let Some(earlier) =
-                backup::interrupted(folder)?.filter(|earlier| earlier != name && since.is_none())
+                backup::interrupted(dir)?.filter(|earlier| earlier != name && since.is_none())
             {
                 send(node, &earlier, options).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot was deleted, start over in a new directory"))?;
             }
-            since = since.or(backup::last_received(folder)?);
-            reuses = removal == backup::Removal::Last && backup::interrupted(folder)?.is_none();
+            since = since.or(backup::last_received(dir)?);
+            reuses = removal == backup::Removal::Last && backup::interrupted(dir)?.is_none();
         }
         None => ensure!(
             !io::stdout().is_terminal(),
@@ -158,7 +158,7 @@ fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
     if let Some(since) = &since
         && node
             .get::<Value>(&url_of(since))
-            .is_err_and(|error| is_refusal(&error, "no_snapshot"))
+            .is_err_and(|error| has_error_code(&error, "no_snapshot"))
     {
         bail!(
             "the base snapshot '{since}' does not exist; send a full backup, without --since, to a new directory"
@@ -195,7 +195,7 @@ fn transfer(
     let bar = progress::of_bytes(None);
     let mut stream = bar.wrap_read(response);
     let sent = match to {
-        Some(folder) => backup::receive(stream, folder, removal),
+        Some(dir) => backup::receive(stream, dir, removal),
         // Convert the error to text: `main` treats a broken pipe as success, but here it means that the backup failed.
         None => io::copy(&mut stream, &mut io::stdout().lock())
             .map(drop)

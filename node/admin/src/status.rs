@@ -38,7 +38,7 @@ struct Report {
 
 /// The part of `GET /status` that is shown.
 #[derive(Deserialize)]
-struct Own {
+struct NodeStatus {
     judgement: Option<ClusterHealth>,
     writable: bool,
     reason: Option<String>,
@@ -73,24 +73,29 @@ enum State {
 impl ClusterHealth {
     /// Estimates the health for a node that is too old to report it. The estimate omits how many failures are tolerated, because
     /// such a node does not report which members are out of sync.
-    fn of_older_node(own: &Own, members: &[Member], health: &Value, recovery: &Value) -> ClusterHealth {
+    fn of_older_node(
+        own: &NodeStatus,
+        members: &[Member],
+        health: &Value,
+        recovery: &Value,
+    ) -> ClusterHealth {
         let texts = |field| Vec::<String>::deserialize(&health[field]).unwrap_or_default();
         let (mut reasons, clocks) = (texts("problems"), texts("clock_problems"));
         reasons.retain(|problem| !clocks.contains(problem));
         reasons.extend(own.reason.clone());
         let lost = recovery["lost_chunks"].as_u64().filter(|lost| *lost > 0);
         reasons.extend(lost.map(|lost| format!("{lost} chunks have no replica on any reachable node")));
-        let answering = members.iter().filter(|member| member.says.is_some()).count();
+        let reachable = members.iter().filter(|member| member.says.is_some()).count();
         ClusterHealth {
             state: match (
                 own.writable,
-                answering == members.len().max(1) && reasons.is_empty(),
+                reachable == members.len().max(1) && reasons.is_empty(),
             ) {
                 (false, _) => State::Stopped,
                 (true, false) => State::Attention,
                 (true, true) => State::Well,
             },
-            sentence: format!("{answering} of {} nodes answer.", members.len()),
+            sentence: format!("{reachable} of {} nodes answer.", members.len()),
             reasons,
             notices: vec![
                 "this node is older than this command; upgrade it to see how many node failures the cluster tolerates".to_string(),
@@ -115,12 +120,12 @@ pub struct Status {
 
 impl Status {
     /// Fetches the reports. Fails if no node is reachable or the request is rejected.
-    pub fn ask(node: &Node) -> anyhow::Result<Status> {
+    pub fn fetch(node: &Node) -> anyhow::Result<Status> {
         // Request `/nodes` first: it polls all members, so the health in `/status` is then current. A node that is still starting
         // serves only `/status`.
         let nodes: Value = node.get("/nodes").unwrap_or_else(|_| json!([]));
         let members: Vec<Member> = Deserialize::deserialize(&nodes)?;
-        let mut own: Own = node.get("/status")?;
+        let mut own: NodeStatus = node.get("/status")?;
         let [health, recovery]: [Value; 2] =
             ["/health/status", "/recovery/status"].map(|path| node.get(path).unwrap_or_default());
         let repair = match recovery["lost_chunks"].as_u64() {
@@ -259,7 +264,7 @@ fn row([slot, role, address, held, free, calls, version]: [&str; 7]) -> String {
 
 /// Prints the status, and returns the exit code that corresponds to the cluster's health.
 pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
-    let status = Status::ask(node)?;
+    let status = Status::fetch(node)?;
     if json {
         say!(
             "{}",
@@ -293,7 +298,7 @@ mod tests {
             {"slot": 2, "http_address": "b:8081", "voter": true, "leader": false, "says": null},
         ]);
         let members: Vec<Member> = Deserialize::deserialize(&nodes).unwrap();
-        let own = Own::deserialize(json!({"writable": true})).unwrap();
+        let own = NodeStatus::deserialize(json!({"writable": true})).unwrap();
         let judgement = ClusterHealth::of_older_node(&own, &members, &Value::Null, &Value::Null);
         assert!(matches!(judgement.state, State::Attention));
         let shown = Status {

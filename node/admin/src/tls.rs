@@ -24,8 +24,8 @@ const PRIVATE: u32 = 0o600;
 /// The mode of a certificate, which the daemon must read too.
 const PUBLIC: u32 = 0o644;
 /// The file names of the CA's certificate and private key.
-const AUTHORITY: &str = "ca.pem";
-const AUTHORITY_KEY: &str = "ca-key.pem";
+const CA_CERT: &str = "ca.pem";
+const CA_KEY: &str = "ca-key.pem";
 /// The host list of certificates that do not identify a server.
 const NO_HOSTS: &[String] = &[];
 
@@ -41,8 +41,8 @@ pub fn run(options: &TlsArgs) -> anyhow::Result<()> {
         TlsAction::Admin { name } => (name, "quorumfs:admin", NO_HOSTS),
     };
     sign(options, name, role, hosts)?;
-    let copy = format!("Copy {AUTHORITY}, {name}.pem and {name}-key.pem to");
-    let flags = format!("--tls-ca {AUTHORITY} --tls-cert {name}.pem --tls-key {name}-key.pem");
+    let copy = format!("Copy {CA_CERT}, {name}.pem and {name}-key.pem to");
+    let flags = format!("--tls-ca {CA_CERT} --tls-cert {name}.pem --tls-key {name}-key.pem");
     match &options.action {
         _ if options.renew => {
             say!("Copy {name}.pem over the old certificate. The key is unchanged, and no restart is needed.")
@@ -50,7 +50,7 @@ pub fn run(options: &TlsArgs) -> anyhow::Result<()> {
         TlsAction::Node { .. } => say!("{copy} the node, and start it with\n  {flags}"),
         TlsAction::Mount { .. } => {
             say!(
-                "{copy} the machine, and mount with\n  -o tls-ca={AUTHORITY},tls-cert={name}.pem,tls-key={name}-key.pem"
+                "{copy} the machine, and mount with\n  -o tls-ca={CA_CERT},tls-cert={name}.pem,tls-key={name}-key.pem"
             );
         }
         _ => say!("quorumfs {flags} status"),
@@ -58,53 +58,51 @@ pub fn run(options: &TlsArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn init(folder: &Path) -> anyhow::Result<()> {
-    std::fs::create_dir_all(folder)
-        .with_context(|| format!("cannot create the directory {}", folder.display()))?;
+fn init(dir: &Path) -> anyhow::Result<()> {
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
     let key = KeyPair::generate()?;
-    let certificate = authority()?.self_signed(&key)?;
-    write(folder, AUTHORITY_KEY, &key.serialize_pem(), PRIVATE)?;
-    write(folder, AUTHORITY, &certificate.pem(), PUBLIC)?;
+    let certificate = ca_parameters()?.self_signed(&key)?;
+    write(dir, CA_KEY, &key.serialize_pem(), PRIVATE)?;
+    write(dir, CA_CERT, &certificate.pem(), PUBLIC)?;
     say!(
         "{} is the private key of the cluster's CA: keep it secret, and back it up.\nNext, issue a certificate for \
          each node: quorumfs tls node HOST",
-        folder.join(AUTHORITY_KEY).display()
+        dir.join(CA_KEY).display()
     );
     Ok(())
 }
 
 /// Returns the parameters of the CA certificate.
-fn authority() -> anyhow::Result<CertificateParams> {
-    let mut authority = CertificateParams::new(NO_HOSTS)?;
-    authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    authority
-        .distinguished_name
+fn ca_parameters() -> anyhow::Result<CertificateParams> {
+    let mut ca = CertificateParams::new(NO_HOSTS)?;
+    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    ca.distinguished_name
         .push(DnType::CommonName, "QuorumFS authority");
-    Ok(authority)
+    Ok(ca)
 }
 
 /// Issues a certificate with a new key, or renews an existing one.
 fn sign(options: &TlsArgs, name: &str, role: &str, hosts: &[String]) -> anyhow::Result<()> {
-    let folder = &options.dir;
+    let dir = &options.dir;
     ensure!(
         !name.is_empty() && !name.starts_with('.') && !name.contains(['/', ',']),
         "{name:?} cannot be used as a file name: it must not be empty, start with '.', or contain '/' or ','"
     );
-    let file = folder.join(AUTHORITY_KEY);
-    let authority_key = std::fs::read_to_string(&file).with_context(|| {
+    let file = dir.join(CA_KEY);
+    let ca_key = std::fs::read_to_string(&file).with_context(|| {
         format!(
             "cannot read {} (create a CA with `quorumfs tls init`)",
             file.display()
         )
     })?;
-    let authority_key = KeyPair::from_pem(&authority_key)
-        .with_context(|| format!("{} is not a private key", file.display()))?;
+    let ca_key =
+        KeyPair::from_pem(&ca_key).with_context(|| format!("{} is not a private key", file.display()))?;
     // Read the issuer's name from the CA certificate, because users may supply their own CA.
-    let file = folder.join(AUTHORITY);
-    let authority = std::fs::read_to_string(&file)
+    let file = dir.join(CA_CERT);
+    let ca = std::fs::read_to_string(&file)
         .with_context(|| format!("cannot read the CA certificate {}", file.display()))?;
-    let authority = Issuer::from_ca_cert_pem(&authority, authority_key)
+    let ca = Issuer::from_ca_cert_pem(&ca, ca_key)
         .with_context(|| format!("{} is not a CA certificate", file.display()))?;
     let mut certificate = CertificateParams::new(hosts).context("invalid host name or IP address")?;
     certificate.distinguished_name.push(DnType::CommonName, name);
@@ -121,9 +119,9 @@ fn sign(options: &TlsArgs, name: &str, role: &str, hosts: &[String]) -> anyhow::
     certificate.not_before = now - Duration::days(1);
     certificate.not_after = now + Duration::days(options.days.into());
     let (own, own_key) = (format!("{name}.pem"), format!("{name}-key.pem"));
-    let file = folder.join(&own);
+    let file = dir.join(&own);
     if options.renew {
-        let renewed = renew(&file, certificate, role, &authority);
+        let renewed = renew(&file, certificate, role, &ca);
         return renewed.with_context(|| format!("cannot renew {}", file.display()));
     }
     ensure!(
@@ -132,9 +130,9 @@ fn sign(options: &TlsArgs, name: &str, role: &str, hosts: &[String]) -> anyhow::
         file.display()
     );
     let key = KeyPair::generate()?;
-    let certificate = certificate.signed_by(&key, &authority)?;
-    write(folder, &own_key, &key.serialize_pem(), PRIVATE)?;
-    write(folder, &own, &certificate.pem(), PUBLIC)
+    let certificate = certificate.signed_by(&key, &ca)?;
+    write(dir, &own_key, &key.serialize_pem(), PRIVATE)?;
+    write(dir, &own, &certificate.pem(), PUBLIC)
 }
 
 /// Replaces the certificate in `file` with `next`, keeping its public key and host names. The private key is not needed.
@@ -142,7 +140,7 @@ fn renew(
     file: &Path,
     mut next: CertificateParams,
     role: &str,
-    authority: &Issuer<'_, KeyPair>,
+    ca: &Issuer<'_, KeyPair>,
 ) -> anyhow::Result<()> {
     let (pem, _) = Pem::read(std::io::Cursor::new(std::fs::read(file)?))?;
     let old = pem.parse_x509()?;
@@ -166,7 +164,7 @@ fn renew(
     }
     // The default serial number is derived from the key, and browsers reject two certificates with the same serial number.
     next.serial_number = Some(rand::random::<u64>().into());
-    let next = next.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, authority)?;
+    let next = next.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, ca)?;
     let beside = file.with_extension("new");
     std::fs::write(&beside, next.pem())?;
     std::fs::set_permissions(&beside, file.metadata()?.permissions())?;
@@ -174,8 +172,8 @@ fn renew(
 }
 
 /// Creates a file. Fails if it already exists, because it may be in use.
-fn write(folder: &Path, name: &str, text: &str, mode: u32) -> anyhow::Result<()> {
-    let path = folder.join(name);
+fn write(dir: &Path, name: &str, text: &str, mode: u32) -> anyhow::Result<()> {
+    let path = dir.join(name);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(mode).open(&path);
     let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;

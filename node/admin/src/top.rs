@@ -39,8 +39,8 @@ pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
     end_at_q();
     let mut output = std::io::stdout().lock();
     loop {
-        let shown = match Status::ask(node) {
-            Ok(status) => format!("{}{}", status.screen(), doing(node, &status)),
+        let shown = match Status::fetch(node) {
+            Ok(status) => format!("{}{}", status.screen(), activity(node, &status)),
             // Keep running, so that the user can watch a node restart.
             Err(error) => format!("{error:#}\n"),
         };
@@ -77,7 +77,7 @@ fn end_at_q() {
 }
 
 /// Returns the activity table. The metrics come from the leader, which handles all changes.
-fn doing(node: &Node, status: &Status) -> String {
+fn activity(node: &Node, status: &Status) -> String {
     let Some(leader) = status.leader() else {
         return String::new();
     };

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use crate::arguments::RestoreArgs;
 use crate::local_time::{parse, shown};
-use crate::node::{Node, Unanswered, encoded, is_refusal};
+use crate::node::{NoResponse, Node, encoded, has_error_code};
 use crate::output::{complain, confirm, printable, say};
 use crate::snapshot::ListedSnapshot;
 use crate::status::size;
 
 #[derive(Deserialize)]
-struct Past {
+struct History {
     exists: bool,
     versions: Vec<Version>,
     deleted: Vec<Version>,
@@ -101,7 +101,7 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
         say!("{past}");
         return Ok(());
     }
-    let past = Past::deserialize(past)?;
+    let past = History::deserialize(past)?;
     match past.versions.is_empty() {
         true => say!("No snapshot contains this path yet."),
         false => say!("{:<19}  {:<19}  {:>13}  SNAPSHOT", "AS OF", "MODIFIED", "SIZE"),
@@ -170,15 +170,17 @@ pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
         "/files?recursive=false&limit=100&prefix={}",
         encoded(path)
     ));
-    let past = || node.get::<Past>(&format!("/versions/{}", encoded(path)));
+    let past = || node.get::<History>(&format!("/versions/{}", encoded(path)));
     let found = match listed {
         Ok(entries) if entries.iter().any(|entry| entry.path == path) => Ok(true),
         Ok(_) => past().map(|past| !past.versions.is_empty()),
         Err(error) => Err(error),
     };
     match found {
-        Err(error) if is_refusal(&error, "not_found") || is_refusal(&error, "not_supported") => Ok(false),
-        Err(error) if is_refusal(&error, "not_permitted") => Ok(true),
+        Err(error) if has_error_code(&error, "not_found") || has_error_code(&error, "not_supported") => {
+            Ok(false)
+        }
+        Err(error) if has_error_code(&error, "not_permitted") => Ok(true),
         found => found,
     }
 }
@@ -230,25 +232,25 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
             at,
         ) {
             (Err(error), Some(at))
-                if is_refusal(&error, "no_snapshot") || is_refusal(&error, "invalid_name") =>
+                if has_error_code(&error, "no_snapshot") || has_error_code(&error, "invalid_name") =>
             {
                 let time = parse(at, &now).with_context(|| {
                     format!("'{at}' is neither a snapshot nor a time such as 14:30, 'yesterday 18:00' or '10 minutes ago'")
                 })?;
                 ask(json!({"at": time.strftime("%FT%T%:z").to_string(), "to": to}))
             }
-            (answer, _) => answer,
+            (response, _) => response,
         }
     };
     // If no version is given, the node rejects the request, so there is nothing to confirm.
     if is_root && !dry_run && at.or(named).is_some() && std::io::stdin().is_terminal() {
-        confirm_root(request(true).ok().and_then(|answer| answer.json().ok()))?;
+        confirm_root(request(true).ok().and_then(|response| response.json().ok()))?;
     }
-    let answer = request(dry_run).map_err(|error| match error.is::<Unanswered>() && !dry_run {
+    let response = request(dry_run).map_err(|error| match error.is::<NoResponse>() && !dry_run {
         false => error,
         true => error.context("the restore may be incomplete; repeat it with --at SNAPSHOT (`quorumfs history` lists the snapshots)"),
     });
-    let done: Value = answer?.json()?;
+    let done: Value = response?.json()?;
     if json {
         say!("{done}");
         return Ok(());

@@ -48,20 +48,20 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
     // A large file takes several requests.
     loop {
         let body = json!({"file_path": path, "from": from});
-        let answer = node.send_json(&Method::POST, "/repair/verify", Some(&body))?;
-        let answer: Value = answer.json().context("cannot parse the verification result")?;
+        let response = node.send_json(&Method::POST, "/repair/verify", Some(&body))?;
+        let response: Value = response.json().context("cannot parse the verification result")?;
         if json {
-            say!("{answer}");
+            say!("{response}");
         }
-        let verdict: VerifyResult =
-            serde_json::from_value(answer).context("cannot parse the verification result")?;
-        worst = worst.max(verdict.state);
-        add(&mut totals, verdict.nodes);
-        if verdict.verified_to >= verdict.size || verdict.verified_to <= from {
+        let result: VerifyResult =
+            serde_json::from_value(response).context("cannot parse the verification result")?;
+        worst = worst.max(result.state);
+        add(&mut totals, result.nodes);
+        if result.verified_to >= result.size || result.verified_to <= from {
             break;
         }
-        from = verdict.verified_to;
-        bar.set_length(verdict.size);
+        from = result.verified_to;
+        bar.set_length(result.size);
         bar.set_position(from);
     }
     bar.finish_and_clear();

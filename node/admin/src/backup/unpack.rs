@@ -45,7 +45,7 @@ pub enum Removal {
 
 /// A backup directory to which a stream is being applied.
 pub struct Tree {
-    folder: PathBuf,
+    dir: PathBuf,
     /// Holds the entry that is being received and those that were replaced. Located next to `files`, or inside it if `files` is a
     /// mount point.
     staging: PathBuf,
@@ -58,34 +58,34 @@ pub struct Tree {
     /// The paths to remove at the end of the stream.
     removed: Vec<Vec<u8>>,
     /// The number of devices, extended attributes and long paths that were skipped because this user or filesystem cannot create them.
-    left_out: u64,
+    skipped: u64,
 }
 
 impl Tree {
     /// `staging` is a name that the snapshot does not contain.
-    pub fn new(folder: &Path, staging: &str, removal: Removal) -> io::Result<Tree> {
-        let folder = folder.canonicalize()?;
-        let files = folder.join("files");
+    pub fn new(dir: &Path, staging: &str, removal: Removal) -> io::Result<Tree> {
+        let dir = dir.canonicalize()?;
+        let files = dir.join("files");
         // rename(2) reports EXDEV before it looks up the source, so renaming a nonexistent file detects a mount point.
         let absent = format!("{staging}.absent");
-        let is_mount_point = fs::rename(files.join(&absent), folder.join(&absent))
+        let is_mount_point = fs::rename(files.join(&absent), dir.join(&absent))
             .is_err_and(|error| error.kind() == ErrorKind::CrossesDevices);
         let (staging, top_mtime) = match is_mount_point {
             true => (files.join(staging), Some(files.metadata()?.modified()?)),
-            false => (folder.join(staging), None),
+            false => (dir.join(staging), None),
         };
         if removal == Removal::First {
             remove(&staging)?;
         }
         Ok(Tree {
-            folder,
+            dir,
             staging,
             top_mtime,
             removal,
             is_root: nix::unistd::geteuid().is_root(),
             directories: Vec::new(),
             removed: Vec::new(),
-            left_out: 0,
+            skipped: 0,
         })
     }
 
@@ -98,7 +98,7 @@ impl Tree {
             if self.is_too_long(&member.path_bytes())
                 || first_name.is_some_and(|first| self.is_too_long(&first))
             {
-                self.left_out += 1;
+                self.skipped += 1;
                 return Ok(());
             }
             let path = self.inside(&member.path_bytes())?;
@@ -133,7 +133,7 @@ impl Tree {
 
     pub fn finish(mut self) -> anyhow::Result<()> {
         // Sync before removing. Otherwise a power failure could persist the removal of a renamed file's old name but lose its new copy.
-        let disk = File::open(self.folder.join("files")).or_else(|_| File::open(&self.folder))?;
+        let disk = File::open(self.dir.join("files")).or_else(|_| File::open(&self.dir))?;
         rustix::fs::syncfs(&disk)?;
         self.remove_listed()?;
         remove(&self.staging).with_context(|| format!("cannot remove {}", self.staging.display()))?;
@@ -149,24 +149,24 @@ impl Tree {
             self.set(&path, &metadata)
                 .with_context(|| format!("cannot write {}", path.display()))?;
         }
-        if self.left_out > 0 {
+        if self.skipped > 0 {
             complain!(
                 "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create",
-                self.left_out
+                self.skipped
             );
         }
         Ok(rustix::fs::syncfs(&disk)?)
     }
 
     fn is_too_long(&self, path: &[u8]) -> bool {
-        self.folder.as_os_str().len() + 1 + path.len() >= nix::libc::PATH_MAX as usize
+        self.dir.as_os_str().len() + 1 + path.len() >= nix::libc::PATH_MAX as usize
     }
 
     /// Maps a path in the stream to a local path, and checks that it is inside the backup.
     fn inside(&self, path: &[u8]) -> anyhow::Result<PathBuf> {
         let path = plain(path)?;
         // Rebuilding the path drops any trailing slash, which would make system calls follow a symbolic link.
-        let place: PathBuf = self.folder.components().chain(path.components()).collect();
+        let place: PathBuf = self.dir.components().chain(path.components()).collect();
         let is_inside = place
             .parent()
             .is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above));
@@ -181,7 +181,7 @@ impl Tree {
     fn write(&mut self, path: &Path, member: &mut Entry<'_, impl Read>) -> anyhow::Result<()> {
         let (metadata, kind) = (Metadata::of(member)?, member.header().entry_type());
         ensure!(
-            kind.is_dir() || path != self.folder.join("files"),
+            kind.is_dir() || path != self.dir.join("files"),
             "the root of a snapshot must be a directory"
         );
         let found = path.symlink_metadata().ok();
@@ -213,7 +213,7 @@ impl Tree {
             })?;
         }
         if !is_created {
-            self.left_out += 1;
+            self.skipped += 1;
             return Ok(remove(path)?);
         }
         fs::rename(&incoming, path)?;
@@ -249,8 +249,8 @@ impl Tree {
 
     /// Locates `base`, which is in the staging directory if this stream has replaced it or one of its ancestors.
     fn find(&self, base: &Base) -> anyhow::Result<PathBuf> {
-        let mut place = self.folder.clone();
-        let mut original = self.folder.clone();
+        let mut place = self.dir.clone();
+        let mut original = self.dir.clone();
         for name in plain(&base.path)? {
             original.push(name);
             let kept = self.kept_at(&original);
@@ -374,7 +374,7 @@ impl Tree {
         }
         // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set them.
         for (name, value) in metadata.xattrs.iter().rev() {
-            self.left_out +=
+            self.skipped +=
                 u64::from(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()).is_err());
         }
         if let Some(mode) = metadata.mode_for(self.is_root) {
@@ -470,8 +470,8 @@ mod tests {
 
     #[test]
     fn no_path_of_a_stream_leads_out_of_the_backup() {
-        let folder = tempfile::tempdir().unwrap();
-        let tree = Tree::new(folder.path(), "staging", Removal::Last).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let tree = Tree::new(dir.path(), "staging", Removal::Last).unwrap();
         fs::create_dir(tree.inside(b"files").unwrap()).unwrap();
         std::os::unix::fs::symlink("..", tree.inside(b"files/up").unwrap()).unwrap();
         for path in [
@@ -485,6 +485,6 @@ mod tests {
             assert!(tree.inside(path.as_bytes()).is_err(), "{path}");
         }
         remove(&tree.inside(b"files/up/").unwrap()).unwrap();
-        assert!(folder.path().join("files").is_dir());
+        assert!(dir.path().join("files").is_dir());
     }
 }

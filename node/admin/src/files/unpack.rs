@@ -62,13 +62,13 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Unpacks `stream` into `folder`, and returns the archive's directories, parents first.
-fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory>> {
-    let (folder, mut directories) = (folder.canonicalize()?, Vec::<Directory>::new());
+/// Unpacks `stream` into `dir`, and returns the archive's directories, parents first.
+fn unpack_into(stream: impl Read, dir: &Path) -> anyhow::Result<Vec<Directory>> {
+    let (dir, mut directories) = (dir.canonicalize()?, Vec::<Directory>::new());
     for member in TarStream::new(stream).members()? {
         let mut member = member?;
         let path = member.path()?.into_owned();
-        let place: PathBuf = folder.components().chain(path.components()).collect();
+        let place: PathBuf = dir.components().chain(path.components()).collect();
         let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
         // Attributes are later applied by path relative to the first directory, so it must be the only top-level entry.
         let is_in_top = match directories.first() {
@@ -77,7 +77,7 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory
         };
         let parent = place
             .parent()
-            .filter(|parent| is_plain && is_in_top && parent.starts_with(&folder));
+            .filter(|parent| is_plain && is_in_top && parent.starts_with(&dir));
         let parent =
             parent.with_context(|| format!("{} is outside the downloaded directory", path.display()))?;
         ensure!(
@@ -92,12 +92,12 @@ fn unpack_into(stream: impl Read, folder: &Path) -> anyhow::Result<Vec<Directory
             continue;
         }
         if !member.header().entry_type().is_dir() {
-            member.unpack_in(&folder)?;
+            member.unpack_in(&dir)?;
             continue;
         }
         if place.is_symlink() {
             ensure!(
-                parent != folder,
+                parent != dir,
                 "{} is a symbolic link; specify its target instead, or remove it",
                 place.display()
             );

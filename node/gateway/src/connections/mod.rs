@@ -19,7 +19,7 @@ pub use activity::{Activity, ClientAddress};
 pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
 pub use request_body::BodyTimeout;
-pub use tls::{Introduce, Tls};
+pub use tls::{IdentifyClient, Tls};
 
 use std::convert::Infallible;
 use std::io::Write as _;
@@ -109,7 +109,7 @@ pub async fn serve(
         match accepted {
             Ok((stream, address)) => match slots.admit(address.ip()) {
                 Some(slot) => {
-                    let served = Served {
+                    let served = ServerState {
                         router: router.clone(),
                         timeouts: limits.timeouts,
                         stopped: stopped.clone(),
@@ -147,13 +147,18 @@ fn refuse(stream: TcpStream) {
 }
 
 /// The server state that each connection needs.
-struct Served {
+struct ServerState {
     router: Router,
     timeouts: ClientTimeouts,
     stopped: watch::Receiver<bool>,
 }
 
-async fn serve_connection(mut stream: TcpStream, tls: Option<Tls>, slot: ConnectionSlot, served: Served) {
+async fn serve_connection(
+    mut stream: TcpStream,
+    tls: Option<Tls>,
+    slot: ConnectionSlot,
+    served: ServerState,
+) {
     // Without TCP_NODELAY the end of a response may wait for the client's acknowledgement. A failure only costs time.
     let _ = stream.set_nodelay(true);
     let Some(tls) = tls else {
@@ -171,7 +176,7 @@ async fn serve_connection(mut stream: TcpStream, tls: Option<Tls>, slot: Connect
         () = slot.evicted.cancelled() => return,
     };
     match accepted {
-        Ok(Some(Ok((stream, introduced)))) => serve_stream(stream, introduced, slot, served).await,
+        Ok(Some(Ok((stream, identity)))) => serve_stream(stream, identity, slot, served).await,
         // For example, a browser does not trust the CA. The browser tells its user why, so the debug level is enough.
         Ok(Some(Err(error))) => tracing::debug!(%error, "a TLS handshake failed"),
         Ok(None) | Err(_) => {}
@@ -180,11 +185,11 @@ async fn serve_connection(mut stream: TcpStream, tls: Option<Tls>, slot: Connect
 
 async fn serve_stream(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    introduced: Extensions,
+    identity: Extensions,
     slot: ConnectionSlot,
-    served: Served,
+    served: ServerState,
 ) {
-    let Served {
+    let ServerState {
         router,
         timeouts,
         mut stopped,
@@ -195,8 +200,8 @@ async fn serve_stream(
         service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             let mut request =
                 request.map(|body| request_body::with_timeout(Body::new(body), timeouts.close_after));
-            request.extensions_mut().extend(introduced.clone());
-            answer(request, router.clone(), Arc::clone(&activity), timeouts)
+            request.extensions_mut().extend(identity.clone());
+            respond(request, router.clone(), Arc::clone(&activity), timeouts)
         })
     };
     let mut builder = Builder::new(TokioExecutor::new());
@@ -240,7 +245,7 @@ async fn serve_stream(
 }
 
 /// Passes `request` to `router`, and counts it as in progress until the response has been delivered.
-async fn answer(
+async fn respond(
     mut request: Request,
     mut router: Router,
     activity: Arc<Activity>,

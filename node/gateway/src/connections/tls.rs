@@ -22,21 +22,21 @@ const NOT_HTTP: &[u8] =
     {\"code\":\"https_required\",\"message\":\"this port speaks HTTPS\",\"hint\":\"begin with https://\"}";
 
 /// Maps a client certificate to the extensions that are attached to each of that client's requests.
-pub type Introduce = fn(&CertificateDer<'_>) -> Extensions;
+pub type IdentifyClient = fn(&CertificateDer<'_>) -> Extensions;
 
 /// Accepts TLS connections.
 #[derive(Clone)]
 pub struct Tls {
     certificates: Arc<Certificates>,
-    introduce: Introduce,
+    identify: IdentifyClient,
 }
 
 impl Tls {
-    /// Creates an acceptor that passes each client certificate to `introduce`.
-    pub fn new(certificates: Arc<Certificates>, introduce: Introduce) -> Tls {
+    /// Creates an acceptor that passes each client certificate to `identify`.
+    pub fn new(certificates: Arc<Certificates>, identify: IdentifyClient) -> Tls {
         Tls {
             certificates,
-            introduce,
+            identify,
         }
     }
 
@@ -45,8 +45,8 @@ impl Tls {
         let stream = self.certificates.acceptor(Port::Http).accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
         let shown = certificates.and_then(|shown| shown.first());
-        let introduced = shown.map(self.introduce).unwrap_or_default();
-        Ok((stream, introduced))
+        let identity = shown.map(self.identify).unwrap_or_default();
+        Ok((stream, identity))
     }
 }
 

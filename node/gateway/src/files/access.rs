@@ -67,7 +67,7 @@ impl Access {
         });
         match progress.timeout(self.timeout, call).await {
             Some(Err(FsError::TimedOut)) | None => Err(CallError::Unavailable(self.unavailable_reason())),
-            Some(result) => result.map_err(CallError::PreconditionResult),
+            Some(result) => result.map_err(CallError::Rejected),
         }
     }
 
@@ -82,7 +82,7 @@ impl Access {
     {
         match self.call(call).await {
             // The session ended during the call, so the cluster cannot report the outcome.
-            Err(CallError::PreconditionResult(FsError::Io)) => Err(CallError::Unavailable(
+            Err(CallError::Rejected(FsError::Io)) => Err(CallError::Unavailable(
                 "this node's session ended during the request; it is unknown whether the change took effect"
                     .to_string(),
             )),
@@ -91,7 +91,7 @@ impl Access {
     }
 
     /// Applies `operations` atomically, as one command.
-    pub(super) async fn together(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
+    pub(super) async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
         self.change(|filesystem| async move { filesystem.together(operations).await })
             .await
     }
@@ -105,7 +105,7 @@ impl Access {
         }
     }
 
-    pub(super) async fn ask<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
+    pub(super) async fn query<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
         self.call(|filesystem| async move { filesystem.ask(query).await })
             .await
     }
@@ -117,7 +117,7 @@ impl Access {
             .await?;
         match parent.snapshot() != Some(SnapshotId::LIST) || self.may_enter(found.inode).await? {
             true => Ok(found),
-            false => Err(CallError::PreconditionResult(FsError::NotFound)),
+            false => Err(CallError::Rejected(FsError::NotFound)),
         }
     }
 
@@ -133,7 +133,7 @@ impl Access {
             for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
                 let top = self.resolve_anywhere(&path[..end]).await?.inode;
                 if !self.may_enter(top).await? {
-                    return Err(CallError::PreconditionResult(FsError::NotFound));
+                    return Err(CallError::Rejected(FsError::NotFound));
                 }
                 if top.is_past() {
                     break;
@@ -268,17 +268,17 @@ impl Drop for OpenFile {
 }
 
 /// Separates filesystem errors, which the caller handles (the inner result), from unavailability (the outer result).
-pub(super) fn verdict<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
+pub(super) fn fs_result<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
     match result {
         Ok(value) => Ok(Ok(value)),
-        Err(CallError::PreconditionResult(verdict)) => Ok(Err(verdict)),
+        Err(CallError::Rejected(error)) => Ok(Err(error)),
         Err(unavailable) => Err(unavailable.into()),
     }
 }
 
 /// Converts the errors that mean "no such path" into `None`.
 pub(super) fn if_exists<T>(result: Result<T, CallError>) -> Result<Option<T>, ApiError> {
-    match verdict(result)? {
+    match fs_result(result)? {
         Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => Ok(None),
         result => Ok(Some(result?)),
     }

@@ -17,7 +17,7 @@ use futures::{Stream, TryStreamExt as _};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use tar::{EntryType, Header};
 
-use super::access::{ATTEMPTS_MAX, Access, OpenFile, verdict};
+use super::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result};
 use super::content::Content;
 use super::download::open_inode;
 use super::error::{ApiError, ErrorBody};
@@ -166,7 +166,7 @@ fn member(
         match attributes.kind {
             FileKind::Directory => yield header(&path, &attributes, None),
             FileKind::Symlink => {
-                let target = verdict(access.read_link(attributes.inode).await).map_err(io::Error::other)?;
+                let target = fs_result(access.read_link(attributes.inode).await).map_err(io::Error::other)?;
                 if let Ok(target) = target {
                     yield header(&path, &attributes, Some(target.as_bytes()));
                 }
@@ -206,7 +206,7 @@ async fn open(
             .skip(1)
             .flat_map(|name| Name::new(name.to_vec()));
         let names: Vec<Name> = directory.iter().cloned().chain(below).collect();
-        match verdict(access.resolve(&names).await)? {
+        match fs_result(access.resolve(&names).await)? {
             Ok(found) if found.kind == FileKind::File => inode = found.inode,
             _ => return Ok(None),
         }

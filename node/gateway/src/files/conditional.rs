@@ -38,11 +38,11 @@ pub(super) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> Precondi
         .expect("hexadecimal digits and a dash between quotes are an entity tag");
     // Compared as `Timestamp`, because the time of a file may be outside the range of HTTP dates.
     let modified_after = |limit: SystemTime| times::whole_seconds(attributes.mtime) > Timestamp::from(limit);
-    let is_as_demanded = match headers.typed_get::<IfMatch>() {
+    let is_met = match headers.typed_get::<IfMatch>() {
         Some(listed) => listed.precondition_passes(&tag),
         None => !date::<IfUnmodifiedSince>(headers).is_some_and(modified_after),
     };
-    if !is_as_demanded {
+    if !is_met {
         return PreconditionResult::PreconditionFailed;
     }
     let is_new = match headers.typed_get::<IfNoneMatch>() {
@@ -85,33 +85,33 @@ pub(super) enum Depends {
 pub(super) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) -> Result<Depends, ApiError> {
     let tag = found.map(|found| -> ETag { etag(found).parse().expect("as in `evaluate`") });
     let mut depends = Depends::OnNothing;
-    let mut is_as_demanded = true;
+    let mut is_met = true;
     if headers.contains_key(IF_MATCH) {
         depends = Depends::OnVersion;
         let listed = headers.typed_get::<IfMatch>();
-        is_as_demanded = match (listed, &tag) {
+        is_met = match (listed, &tag) {
             (Some(listed), Some(tag)) => listed.precondition_passes(tag),
             _ => false,
         };
     } else if let (Some(limit), Some(found)) = (date::<IfUnmodifiedSince>(headers), found) {
         depends = Depends::OnVersion;
-        is_as_demanded = times::whole_seconds(found.mtime) <= Timestamp::from(limit);
+        is_met = times::whole_seconds(found.mtime) <= Timestamp::from(limit);
     }
     if wants_absent(headers) {
         // No version check is needed: the command creates the name exclusively, and fails if it exists.
-        is_as_demanded &= found.is_none();
+        is_met &= found.is_none();
     } else if let (Some(listed), Some(tag)) = (headers.typed_get::<IfNoneMatch>(), &tag) {
         depends = Depends::OnVersion;
-        is_as_demanded &= listed.precondition_passes(tag);
+        is_met &= listed.precondition_passes(tag);
     }
-    match is_as_demanded {
+    match is_met {
         true => Ok(depends),
-        false => Err(not_as_demanded(found)),
+        false => Err(precondition_error(found)),
     }
 }
 
 /// Creates a 412 that describes the current state of the path.
-pub(super) fn not_as_demanded(found: Option<&Attributes>) -> ApiError {
+pub(super) fn precondition_error(found: Option<&Attributes>) -> ApiError {
     let message = match found {
         Some(found) => format!("precondition failed: the file's ETag is {}", etag(found)),
         None => "precondition failed: the file does not exist".to_string(),
@@ -165,7 +165,7 @@ mod tests {
         }
     }
 
-    fn verdict(headers: &[(&'static str, &str)]) -> PreconditionResult {
+    fn outcome(headers: &[(&'static str, &str)]) -> PreconditionResult {
         let headers = headers
             .iter()
             .map(|(name, value)| {
@@ -184,23 +184,23 @@ mod tests {
     #[test]
     fn tags_decide() {
         assert_eq!(etag(&file()), "\"1f-a\"");
-        assert_eq!(verdict(&[]), WHOLE);
+        assert_eq!(outcome(&[]), WHOLE);
         assert_eq!(
-            verdict(&[("if-none-match", "\"0-0\", W/\"1f-a\"")]),
+            outcome(&[("if-none-match", "\"0-0\", W/\"1f-a\"")]),
             PreconditionResult::NotModified
         );
         assert_eq!(
-            verdict(&[("if-none-match", "*")]),
+            outcome(&[("if-none-match", "*")]),
             PreconditionResult::NotModified
         );
-        assert_eq!(verdict(&[("if-none-match", "\"0-0\"")]), WHOLE);
-        assert_eq!(verdict(&[("if-match", "\"1f-a\"")]), WHOLE);
+        assert_eq!(outcome(&[("if-none-match", "\"0-0\"")]), WHOLE);
+        assert_eq!(outcome(&[("if-match", "\"1f-a\"")]), WHOLE);
         assert_eq!(
-            verdict(&[("if-match", "W/\"1f-a\"")]),
+            outcome(&[("if-match", "W/\"1f-a\"")]),
             PreconditionResult::PreconditionFailed
         );
         assert_eq!(
-            verdict(&[("if-match", "\"1f-9\"")]),
+            outcome(&[("if-match", "\"1f-9\"")]),
             PreconditionResult::PreconditionFailed
         );
     }
@@ -210,31 +210,31 @@ mod tests {
         let same = "Sun, 06 Nov 1994 08:49:37 GMT";
         let before = "Sun, 06 Nov 1994 08:49:36 GMT";
         assert_eq!(
-            verdict(&[("if-modified-since", same)]),
+            outcome(&[("if-modified-since", same)]),
             PreconditionResult::NotModified
         );
-        assert_eq!(verdict(&[("if-modified-since", before)]), WHOLE);
+        assert_eq!(outcome(&[("if-modified-since", before)]), WHOLE);
         assert_eq!(
-            verdict(&[("if-modified-since", same), ("if-none-match", "\"x\"")]),
+            outcome(&[("if-modified-since", same), ("if-none-match", "\"x\"")]),
             WHOLE
         );
         assert_eq!(
-            verdict(&[("if-unmodified-since", before)]),
+            outcome(&[("if-unmodified-since", before)]),
             PreconditionResult::PreconditionFailed
         );
-        assert_eq!(verdict(&[("if-unmodified-since", same)]), WHOLE);
+        assert_eq!(outcome(&[("if-unmodified-since", same)]), WHOLE);
     }
 
     #[test]
     fn if_range_guards_the_part() {
-        assert_eq!(verdict(&[("range", "bytes=0-4")]), PART);
-        assert_eq!(verdict(&[("range", "bytes=0-4"), ("if-range", "\"1f-a\"")]), PART);
+        assert_eq!(outcome(&[("range", "bytes=0-4")]), PART);
+        assert_eq!(outcome(&[("range", "bytes=0-4"), ("if-range", "\"1f-a\"")]), PART);
         assert_eq!(
-            verdict(&[("range", "bytes=0-4"), ("if-range", "\"1f-9\"")]),
+            outcome(&[("range", "bytes=0-4"), ("if-range", "\"1f-9\"")]),
             WHOLE
         );
         assert_eq!(
-            verdict(&[
+            outcome(&[
                 ("range", "bytes=0-4"),
                 ("if-range", "Sun, 06 Nov 1994 08:49:37 GMT")
             ]),
@@ -245,13 +245,13 @@ mod tests {
     #[test]
     fn lists_may_be_long_broken_or_spread_over_lines() {
         let many = vec!["\"0-0\""; 1000].join(", ");
-        assert_eq!(verdict(&[("if-none-match", &many)]), WHOLE);
+        assert_eq!(outcome(&[("if-none-match", &many)]), WHOLE);
         let with_ours = format!("{many}, \"1f-a\"");
         assert_eq!(
-            verdict(&[("if-none-match", &with_ours)]),
+            outcome(&[("if-none-match", &with_ours)]),
             PreconditionResult::NotModified
         );
-        assert_eq!(verdict(&[("if-match", &with_ours)]), WHOLE);
+        assert_eq!(outcome(&[("if-match", &with_ours)]), WHOLE);
         let lines = HeaderMap::from_iter([
             (IF_NONE_MATCH, HeaderValue::from_static("\"0-0\"")),
             (IF_NONE_MATCH, HeaderValue::from_static("\"1f-a\"")),
@@ -269,15 +269,15 @@ mod tests {
             ",,,",
             "w/\"1f-a\"",
         ] {
-            assert_eq!(verdict(&[("if-none-match", broken)]), WHOLE, "{broken:?}");
+            assert_eq!(outcome(&[("if-none-match", broken)]), WHOLE, "{broken:?}");
             assert_eq!(
-                verdict(&[("if-match", broken)]),
+                outcome(&[("if-match", broken)]),
                 PreconditionResult::PreconditionFailed,
                 "{broken:?}"
             );
             let part = [("range", "bytes=0-4"), ("if-range", broken)];
-            assert_eq!(verdict(&part), WHOLE, "{broken:?}");
-            assert_eq!(verdict(&[("if-modified-since", broken)]), WHOLE, "{broken:?}");
+            assert_eq!(outcome(&part), WHOLE, "{broken:?}");
+            assert_eq!(outcome(&[("if-modified-since", broken)]), WHOLE, "{broken:?}");
         }
     }
 

@@ -99,9 +99,7 @@ impl Content {
         });
         match read.await {
             Ok(bytes) if bytes.len() == length as usize => Ok(bytes),
-            Ok(_) | Err(CallError::PreconditionResult(FsError::Stale | FsError::NotFound)) => {
-                Err(ReadError::Changed)
-            }
+            Ok(_) | Err(CallError::Rejected(FsError::Stale | FsError::NotFound)) => Err(ReadError::Changed),
             Err(error) => Err(ReadError::Call(error)),
         }
     }

@@ -16,7 +16,7 @@ use super::error::{ApiError, CallError};
 use super::locate::display_names;
 
 /// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve other clients.
-const REPLICAS_MAX: usize = 16;
+const COPIES_MAX: usize = 16;
 /// A batch is sent once it contains this many operations.
 pub(super) const OPERATIONS_MAX: usize = 200;
 /// A batch is sent once it clones this many bytes, which takes each node a few milliseconds.
@@ -24,7 +24,7 @@ pub(super) const COMMAND_BYTES_MAX: u64 = 64 << 20;
 
 /// The copies in progress.
 #[derive(Debug, Default)]
-pub(super) struct Replicas {
+pub(super) struct RunningCopies {
     running: Mutex<BTreeMap<u64, Arc<Progress>>>,
     began: AtomicU64,
 }
@@ -53,13 +53,13 @@ pub struct StatusCopy {
     seconds: u64,
 }
 
-impl Replicas {
+impl RunningCopies {
     /// Registers a new copy. Fails with 503 if too many are running.
-    pub(super) fn begin(self: &Arc<Self>, from: &[Name], to: &[Name]) -> Result<Listed, ApiError> {
+    pub(super) fn begin(self: &Arc<Self>, from: &[Name], to: &[Name]) -> Result<CopyProgress, ApiError> {
         let mut running = self.running.lock();
-        if running.len() >= REPLICAS_MAX {
+        if running.len() >= COPIES_MAX {
             return Err(ApiError::unavailable(format!(
-                "this node is already running {REPLICAS_MAX} copies or restores"
+                "this node is already running {COPIES_MAX} copies or restores"
             )));
         }
         let progress = Arc::new(Progress {
@@ -71,7 +71,7 @@ impl Replicas {
         });
         let number = self.began.fetch_add(1, Ordering::Relaxed);
         running.insert(number, Arc::clone(&progress));
-        Ok(Listed {
+        Ok(CopyProgress {
             copies: Arc::clone(self),
             number,
             progress,
@@ -97,13 +97,13 @@ impl Replicas {
 }
 
 /// Keeps a copy registered until dropped.
-pub(super) struct Listed {
-    copies: Arc<Replicas>,
+pub(super) struct CopyProgress {
+    copies: Arc<RunningCopies>,
     number: u64,
     progress: Arc<Progress>,
 }
 
-impl Listed {
+impl CopyProgress {
     /// Adds to the progress counters.
     pub(super) fn count(&self, entries: u64, bytes: u64) {
         self.progress.entries.fetch_add(entries, Ordering::Relaxed);
@@ -116,7 +116,7 @@ impl Listed {
     }
 }
 
-impl Drop for Listed {
+impl Drop for CopyProgress {
     fn drop(&mut self) {
         self.copies.running.lock().remove(&self.number);
     }
@@ -150,7 +150,7 @@ pub(super) async fn share_rest(
 ) -> Result<(), CallError> {
     while offset < size {
         let outcome = access
-            .together(vec![share(from, Target::Inode(to), offset, size)])
+            .apply(vec![share(from, Target::Inode(to), offset, size)])
             .await?;
         match processed(outcome.results.first()) {
             // The source was truncated.

@@ -20,8 +20,8 @@ mod changes;
 mod copies;
 mod listing;
 mod locks;
-mod place;
 mod properties;
+mod resource;
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ use http_body_util::BodyExt as _;
 use http_body_util::Limited;
 use quorumfs_proto::{FileKind, Name, Timestamp};
 
-pub use self::place::{PermittedDirectory, destination, is_same_name};
+pub use self::resource::{PermittedDirectory, destination, is_same_name};
 use super::Service;
 use super::access::Access;
 use super::conditional::etag;
@@ -97,41 +97,42 @@ pub(super) async fn serve(
         permitted: permitted.map(|permitted| permitted.0.clone()).unwrap_or_default(),
         service,
     };
-    let place = call.place(names).await?;
-    let mut changed = vec![place.names.clone()];
+    let resource = call.resource(names).await?;
+    let mut changed = vec![resource.names.clone()];
     changed.extend(destination(&call.headers).ok().flatten());
     let access = call.access.clone();
-    match call.answer(place, request).await {
-        Err(refusal) if refusal.code == "locked" => {
-            Err(locks::name_the_lock(&access, &changed, refusal).await)
+    match call.respond(resource, request).await {
+        Err(error) if error.code == "locked" => {
+            Err(locks::describe_lock_conflict(&access, &changed, error).await)
         }
-        answer => answer,
+        response => response,
     }
 }
 
 impl Call {
-    async fn answer(self, place: place::Resource, request: Request) -> Result<Response, ApiError> {
+    async fn respond(self, resource: resource::Resource, request: Request) -> Result<Response, ApiError> {
         match request.method().as_str() {
-            "GET" | "HEAD" => match &place.found {
+            "GET" | "HEAD" => match &resource.found {
                 Some(found) if found.kind == FileKind::Directory => {
                     let found = found.clone();
-                    self.index(place.names, found, request.method().as_str() == "HEAD")
+                    self.index(resource.names, found, request.method().as_str() == "HEAD")
                         .await
                 }
                 _ => {
-                    let path = FilePath::from_names(place.names).ok_or_else(|| locate::is_directory(&[]))?;
+                    let path =
+                        FilePath::from_names(resource.names).ok_or_else(|| locate::is_directory(&[]))?;
                     download_from(self.service, path, request).await
                 }
             },
-            "PUT" => self.put(place, request).await,
-            "PROPFIND" => self.propfind(place, &body_of(request).await?).await,
-            "PROPPATCH" => self.proppatch(place, &body_of(request).await?).await,
-            "MKCOL" => self.mkcol(place, &body_of(request).await?).await,
-            "DELETE" => self.delete(place).await,
-            "MOVE" => self.move_or_copy(place, changes::Transfer::Move).await,
-            "COPY" => self.move_or_copy(place, changes::Transfer::Copy).await,
-            "LOCK" => self.lock(place, &body_of(request).await?).await,
-            "UNLOCK" => self.unlock(place).await,
+            "PUT" => self.put(resource, request).await,
+            "PROPFIND" => self.propfind(resource, &body_of(request).await?).await,
+            "PROPPATCH" => self.proppatch(resource, &body_of(request).await?).await,
+            "MKCOL" => self.mkcol(resource, &body_of(request).await?).await,
+            "DELETE" => self.delete(resource).await,
+            "MOVE" => self.move_or_copy(resource, changes::Transfer::Move).await,
+            "COPY" => self.move_or_copy(resource, changes::Transfer::Copy).await,
+            "LOCK" => self.lock(resource, &body_of(request).await?).await,
+            "UNLOCK" => self.unlock(resource).await,
             other => {
                 let message = format!("this WebDAV server does not support the {other} method");
                 Err(
@@ -142,9 +143,9 @@ impl Call {
         }
     }
 
-    async fn put(self, place: place::Resource, request: Request) -> Result<Response, ApiError> {
-        let guard = self.guard(&place).await?;
-        let path = FilePath::from_names(place.names).ok_or_else(|| locate::is_directory(&[]))?;
+    async fn put(self, resource: resource::Resource, request: Request) -> Result<Response, ApiError> {
+        let guard = self.guard(&resource).await?;
+        let path = FilePath::from_names(resource.names).ok_or_else(|| locate::is_directory(&[]))?;
         let mtime = self.client_mtime();
         let stored = upload::store(&self.service, request, &path, guard, Parents::Required, mtime);
         let (stored, _) = stored.await?;

@@ -9,7 +9,7 @@ use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{FileKind, FsError, Operation};
 
 use super::Service;
-use super::access::{changed_each_time, verdict};
+use super::access::{changed_each_time, fs_result};
 use super::error::{ApiError, ErrorBody};
 use super::guard::{Entry, Guard};
 use super::locate::{self, display_names};
@@ -63,7 +63,7 @@ pub(super) async fn delete(
                 held: Held::Open,
             },
         });
-        match verdict(access.together(operations).await)? {
+        match fs_result(access.apply(operations).await)? {
             Ok(_) => return Ok(StatusCode::NO_CONTENT),
             Err(FsError::NotEmpty) => return Err(not_empty(&path)),
             Err(FsError::NotFound | FsError::IsDirectory | FsError::NotDirectory | FsError::Stale) => {}

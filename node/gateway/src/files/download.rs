@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use quorumfs_fs::OpenFlags;
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
 
-use super::access::{ATTEMPTS_MAX, Access, OpenFile, verdict};
+use super::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result};
 use super::conditional::{self, PreconditionResult};
 use super::content::Content;
 use super::error::{ApiError, ErrorBody};
@@ -134,8 +134,8 @@ pub(super) async fn download_from(
 /// Finds and opens the file; `None` if it was removed meanwhile.
 async fn open(access: &Access, path: &FilePath) -> Result<Option<(OpenFile, Attributes)>, ApiError> {
     let found = locate::find_entry(access, path).await?;
-    if let Some(refusal) = locate::refuse_unless_file(access, path.names(), &found).await {
-        return Err(refusal);
+    if let Some(error) = locate::reject_unless_file(access, path.names(), &found).await {
+        return Err(error);
     }
     open_inode(access, found.inode).await
 }
@@ -149,7 +149,7 @@ pub(super) async fn open_inode(
         let opened = filesystem.open(inode, OpenFlags::from(libc::O_RDONLY)).await?;
         Ok(OpenFile::new(filesystem, opened.handle))
     });
-    match verdict(opened.await)? {
+    match fs_result(opened.await)? {
         Ok(file) => {
             let attributes = file.attributes()?;
             Ok(Some((file, attributes)))

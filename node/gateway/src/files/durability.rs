@@ -15,7 +15,7 @@ use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::Service;
-use super::access::verdict;
+use super::access::fs_result;
 use super::error::{ApiError, ErrorBody};
 use super::json_body::json_body;
 
@@ -121,11 +121,11 @@ fn valid_eviction_s(seconds: i64) -> Result<u32, ApiError> {
 pub(super) async fn show(State(service): State<Arc<Service>>) -> Result<Json<DurabilityView>, ApiError> {
     let access = service.access().await?;
     // A leader of an earlier version does not support these queries.
-    let durability = match verdict(access.ask(Query::durability()).await)? {
+    let durability = match fs_result(access.query(Query::durability()).await)? {
         Err(FsError::NotSupported) => Durability::Close,
         answer => answer?,
     };
-    let write_back = match verdict(access.ask(Query::write_back()).await)? {
+    let write_back = match fs_result(access.query(Query::write_back()).await)? {
         Err(FsError::NotSupported) => WriteBackSettings::UPGRADED,
         answer => answer?,
     };
@@ -159,6 +159,6 @@ pub(super) async fn set(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, ApiError> {
     let operations = json_body::<DurabilityChange>(body, EXAMPLE)?.into_operations()?;
-    verdict(service.access().await?.together(operations).await)??;
+    fs_result(service.access().await?.apply(operations).await)??;
     Ok(StatusCode::NO_CONTENT)
 }

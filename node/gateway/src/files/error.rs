@@ -129,7 +129,7 @@ impl IntoResponse for ApiError {
 pub enum CallError {
     /// The call failed with a filesystem error.
     #[error("{0}")]
-    PreconditionResult(FsError),
+    Rejected(FsError),
     /// The call timed out or its outcome is unknown, for the given reason.
     #[error("{0}")]
     Unavailable(String),
@@ -138,7 +138,7 @@ pub enum CallError {
 impl From<CallError> for ApiError {
     fn from(error: CallError) -> ApiError {
         match error {
-            CallError::PreconditionResult(verdict) => verdict.into(),
+            CallError::Rejected(error) => error.into(),
             CallError::Unavailable(reason) => ApiError::unavailable(reason),
         }
     }
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn verdicts_have_fitting_statuses() {
-        for (verdict, status) in [
+        for (error, status) in [
             (FsError::NotFound, 404),
             (FsError::NotEmpty, 409),
             (FsError::NameTooLong, 400),
@@ -226,7 +226,7 @@ mod tests {
             (FsError::FileTooLarge, 413),
             (FsError::WouldBlock, 423),
         ] {
-            assert_eq!(ApiError::from(verdict).status.as_u16(), status, "{verdict:?}");
+            assert_eq!(ApiError::from(error).status.as_u16(), status, "{error:?}");
         }
     }
 }

@@ -34,8 +34,8 @@ pub(super) struct IdempotencyCache<Reply>(Mutex<State<Reply>>);
 struct State<Reply> {
     known: HashMap<String, (Subject, Option<Reply>)>,
     /// Keys with a response, oldest first.
-    answered: VecDeque<String>,
-    answers_max: usize,
+    completed: VecDeque<String>,
+    responses_max: usize,
 }
 
 /// The state of a key.
@@ -51,11 +51,11 @@ impl<Reply: Clone> IdempotencyCache<Reply> {
         IdempotencyCache::with_capacity(REPLIES_MAX)
     }
 
-    fn with_capacity(answers_max: usize) -> IdempotencyCache<Reply> {
+    fn with_capacity(responses_max: usize) -> IdempotencyCache<Reply> {
         IdempotencyCache(Mutex::new(State {
             known: HashMap::new(),
-            answered: VecDeque::new(),
-            answers_max,
+            completed: VecDeque::new(),
+            responses_max,
         }))
     }
 
@@ -88,7 +88,7 @@ impl<Reply: Clone> IdempotencyCache<Reply> {
                 "an upload with this Idempotency-Key is in progress",
             )
             .hint("repeat the request when the first one has ended")),
-            Some((_, Some(answer))) => Ok(Lookup::Done(answer.clone())),
+            Some((_, Some(response))) => Ok(Lookup::Done(response.clone())),
         }
     }
 }
@@ -102,14 +102,14 @@ pub(super) struct PendingUpload<Reply> {
 
 impl<Reply> PendingUpload<Reply> {
     /// Stores the response of a successful upload.
-    pub(super) fn complete(self, answer: Reply) {
+    pub(super) fn complete(self, response: Reply) {
         let mut memory = self.memory.0.lock();
         if let Some((_, slot)) = memory.known.get_mut(&self.key) {
-            *slot = Some(answer);
+            *slot = Some(response);
         }
-        memory.answered.push_back(self.key.clone());
-        while memory.answered.len() > memory.answers_max {
-            if let Some(oldest) = memory.answered.pop_front() {
+        memory.completed.push_back(self.key.clone());
+        while memory.completed.len() > memory.responses_max {
+            if let Some(oldest) = memory.completed.pop_front() {
                 memory.known.remove(&oldest);
             }
         }
@@ -143,7 +143,7 @@ mod tests {
         }
     }
 
-    fn refusal(memory: &Arc<IdempotencyCache<u32>>, key: &str, size_bytes: u64) -> u16 {
+    fn error(memory: &Arc<IdempotencyCache<u32>>, key: &str, size_bytes: u64) -> u16 {
         match memory.begin(key, subject(size_bytes)) {
             Err(error) => error.status.as_u16(),
             Ok(_) => panic!("{key} was not refused"),
@@ -154,10 +154,10 @@ mod tests {
     fn the_first_answer_is_the_answer() {
         let memory = Arc::new(IdempotencyCache::with_capacity(10));
         let first = fresh(&memory, "k");
-        assert_eq!(refusal(&memory, "k", 1), 409, "under way");
+        assert_eq!(error(&memory, "k", 1), 409, "under way");
         first.complete(42);
         assert!(matches!(memory.begin("k", subject(1)), Ok(Lookup::Done(42))));
-        assert_eq!(refusal(&memory, "k", 2), 422, "another size");
+        assert_eq!(error(&memory, "k", 2), 422, "another size");
     }
 
     #[test]
@@ -170,8 +170,8 @@ mod tests {
     #[test]
     fn the_oldest_answer_is_forgotten_first() {
         let memory = Arc::new(IdempotencyCache::with_capacity(2));
-        for (answer, key) in ["a", "b", "c"].into_iter().enumerate() {
-            fresh(&memory, key).complete(answer as u32);
+        for (response, key) in ["a", "b", "c"].into_iter().enumerate() {
+            fresh(&memory, key).complete(response as u32);
         }
         assert!(matches!(memory.begin("b", subject(1)), Ok(Lookup::Done(1))));
         assert!(matches!(memory.begin("c", subject(1)), Ok(Lookup::Done(2))));

@@ -97,7 +97,7 @@ pub(super) fn is_directory(names: &[Name]) -> ApiError {
 }
 
 /// Returns a 409 unless `found` is a regular file.
-pub(super) async fn refuse_unless_file(
+pub(super) async fn reject_unless_file(
     access: &Access,
     names: &[Name],
     found: &Attributes,

@@ -80,7 +80,7 @@ use tower_http::catch_panic::CatchPanicLayer;
 use utoipa::ToSchema;
 
 use access::Access;
-use copying::Replicas;
+use copying::RunningCopies;
 pub use copying::StatusCopy;
 use error::{ApiError, ErrorBody};
 use idempotency::IdempotencyCache;
@@ -162,7 +162,7 @@ pub fn router(state: RestState) -> Router {
         has_conditions: state.has_conditions,
         request_timeout: state.request_timeout,
         timeouts: state.timeouts,
-        answers: Arc::new(IdempotencyCache::new()),
+        idempotency: Arc::new(IdempotencyCache::new()),
         uploads: RequestLimiter::new("uploads", UPLOADS_MAX),
         small_uploads: RequestLimiter::new("small uploads", SMALL_MAX),
         downloads: RequestLimiter::new("downloads", DOWNLOADS_MAX),
@@ -224,14 +224,14 @@ struct Service {
     has_conditions: Arc<dyn Fn() -> bool + Send + Sync>,
     request_timeout: Duration,
     timeouts: ClientTimeouts,
-    answers: Arc<IdempotencyCache<Stored>>,
+    idempotency: Arc<IdempotencyCache<Stored>>,
     uploads: Arc<RequestLimiter>,
     small_uploads: Arc<RequestLimiter>,
     downloads: Arc<RequestLimiter>,
     small_downloads: Arc<RequestLimiter>,
     lists: Arc<RequestLimiter>,
     archives: Arc<RequestLimiter>,
-    copies: Arc<Replicas>,
+    copies: Arc<RunningCopies>,
 }
 
 impl Service {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Service;
-use super::access::{Access, verdict};
+use super::access::{Access, fs_result};
 use super::error::{ApiError, ErrorBody};
 use super::json_body::json_body;
 use super::locate::{self, display_names};
@@ -81,7 +81,7 @@ impl Named {
     }
 
     /// Converts the error of a quota call into a response.
-    fn refusal(&self, error: FsError) -> ApiError {
+    fn api_error(&self, error: FsError) -> ApiError {
         match error {
             FsError::NoAttribute => {
                 let message = format!("'/{}' has no quota of its own", display_names(&self.names));
@@ -97,7 +97,7 @@ impl Named {
         let set = self
             .access
             .change(|filesystem| async move { filesystem.set_quota(inode, limits).await });
-        verdict(set.await)?.map_err(|error| self.refusal(error))?;
+        fs_result(set.await)?.map_err(|error| self.api_error(error))?;
         Ok(StatusCode::NO_CONTENT)
     }
 }
@@ -127,7 +127,7 @@ pub(super) async fn show(
     let quota = named
         .access
         .call(|filesystem| async move { filesystem.quota(inode).await });
-    let quota = verdict(quota.await)?.map_err(|error| named.refusal(error))?;
+    let quota = fs_result(quota.await)?.map_err(|error| named.api_error(error))?;
     Ok(Json(quota.into()))
 }
 

@@ -17,7 +17,7 @@ use quorumfs_proto::{
     Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Sha256, Timestamp, XattrName,
 };
 
-use super::access::{ATTEMPTS_MAX, Access, OpenFile, if_exists, is_outdated, verdict};
+use super::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result, if_exists, is_outdated};
 use super::error::{ApiError, CallError};
 use super::guard::{Entry, Guard};
 use super::locate::{self, Directory, display_names};
@@ -235,8 +235,8 @@ impl Upload {
             if self.replace == Replace::Never {
                 return Err(exists(&self.path));
             }
-            if let Some(refusal) = locate::refuse_unless_file(&self.access, self.path.names(), found).await {
-                return Err(refusal);
+            if let Some(error) = locate::reject_unless_file(&self.access, self.path.names(), found).await {
+                return Err(error);
             }
             (target.uid, target.gid) = (found.uid, found.gid);
             target.mode = found.mode & KEPT_MODE_BITS;
@@ -268,7 +268,7 @@ impl Upload {
     }
 
     async fn kept_attributes(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, ApiError> {
-        let mut found = match verdict(self.access.xattrs(inode).await)? {
+        let mut found = match fs_result(self.access.xattrs(inode).await)? {
             Ok(found) => found,
             Err(FsError::Stale) => Vec::new(),
             Err(other) => return Err(other.into()),
@@ -300,7 +300,7 @@ impl Upload {
         Linking: Future<Output = Result<T, CallError>>,
     {
         for _ in 0..ATTEMPTS_MAX {
-            match verdict(link(&target, self.destination(&target)).await)? {
+            match fs_result(link(&target, self.destination(&target)).await)? {
                 Ok(linked) => return Ok((linked, target.is_new)),
                 Err(error) if is_outdated(error) => {
                     file.map_or(Ok(()), check_written)?;

@@ -106,7 +106,7 @@ pub(super) async fn store(
     let progress = ClientProgress::of(&request, service.timeouts);
     let (head, body) = request.into_parts();
     let headers = head.headers;
-    refuse_unsupported(&headers)?;
+    reject_unsupported(&headers)?;
     let announced_bytes = content_length(&headers)?;
     let key = idempotency_key(&headers)?;
     let access = service.access().await?;
@@ -115,7 +115,10 @@ pub(super) async fn store(
         path: path.to_bytes(),
         size_bytes: announced_bytes,
     };
-    let pending = match key.map(|key| service.answers.begin(&key, subject)).transpose()? {
+    let pending = match key
+        .map(|key| service.idempotency.begin(&key, subject))
+        .transpose()?
+    {
         None => None,
         Some(Lookup::New(pending)) => Some(pending),
         Some(Lookup::Done(stored)) => return Ok((stored, true)),
@@ -166,7 +169,7 @@ pub(super) fn created(path: &FilePath, stored: &Stored) -> Response {
 }
 
 /// Rejects requests whose body would be stored differently than the client expects.
-fn refuse_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
+fn reject_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if media_type.is_some_and(|media_type| {
         media_type

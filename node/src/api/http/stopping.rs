@@ -10,10 +10,14 @@ use quorumfs_node_gateway::files::error::ApiError;
 
 /// Once `stopping` is true, fails all requests with 503, including those in progress.
 pub fn until_stopping(router: Router, stopping: watch::Receiver<bool>) -> Router {
-    router.layer(from_fn_with_state(stopping, answer))
+    router.layer(from_fn_with_state(stopping, respond))
 }
 
-async fn answer(State(mut stopping): State<watch::Receiver<bool>>, request: Request, next: Next) -> Response {
+async fn respond(
+    State(mut stopping): State<watch::Receiver<bool>>,
+    request: Request,
+    next: Next,
+) -> Response {
     tokio::select! {
         biased;
         _ = stopping.wait_for(|stopping| *stopping) => {

@@ -9,12 +9,12 @@ use quorumfs_proto::command::{Held, NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{FileKind, FsError, Name, Operation};
 
-use super::super::access::{ATTEMPTS_MAX, changed_each_time, is_outdated, verdict};
+use super::super::access::{ATTEMPTS_MAX, changed_each_time, fs_result, is_outdated};
 use super::super::error::ApiError;
 use super::super::guard::{Entry, Guard, needs_newer_nodes};
 use super::super::locate::display_names;
 use super::super::store::{DIRECTORY_MODE, UMASK};
-use super::place::{Resource, destination};
+use super::resource::{Resource, destination};
 use super::{Call, bad_header};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum Transfer {
 
 /// The source and destination of a MOVE or COPY, which are resolved again for each attempt.
 #[derive(Clone, Debug)]
-pub(super) struct Places {
+pub(super) struct SourceAndDestination {
     pub(super) from: Resource,
     pub(super) to: Resource,
     /// Whether an existing destination may be replaced.
@@ -41,16 +41,16 @@ pub(super) fn removal(entry: &Entry) -> Operation {
 }
 
 impl Call {
-    pub(super) async fn mkcol(self, place: Resource, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn mkcol(self, resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
         if !body.is_empty() {
             let message = "MKCOL with a request body is not supported";
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body", message));
         }
-        if place.found.is_some() {
-            return Err(exists_already(&place.names));
+        if resource.found.is_some() {
+            return Err(exists_already(&resource.names));
         }
-        let (entry, parent) = self.entry(&place).await?;
-        let guard = self.guard(&place).await?;
+        let (entry, parent) = self.entry(&resource).await?;
+        let guard = self.guard(&resource).await?;
         let required = guard.requirements(&self.access, &entry, PathUse::Adds)?;
         let new = NewInode {
             kind: NewKind::Directory,
@@ -64,25 +64,25 @@ impl Call {
                 .make_node_if(entry.parent, name.as_bytes(), new, UMASK, &required)
                 .await
         });
-        match verdict(made.await)? {
+        match fs_result(made.await)? {
             Ok(_) => Ok(StatusCode::CREATED.into_response()),
-            Err(FsError::Exists) => Err(exists_already(&place.names)),
+            Err(FsError::Exists) => Err(exists_already(&resource.names)),
             Err(other) => Err(other.into()),
         }
     }
 
-    pub(super) async fn delete(self, mut place: Resource) -> Result<Response, ApiError> {
+    pub(super) async fn delete(self, mut resource: Resource) -> Result<Response, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
-            let Some(kind) = place.found.as_ref().map(|found| found.kind) else {
-                place.existing()?;
+            let Some(kind) = resource.found.as_ref().map(|found| found.kind) else {
+                resource.existing()?;
                 return Err(FsError::NotFound.into());
             };
             let depth = self.header("depth")?.map(Depth::parse);
             if kind == FileKind::Directory && !matches!(depth, None | Some(Some(Depth::Infinity))) {
                 return Err(bad_header("Depth", "deleting a directory requires infinity"));
             }
-            let (entry, _) = self.entry(&place).await?;
-            let guard = self.guard(&place).await?;
+            let (entry, _) = self.entry(&resource).await?;
+            let guard = self.guard(&resource).await?;
             let mut operations = guard.requirements(&self.access, &entry, PathUse::Removes)?;
             let (parent, name) = (Target::Inode(entry.parent), entry.name());
             operations.push(match (self.access.has_conditions, kind) {
@@ -94,12 +94,12 @@ impl Call {
                     held: Held::Open,
                 },
             });
-            match verdict(self.access.together(operations).await)? {
+            match fs_result(self.access.apply(operations).await)? {
                 Ok(_) => return Ok(StatusCode::NO_CONTENT.into_response()),
                 Err(FsError::NotEmpty) => {
                     return Err(needs_newer_nodes("deleting a non-empty directory"));
                 }
-                Err(other) if is_outdated(other) => place = self.place(place.names).await?,
+                Err(other) if is_outdated(other) => resource = self.resource(resource.names).await?,
                 Err(other) => return Err(other.into()),
             }
         }
@@ -130,16 +130,16 @@ impl Call {
                 "moving a directory requires infinity, and copying one requires 0 or infinity",
             ));
         }
-        let to = self.place(to).await?;
-        refuse_overlap(&from.names, &to.names)?;
-        let places = Places {
+        let to = self.resource(to).await?;
+        reject_overlap(&from.names, &to.names)?;
+        let paths = SourceAndDestination {
             from,
             to,
             may_replace,
         };
         let is_new = match transfer {
-            Transfer::Move => self.move_to(places).await?,
-            Transfer::Copy => Arc::new(self).copy(places, depth).await?,
+            Transfer::Move => self.move_to(paths).await?,
+            Transfer::Copy => Arc::new(self).copy(paths, depth).await?,
         };
         Ok(match is_new {
             true => StatusCode::CREATED.into_response(),
@@ -148,12 +148,12 @@ impl Call {
     }
 
     /// Performs the move. Returns `true` if the destination did not exist before.
-    async fn move_to(self, mut places: Places) -> Result<bool, ApiError> {
+    async fn move_to(self, mut paths: SourceAndDestination) -> Result<bool, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
-            let source = places.from.existing()?.clone();
-            let (from, _) = self.entry(&places.from).await?;
-            let (into, replaced) = self.destination_entry(&places).await?;
-            let guard = self.guard(&places.from).await?;
+            let source = paths.from.existing()?.clone();
+            let (from, _) = self.entry(&paths.from).await?;
+            let (into, replaced) = self.destination_entry(&paths).await?;
+            let guard = self.guard(&paths.from).await?;
             let mut operations = guard.requirements(&self.access, &from, PathUse::Removes)?;
             operations.extend(self.requirements_of_destination(&guard, &into)?);
             let mut mode = RenameMode::NoReplace;
@@ -179,7 +179,7 @@ impl Call {
                 Some(_) => operations.push(removal(&into)),
             }
             operations.push(rename(mode));
-            match verdict(self.access.together(operations).await)? {
+            match fs_result(self.access.apply(operations).await)? {
                 Ok(_) => return Ok(into.found.is_none()),
                 // Do not fall back to copy and delete, which could lose concurrent writes to the source.
                 Err(FsError::CrossesQuota) => {
@@ -187,7 +187,7 @@ impl Call {
                     return Err(ApiError::conflict("crosses_quota", message)
                         .hint("copy the directory, then delete the original"));
                 }
-                Err(other) if is_outdated(other) => self.look_again(&mut places).await?,
+                Err(other) if is_outdated(other) => self.resolve_again(&mut paths).await?,
                 Err(other) => return Err(other.into()),
             }
         }
@@ -197,11 +197,11 @@ impl Call {
     /// Returns the destination and the inode that it would replace. Fails with 412 if it exists and must not be overwritten.
     pub(super) async fn destination_entry(
         &self,
-        places: &Places,
+        paths: &SourceAndDestination,
     ) -> Result<(Entry, Option<quorumfs_proto::Attributes>), ApiError> {
-        let (into, _) = self.entry(&places.to).await?;
+        let (into, _) = self.entry(&paths.to).await?;
         let replaced = into.found.clone();
-        match replaced.is_some() && !places.may_replace {
+        match replaced.is_some() && !paths.may_replace {
             false => Ok((into, replaced)),
             true => {
                 let message = format!("'{}' already exists", display_names(&into.path));
@@ -225,15 +225,15 @@ impl Call {
         guard.of_locks().requirements(&self.access, into, change)
     }
 
-    pub(super) async fn look_again(&self, places: &mut Places) -> Result<(), ApiError> {
-        places.from = self.place(std::mem::take(&mut places.from.names)).await?;
-        places.to = self.place(std::mem::take(&mut places.to.names)).await?;
+    pub(super) async fn resolve_again(&self, paths: &mut SourceAndDestination) -> Result<(), ApiError> {
+        paths.from = self.resource(std::mem::take(&mut paths.from.names)).await?;
+        paths.to = self.resource(std::mem::take(&mut paths.to.names)).await?;
         Ok(())
     }
 }
 
 /// Rejects a destination that is the source, its ancestor or its descendant, because one would destroy the other.
-fn refuse_overlap(from: &[Name], to: &[Name]) -> Result<(), ApiError> {
+fn reject_overlap(from: &[Name], to: &[Name]) -> Result<(), ApiError> {
     if !from.starts_with(to) && !to.starts_with(from) {
         return Ok(());
     }

@@ -20,20 +20,21 @@ use quorumfs_proto::{
     Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult,
 };
 
-use super::super::access::{ATTEMPTS_MAX, OpenFile, changed_each_time, is_outdated, verdict};
+use super::super::access::{ATTEMPTS_MAX, OpenFile, changed_each_time, fs_result, is_outdated};
 use super::super::copying::{
-    COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share, share_rest,
+    COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share,
+    share_rest,
 };
 use super::super::error::ApiError;
 use super::super::guard::{Version, needs_newer_nodes};
 use super::super::locate::display_names;
 use super::Call;
-use super::changes::{Places, removal};
+use super::changes::{SourceAndDestination, removal};
 
 /// A copy in progress.
 struct Running {
     call: Arc<Call>,
-    listed: Listed,
+    listed: CopyProgress,
     /// The default ACL of the destination's parent directory.
     default_acl: Option<Acl>,
 }
@@ -46,15 +47,19 @@ enum Unnamed {
 
 impl Call {
     /// Performs the copy. Returns `true` if the destination did not exist before.
-    pub(super) async fn copy(self: Arc<Self>, places: Places, depth: Depth) -> Result<bool, ApiError> {
-        let listed = self.service.copies.begin(&places.from.names, &places.to.names)?;
+    pub(super) async fn copy(
+        self: Arc<Self>,
+        paths: SourceAndDestination,
+        depth: Depth,
+    ) -> Result<bool, ApiError> {
+        let listed = self.service.copies.begin(&paths.from.names, &paths.to.names)?;
         let running = Running {
             call: self,
             listed,
             default_acl: None,
         };
         // Use a separate task, so that the copy continues if the client disconnects.
-        let copied = quorumfs_runtime::spawn(async move { running.run(places, depth).await });
+        let copied = quorumfs_runtime::spawn(async move { running.run(paths, depth).await });
         copied
             .await
             .map_err(|error| ApiError::internal(format!("a copy failed: {error}")))?
@@ -62,11 +67,11 @@ impl Call {
 }
 
 impl Running {
-    async fn run(mut self, mut places: Places, depth: Depth) -> Result<bool, ApiError> {
+    async fn run(mut self, mut paths: SourceAndDestination, depth: Depth) -> Result<bool, ApiError> {
         let call = &self.call;
-        let source = places.from.existing()?.clone();
-        call.destination_entry(&places).await?;
-        let (_, parent) = call.entry(&places.to).await?;
+        let source = paths.from.existing()?.clone();
+        call.destination_entry(&paths).await?;
+        let (_, parent) = call.entry(&paths.to).await?;
         self.default_acl = call.access.default_acl(&parent).await?;
         let copy = match source.kind {
             FileKind::Directory if !call.access.has_conditions => {
@@ -77,11 +82,11 @@ impl Running {
             _ => return Err(FsError::NotSupported.into()),
         };
         for _ in 0..ATTEMPTS_MAX {
-            let (into, replaced) = call.destination_entry(&places).await?;
-            let guard = call.guard(&places.from).await?;
-            let (from, _) = call.entry(&places.from).await?;
+            let (into, replaced) = call.destination_entry(&paths).await?;
+            let guard = call.guard(&paths.from).await?;
+            let (from, _) = call.entry(&paths.from).await?;
             if from.found.as_ref().map(|found| found.inode) != Some(source.inode) {
-                return Err(removed_meanwhile(&places.from.names));
+                return Err(removed_meanwhile(&paths.from.names));
             }
             let mut before = guard.preconditions(&call.access, &from)?;
             if from.parent.is_past() {
@@ -120,17 +125,17 @@ impl Running {
                         name: into.name(),
                         existing: IfExists::Refuse,
                     });
-                    call.access.together(before).await.map(drop)
+                    call.access.apply(before).await.map(drop)
                 }
             };
-            match verdict(named)? {
+            match fs_result(named)? {
                 Ok(()) => {
                     if let Unnamed::Tree(tree) = copy {
                         tree.named();
                     }
                     return Ok(into.found.is_none());
                 }
-                Err(other) if is_outdated(other) => call.look_again(&mut places).await?,
+                Err(other) if is_outdated(other) => call.resolve_again(&mut paths).await?,
                 Err(other) => return Err(other.into()),
             }
         }
@@ -201,7 +206,7 @@ impl Running {
                 value,
                 mode: XattrMode::Set,
             };
-            access.together(vec![set]).await?;
+            access.apply(vec![set]).await?;
         }
         Ok(inherited)
     }
@@ -225,7 +230,7 @@ impl Running {
         while let (Some((from, to)), Depth::Infinity) = (left.pop(), depth) {
             let mut after = 0;
             loop {
-                let page = match verdict(access.list_directory(from, after).await)? {
+                let page = match fs_result(access.list_directory(from, after).await)? {
                     Ok(page) => page,
                     Err(FsError::NotFound | FsError::Stale) => return Err(removed_meanwhile(&[])),
                     Err(other) => return Err(other.into()),
@@ -238,7 +243,7 @@ impl Running {
                 }
             }
             // A removed directory is emptied gradually. If this one is still linked, its listing was complete.
-            if verdict(access.attributes(from).await)?.map_or(0, |found| found.links) == 0 {
+            if fs_result(access.attributes(from).await)?.map_or(0, |found| found.links) == 0 {
                 return Err(removed_meanwhile(&[]));
             }
         }
@@ -267,7 +272,7 @@ impl Running {
             let copy = Target::Created(index);
             if source.kind == FileKind::File {
                 operations.push(share(source.inode, copy, 0, source.size));
-                operations.push(written_at(copy, &source));
+                operations.push(copy_mtime(copy, &source));
                 bytes += source.size;
             }
             made.push((usize::from(index), source));
@@ -289,7 +294,7 @@ impl Running {
         if operations.is_empty() {
             return Ok(());
         }
-        let outcome = self.call.access.together(operations).await?;
+        let outcome = self.call.access.apply(operations).await?;
         self.listed.count(made.len() as u64, 0);
         for (index, source) in made {
             let Some(OperationResult::Entry { inode: copy, .. }) = outcome.results.get(index).cloned() else {
@@ -304,8 +309,8 @@ impl Running {
                     // A command shares a bounded number of extents.
                     if shared < source.size {
                         share_rest(&self.call.access, source.inode, copy, shared, source.size).await?;
-                        let written = written_at(Target::Inode(copy), &source);
-                        self.call.access.together(vec![written]).await?;
+                        let written = copy_mtime(Target::Inode(copy), &source);
+                        self.call.access.apply(vec![written]).await?;
                     }
                 }
                 _ => {}
@@ -326,7 +331,7 @@ fn removed_meanwhile(path: &[Name]) -> ApiError {
 }
 
 /// Returns the operation that gives `copy` the modification time of `source`.
-fn written_at(copy: Target, source: &Attributes) -> Operation {
+fn copy_mtime(copy: Target, source: &Attributes) -> Operation {
     let changes = AttributeChanges {
         mtime: Some(SetTime::At(source.mtime)),
         ..AttributeChanges::default()

@@ -21,8 +21,8 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 use super::super::access::Access;
 use super::super::error::{ApiError, CallError};
 use super::super::limiter::RequestPermit;
-use super::place::{Resource, is_shown, url_of};
-use super::properties::Question;
+use super::properties::Propfind;
+use super::resource::{Resource, is_shown, url_of};
 use super::{Call, bad_header, bad_xml, xml};
 use crate::connections::monitored_body;
 
@@ -32,7 +32,7 @@ const PART_BYTES: usize = 64 << 10;
 type Parts = Pin<Box<dyn Stream<Item = Result<Bytes, CallError>> + Send>>;
 
 /// A directory that is being listed.
-struct Listed {
+struct DirectoryCursor {
     names: Vec<Name>,
     inode: InodeNumber,
     /// The cookie of the next page; `None` after the last page.
@@ -41,9 +41,9 @@ struct Listed {
     below: Vec<(Name, InodeNumber)>,
 }
 
-impl Listed {
-    fn new(names: Vec<Name>, inode: InodeNumber) -> Listed {
-        Listed {
+impl DirectoryCursor {
+    fn new(names: Vec<Name>, inode: InodeNumber) -> DirectoryCursor {
+        DirectoryCursor {
             names,
             inode,
             after: Some(0),
@@ -59,7 +59,7 @@ impl Listed {
         let page = match access.list_directory(self.inode, after).await {
             Ok(page) => page,
             // The directory was removed concurrently.
-            Err(CallError::PreconditionResult(FsError::NotFound | FsError::Stale)) => DirectoryPage {
+            Err(CallError::Rejected(FsError::NotFound | FsError::Stale)) => DirectoryPage {
                 end: true,
                 ..DirectoryPage::default()
             },
@@ -79,7 +79,7 @@ impl Listed {
 }
 
 impl Call {
-    pub(super) async fn propfind(self, place: Resource, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn propfind(self, resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
         let wanted = wanted_properties(body).map_err(|error| bad_xml(&error))?;
         let depth = match self.header("depth")? {
             None => Depth::Infinity,
@@ -87,11 +87,11 @@ impl Call {
                 Depth::parse(value).ok_or_else(|| bad_header("Depth", "expected 0, 1 or infinity"))?
             }
         };
-        let found = place.existing()?.clone();
-        let question = Question::new(&self.access, wanted, &place.names).await?;
+        let found = resource.existing()?.clone();
+        let propfind = Propfind::new(&self.access, wanted, &resource.names).await?;
         let mut first = BEGIN.to_string();
-        question
-            .answer(&self.access, &place.names, &found, &mut first)
+        propfind
+            .respond(&self.access, &resource.names, &found, &mut first)
             .await?;
         if depth == Depth::Zero || found.kind != FileKind::Directory {
             first.push_str(END);
@@ -102,12 +102,12 @@ impl Call {
         let parts = responses(
             access,
             permit,
-            question,
+            propfind,
             first,
-            Listed::new(place.names, found.inode),
+            DirectoryCursor::new(resource.names, found.inode),
             depth,
         );
-        let body = self.begun(Box::pin(parts)).await?;
+        let body = self.start_body(Box::pin(parts)).await?;
         Ok(xml(StatusCode::MULTI_STATUS, body))
     }
 
@@ -122,8 +122,12 @@ impl Call {
             true => Body::empty(),
             false => {
                 let permit = self.service.permit(&self.service.lists, &self.progress).await?;
-                let links = links(self.access.clone(), permit, Listed::new(names, found.inode));
-                self.begun(Box::pin(links)).await?
+                let links = links(
+                    self.access.clone(),
+                    permit,
+                    DirectoryCursor::new(names, found.inode),
+                );
+                self.start_body(Box::pin(links)).await?
             }
         };
         let headers = [
@@ -134,7 +138,7 @@ impl Call {
     }
 
     /// Returns a body that streams `parts`. Awaits the first part, so that an early failure still gets a proper error status.
-    async fn begun(&self, mut parts: Parts) -> Result<Body, ApiError> {
+    async fn start_body(&self, mut parts: Parts) -> Result<Body, ApiError> {
         let first = parts.next().await.transpose()?;
         let all = stream::iter(first.map(Ok)).chain(parts);
         Ok(monitored_body(all, self.progress.clone()))
@@ -145,32 +149,32 @@ impl Call {
 fn responses(
     access: Access,
     permit: RequestPermit,
-    question: Question,
+    propfind: Propfind,
     mut out: String,
-    top: Listed,
+    top: DirectoryCursor,
     depth: Depth,
 ) -> impl Stream<Item = Result<Bytes, CallError>> + Send {
     try_stream! {
         let _permit = permit;
         let mut open = vec![top];
-        while let Some(listed) = open.last_mut() {
-            if let Some((name, inode)) = listed.below.pop() {
-                let names = listed.path(&name);
-                open.push(Listed::new(names, inode));
+        while let Some(cursor) = open.last_mut() {
+            if let Some((name, inode)) = cursor.below.pop() {
+                let names = cursor.path(&name);
+                open.push(DirectoryCursor::new(names, inode));
                 continue;
             }
-            if listed.after.is_none() {
+            if cursor.after.is_none() {
                 open.pop();
                 continue;
             }
-            let page = listed.next_page(&access).await?;
+            let page = cursor.next_page(&access).await?;
             for entry in page.entries {
                 let Some(found) = entry.attributes.filter(|found| is_shown(found.kind)) else {
                     continue;
                 };
-                question.answer(&access, &listed.path(&entry.name), &found, &mut out).await?;
+                propfind.respond(&access, &cursor.path(&entry.name), &found, &mut out).await?;
                 if depth == Depth::Infinity && found.kind == FileKind::Directory {
-                    listed.below.push((entry.name, found.inode));
+                    cursor.below.push((entry.name, found.inode));
                 }
                 if out.len() >= PART_BYTES {
                     yield Bytes::from(std::mem::take(&mut out));
@@ -185,27 +189,27 @@ fn responses(
 fn links(
     access: Access,
     permit: RequestPermit,
-    mut listed: Listed,
+    mut cursor: DirectoryCursor,
 ) -> impl Stream<Item = Result<Bytes, CallError>> + Send {
     try_stream! {
         let _permit = permit;
-        let title = super::super::locate::display_names(&listed.names);
+        let title = super::super::locate::display_names(&cursor.names);
         let mut out = String::from("<!DOCTYPE html>\n<html><head><meta charset=\"utf-8\"><title>/");
         push_text(&mut out, &title);
         out.push_str("</title></head><body><h1>/");
         push_text(&mut out, &title);
         out.push_str("</h1><ul>\n");
-        if let Some((_, above)) = listed.names.split_last() {
+        if let Some((_, above)) = cursor.names.split_last() {
             push_link(&mut out, &url_of(above, FileKind::Directory), "..");
         }
-        while listed.after.is_some() {
-            for entry in listed.next_page(&access).await?.entries {
+        while cursor.after.is_some() {
+            for entry in cursor.next_page(&access).await?.entries {
                 if !is_shown(entry.kind) {
                     continue;
                 }
                 let slash = if entry.kind == FileKind::Directory { "/" } else { "" };
                 let shown = format!("{}{slash}", String::from_utf8_lossy(entry.name.as_bytes()));
-                push_link(&mut out, &url_of(&listed.path(&entry.name), entry.kind), &shown);
+                push_link(&mut out, &url_of(&cursor.path(&entry.name), entry.kind), &shown);
                 if out.len() >= PART_BYTES {
                     yield Bytes::from(std::mem::take(&mut out));
                 }

@@ -19,14 +19,14 @@ use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::path_lock::{LockToken, LockedPath, PathLock, PathLockAction, PathUse};
 use quorumfs_proto::{FileKind, FsError, Name, Operation, Timestamp};
 
-use super::super::access::{Access, changed_each_time, verdict};
-use super::super::conditional::{etag, not_as_demanded};
+use super::super::access::{Access, changed_each_time, fs_result};
+use super::super::conditional::{etag, precondition_error};
 use super::super::error::ApiError;
 use super::super::guard::{Guard, needs_newer_nodes};
-use super::super::locate::{display_names, refuse_unless_file};
+use super::super::locate::{display_names, reject_unless_file};
 use super::super::store::{FILE_MODE, UMASK};
 use super::super::times;
-use super::place::{Resource, is_shown, names_in, url_of};
+use super::resource::{Resource, is_shown, names_in, url_of};
 use super::{Call, bad_header, bad_xml, xml};
 
 /// The lock timeout if the client requests none.
@@ -87,7 +87,11 @@ impl KnownLocks {
 }
 
 /// Replaces a generic 423 with one that names the locked path and the lock's owner, if the lock still exists.
-pub(super) async fn name_the_lock(access: &Access, paths: &[Vec<Name>], refusal: ApiError) -> ApiError {
+pub(super) async fn describe_lock_conflict(
+    access: &Access,
+    paths: &[Vec<Name>],
+    error: ApiError,
+) -> ApiError {
     for path in paths {
         let mut known = KnownLocks::of(access, path).await.unwrap_or_default().locks;
         if let Some((_, directory)) = path.split_last() {
@@ -110,12 +114,12 @@ pub(super) async fn name_the_lock(access: &Access, paths: &[Vec<Name>], refusal:
         );
         return ApiError::new(StatusCode::LOCKED, "locked", message).hint("try again later");
     }
-    refusal
+    error
 }
 
 impl Call {
-    /// Returns the conditions for changing `place`. Fails with 412 if the `If` header is not satisfied.
-    pub(super) async fn guard(&self, place: &Resource) -> Result<Guard, ApiError> {
+    /// Returns the conditions for changing `resource`. Fails with 412 if the `If` header is not satisfied.
+    pub(super) async fn guard(&self, resource: &Resource) -> Result<Guard, ApiError> {
         let mut guard = Guard::of(&self.headers);
         let Some(value) = self.header("if")? else {
             return Ok(guard);
@@ -128,10 +132,10 @@ impl Call {
                 continue;
             }
             let about = match subject {
-                None => place.clone(),
+                None => resource.clone(),
                 // A URL outside `/dav/` matches no lock or ETag.
                 Some(url) => match names_in(url) {
-                    Ok(names) => self.place(names).await?,
+                    Ok(names) => self.resource(names).await?,
                     Err(_) => continue,
                 },
             };
@@ -157,11 +161,11 @@ impl Call {
             false if !guard.tokens.is_empty() && !has_lock => Err(not_locked(
                 "the submitted lock token has expired or does not apply to this path",
             )),
-            false => Err(not_as_demanded(place.found.as_ref())),
+            false => Err(precondition_error(resource.found.as_ref())),
         }
     }
 
-    pub(super) async fn lock(self, place: Resource, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn lock(self, resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
         if !self.access.has_conditions {
             return Err(needs_newer_nodes("locks"));
         }
@@ -173,14 +177,14 @@ impl Call {
         let mut expires = Timestamp::from(SystemTime::now());
         expires.seconds += seconds.clamp(1, LOCK_SECONDS_MAX) as i64;
         match wanted {
-            None => self.extend(&place, expires).await,
-            Some(wanted) => self.take(place, wanted, expires).await,
+            None => self.extend(&resource, expires).await,
+            Some(wanted) => self.take(resource, wanted, expires).await,
         }
     }
 
     async fn take(
         self,
-        mut place: Resource,
+        mut resource: Resource,
         wanted: WantedLock,
         expires: Timestamp,
     ) -> Result<Response, ApiError> {
@@ -202,27 +206,27 @@ impl Call {
             owner: wanted.owner.into_bytes().into(),
         };
         for _ in 0..ATTEMPTS_MAX {
-            let guard = self.guard(&place).await?;
+            let guard = self.guard(&resource).await?;
             let take = Operation::LockPath {
-                path: place.names.clone(),
+                path: resource.names.clone(),
                 action: PathLockAction::Take(lock.clone()),
             };
-            let taken = match &place.found {
+            let taken = match &resource.found {
                 Some(found) if !is_shown(found.kind) => {
-                    let refusal = refuse_unless_file(&self.access, &place.names, found).await;
-                    return Err(refusal.unwrap_or_else(|| FsError::NotFound.into()));
+                    let error = reject_unless_file(&self.access, &resource.names, found).await;
+                    return Err(error.unwrap_or_else(|| FsError::NotFound.into()));
                 }
                 Some(_) => {
-                    let mut operations = match place.names.is_empty() {
+                    let mut operations = match resource.names.is_empty() {
                         true => Vec::new(),
-                        false => guard.preconditions(&self.access, &self.entry(&place).await?.0)?,
+                        false => guard.preconditions(&self.access, &self.entry(&resource).await?.0)?,
                     };
                     operations.push(take);
-                    verdict(self.access.together(operations).await)?.map(|_| StatusCode::OK)
+                    fs_result(self.access.apply(operations).await)?.map(|_| StatusCode::OK)
                 }
                 // A client may lock a path before writing to it, which creates an empty file.
                 None => {
-                    let (entry, parent) = self.entry(&place).await?;
+                    let (entry, parent) = self.entry(&resource).await?;
                     let mut then = guard.requirements(&self.access, &entry, PathUse::Adds)?;
                     then.push(take);
                     let new = NewInode {
@@ -237,12 +241,12 @@ impl Call {
                             .make_node_if(entry.parent, name.as_bytes(), new, UMASK, &then)
                             .await
                     });
-                    verdict(made.await)?.map(|_| StatusCode::CREATED)
+                    fs_result(made.await)?.map(|_| StatusCode::CREATED)
                 }
             };
             match taken {
                 Ok(status) => {
-                    let mut response = self.show(&place, status).await?;
+                    let mut response = self.show(&resource, status).await?;
                     let token = HeaderValue::try_from(format!("<{}>", text_of(token)));
                     response
                         .headers_mut()
@@ -250,7 +254,7 @@ impl Call {
                     return Ok(response);
                 }
                 Err(FsError::Exists | FsError::Stale | FsError::NotFound) => {
-                    place = self.place(place.names).await?;
+                    resource = self.resource(resource.names).await?;
                 }
                 Err(other) => return Err(other.into()),
             }
@@ -258,11 +262,11 @@ impl Call {
         Err(changed_each_time())
     }
 
-    async fn extend(self, place: &Resource, expires: Timestamp) -> Result<Response, ApiError> {
-        let guard = self.guard(place).await?;
-        let locks = KnownLocks::of(&self.access, &place.names).await?;
+    async fn extend(self, resource: &Resource, expires: Timestamp) -> Result<Response, ApiError> {
+        let guard = self.guard(resource).await?;
+        let locks = KnownLocks::of(&self.access, &resource.names).await?;
         let known = locks
-            .on(&place.names)
+            .on(&resource.names)
             .find(|locked| guard.tokens.contains(&locked.lock.token));
         let Some(LockedPath { path, lock }) = known.cloned() else {
             return Err(
@@ -276,17 +280,20 @@ impl Call {
             expires,
         };
         self.change_lock(path, action).await?;
-        self.show(place, StatusCode::OK).await
+        self.show(resource, StatusCode::OK).await
     }
 
-    pub(super) async fn unlock(self, place: Resource) -> Result<Response, ApiError> {
+    pub(super) async fn unlock(self, resource: Resource) -> Result<Response, ApiError> {
         let value = self
             .header("lock-token")?
             .ok_or_else(|| bad_header("Lock-Token", "it is missing"))?;
         let token = value.trim().trim_start_matches('<').trim_end_matches('>');
-        let locks = KnownLocks::of(&self.access, &place.names).await?;
-        let known = token_of(token)
-            .and_then(|token| locks.on(&place.names).find(|locked| locked.lock.token == token));
+        let locks = KnownLocks::of(&self.access, &resource.names).await?;
+        let known = token_of(token).and_then(|token| {
+            locks
+                .on(&resource.names)
+                .find(|locked| locked.lock.token == token)
+        });
         let Some(LockedPath { path, lock }) = known.cloned() else {
             return Err(ApiError::conflict(
                 "not_locked",
@@ -305,7 +312,7 @@ impl Call {
             return Err(ApiError::forbidden("not_permitted", message));
         }
         let operations = vec![Operation::LockPath { path, action }];
-        match verdict(self.access.together(operations).await)? {
+        match fs_result(self.access.apply(operations).await)? {
             Ok(_) => Ok(()),
             Err(FsError::NotFound) => Err(not_locked("the lock has expired or was released")),
             Err(other) => Err(other.into()),
@@ -313,9 +320,12 @@ impl Call {
     }
 
     /// Returns a response that lists the locks on a path.
-    async fn show(&self, place: &Resource, status: StatusCode) -> Result<Response, ApiError> {
-        let locks = KnownLocks::of(&self.access, &place.names).await?;
-        Ok(xml(status, Body::from(lock_reply(&locks.describe(&place.names)))))
+    async fn show(&self, resource: &Resource, status: StatusCode) -> Result<Response, ApiError> {
+        let locks = KnownLocks::of(&self.access, &resource.names).await?;
+        Ok(xml(
+            status,
+            Body::from(lock_reply(&locks.describe(&resource.names))),
+        ))
     }
 }
 

@@ -18,12 +18,12 @@ use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp, XattrName};
 
-use super::super::access::{ATTEMPTS_MAX, Access, changed_each_time, is_outdated, verdict};
+use super::super::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, is_outdated};
 use super::super::conditional::etag;
 use super::super::error::{ApiError, CallError};
 use super::super::times;
 use super::locks::KnownLocks;
-use super::place::{Resource, url_of};
+use super::resource::{Resource, url_of};
 use super::{Call, bad_xml, xml};
 
 const MICROSOFT: &str = "urn:schemas-microsoft-com:";
@@ -46,17 +46,17 @@ const SPACE: [&str; 2] = ["quota-available-bytes", "quota-used-bytes"];
 
 /// The properties that a PROPFIND requests, and the locks needed to report them.
 #[derive(Clone, Debug)]
-pub(super) struct Question {
+pub(super) struct Propfind {
     pub(super) wanted: WantedProperties,
     pub(super) locks: KnownLocks,
 }
 
-impl Question {
+impl Propfind {
     pub(super) async fn new(
         access: &Access,
         wanted: WantedProperties,
         path: &[Name],
-    ) -> Result<Question, ApiError> {
+    ) -> Result<Propfind, ApiError> {
         let asks_for_locks = match &wanted {
             WantedProperties::All(_) => true,
             WantedProperties::Names => false,
@@ -66,11 +66,11 @@ impl Question {
             true => KnownLocks::of(access, path).await?,
             false => KnownLocks::default(),
         };
-        Ok(Question { wanted, locks })
+        Ok(Propfind { wanted, locks })
     }
 
     /// Appends the `response` element for one file to `out`.
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         &self,
         access: &Access,
         names: &[Name],
@@ -167,18 +167,18 @@ impl Question {
             "lockdiscovery" => Some(self.locks.describe(names)),
             "supportedlock" => Some(SUPPORTED_LOCKS.to_string()),
             "quota-available-bytes" if is_directory => {
-                Some(room(access, found.inode).await?.available_bytes.to_string())
+                Some(free_space(access, found.inode).await?.available_bytes.to_string())
             }
             "quota-used-bytes" if is_directory => {
-                let room = room(access, found.inode).await?;
-                Some(room.capacity_bytes.saturating_sub(room.free_bytes).to_string())
+                let space = free_space(access, found.inode).await?;
+                Some(space.capacity_bytes.saturating_sub(space.free_bytes).to_string())
             }
             _ => None,
         })
     }
 }
 
-async fn room(access: &Access, directory: InodeNumber) -> Result<FreeSpace, CallError> {
+async fn free_space(access: &Access, directory: InodeNumber) -> Result<FreeSpace, CallError> {
     access
         .call(move |filesystem| async move { filesystem.room(directory).await })
         .await
@@ -192,7 +192,7 @@ async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(X
     let all = match access.xattrs(found.inode).await {
         Ok(all) => all,
         // The file was removed concurrently.
-        Err(CallError::PreconditionResult(FsError::Stale)) => Vec::new(),
+        Err(CallError::Rejected(FsError::Stale)) => Vec::new(),
         Err(other) => return Err(other),
     };
     let property = |(name, value): (XattrName, Bytes)| {
@@ -272,43 +272,43 @@ fn effect_of(change: &PropertyChange) -> Effect {
 
 impl Call {
     /// Applies all property changes in the body atomically.
-    pub(super) async fn proppatch(self, mut place: Resource, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn proppatch(self, mut resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
         let changes = property_changes(body).map_err(|error| bad_xml(&error))?;
         let refused = |change: &PropertyChange| match effect_of(change) {
             Effect::Refused(status) => Some(status),
             _ => None,
         };
         let is_refused = changes.iter().any(|change| refused(change).is_some());
-        let mut answer = Properties::default();
+        let mut response = Properties::default();
         let mut seen = HashSet::new();
         for change in changes.iter().filter(|change| seen.insert(&change.name)) {
             let others = if is_refused { 424 } else { 200 };
-            answer.add(refused(change).unwrap_or(others), &change.name, "");
+            response.add(refused(change).unwrap_or(others), &change.name, "");
         }
         if !is_refused {
-            self.change_properties(&mut place, &changes).await?;
+            self.change_properties(&mut resource, &changes).await?;
         }
-        let found = place.existing()?;
+        let found = resource.existing()?;
         let mut out = BEGIN.to_string();
-        answer.push_response(&mut out, &url_of(&place.names, found.kind));
+        response.push_response(&mut out, &url_of(&resource.names, found.kind));
         out.push_str(END);
         Ok(xml(StatusCode::MULTI_STATUS, Body::from(out)))
     }
 
     async fn change_properties(
         &self,
-        place: &mut Resource,
+        resource: &mut Resource,
         changes: &[PropertyChange],
     ) -> Result<(), ApiError> {
         for _ in 0..ATTEMPTS_MAX {
-            let found = place.existing()?.clone();
-            let guard = self.guard(place).await?;
+            let found = resource.existing()?.clone();
+            let guard = self.guard(resource).await?;
             let inode = Target::Inode(found.inode);
-            let mut operations = match place.names.is_empty() {
+            let mut operations = match resource.names.is_empty() {
                 // The root cannot be replaced, and has no directory entry to check.
                 true => Vec::new(),
                 false => {
-                    let (entry, _) = self.entry(place).await?;
+                    let (entry, _) = self.entry(resource).await?;
                     guard.requirements(&self.access, &entry, PathUse::Changes)?
                 }
             };
@@ -344,10 +344,10 @@ impl Call {
             if operations.is_empty() {
                 return Ok(());
             }
-            match verdict(self.access.together(operations).await)? {
+            match fs_result(self.access.apply(operations).await)? {
                 Ok(_) => return Ok(()),
                 Err(other) if is_outdated(other) || other == FsError::NoAttribute => {
-                    *place = self.place(std::mem::take(&mut place.names)).await?;
+                    *resource = self.resource(std::mem::take(&mut resource.names)).await?;
                 }
                 Err(other) => return Err(other.into()),
             }

@@ -15,7 +15,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::files::access::{Access, verdict};
+use crate::files::access::{Access, fs_result};
 use crate::files::error::{ApiError, CallError};
 use crate::files::guard::needs_newer_nodes;
 use crate::files::times::rfc3339;
@@ -50,7 +50,7 @@ impl Service {
     /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could not decode the queries.
     pub(super) async fn access_to_snapshots(&self) -> Result<Access, ApiError> {
         let access = self.access().await?;
-        match verdict(
+        match fs_result(
             access
                 .attributes(InodeNumber::ROOT.in_snapshot(SnapshotId::LIST))
                 .await,
@@ -71,7 +71,7 @@ impl Access {
     }
 
     pub(super) async fn snapshot(&self, name: &Name) -> Result<Snapshot, ApiError> {
-        let mut all = self.ask(Query::snapshots()).await?.snapshots.into_iter();
+        let mut all = self.query(Query::snapshots()).await?.snapshots.into_iter();
         all.find(|snapshot| snapshot.name == *name)
             .ok_or_else(|| no_snapshot(name))
     }
@@ -87,7 +87,7 @@ impl Access {
         let create = |filesystem: Arc<Filesystem<Client>>| {
             without_time_limit(async move { filesystem.change_snapshots(action).await })
         };
-        match verdict(patient.change(create).await)? {
+        match fs_result(patient.change(create).await)? {
             Err(FsError::Exists) => Err(ApiError::conflict(
                 "exists",
                 format!("snapshot '{name}' already exists"),
@@ -104,7 +104,7 @@ impl Access {
 
     /// Creates a snapshot whose name is the current time in the schedule's time zone, followed by `ending`.
     pub(super) async fn create_dated(&self, ending: &str, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
-        let zone = self.ask(Query::snapshots()).await?.schedule.time_zone;
+        let zone = self.query(Query::snapshots()).await?.schedule.time_zone;
         let zone = zone
             .and_then(|name| TimeZone::get(&name).ok())
             .unwrap_or_else(TimeZone::system);

@@ -129,7 +129,7 @@ impl Extents<'_> {
                 return Ok(None);
             }
             let query = Query::extents(self.file.inode, from, size, EXTENTS_REPLY_MAX);
-            let page = access.ask(query).await.map_err(io::Error::other)?;
+            let page = access.query(query).await.map_err(io::Error::other)?;
             (self.page, self.known_to) = (page.extents.into(), page.known_to);
         }
     }

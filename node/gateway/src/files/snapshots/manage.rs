@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 
 use super::catalog::{SnapshotView, named_in, no_snapshot, snapshot_name};
 use crate::files::Service;
-use crate::files::access::verdict;
+use crate::files::access::fs_result;
 use crate::files::error::{ApiError, ErrorBody};
 use crate::files::json_body::{json_body, json_body_or_none};
 
@@ -65,7 +65,7 @@ pub(in crate::files) async fn list(
     State(service): State<Arc<Service>>,
 ) -> Result<Json<SnapshotsView>, ApiError> {
     let access = service.access_to_snapshots().await?;
-    let all = access.ask(Query::snapshots()).await?;
+    let all = access.query(Query::snapshots()).await?;
     Ok(Json(SnapshotsView {
         snapshots: all.snapshots.iter().map(SnapshotView::from).collect(),
         schedule: ScheduleView {
@@ -152,7 +152,7 @@ pub(in crate::files) async fn delete(
 ) -> Result<StatusCode, ApiError> {
     let (name, access) = (named_in(&uri)?, service.access_to_snapshots().await?);
     let action = SnapshotAction::Delete(name.clone());
-    match verdict(access.change_snapshots(action).await)? {
+    match fs_result(access.change_snapshots(action).await)? {
         Err(FsError::NotFound) => Err(no_snapshot(&name)),
         deleted => Ok(deleted.map(|_| StatusCode::NO_CONTENT)?),
     }
@@ -191,7 +191,7 @@ pub(in crate::files) async fn set_schedule(
         time_zone: new.time_zone,
     });
     let access = service.access_to_snapshots().await?;
-    match verdict(access.change_snapshots(action).await)? {
+    match fs_result(access.change_snapshots(action).await)? {
         Err(FsError::Range) => {
             let message = format!(
                 "the sum of minutes, hours and days must be at most {}",

@@ -29,7 +29,7 @@ impl Pair {
     pub(super) fn is_kept_hard_link(&self) -> bool {
         let both = self.wanted.as_ref().zip(self.other.as_ref());
         both.is_some_and(|(wanted, present)| {
-            has_several_names(wanted) && (self.is_unchanged() || differs_only_in_names(wanted, present))
+            is_hard_linked(wanted) && (self.is_unchanged() || differs_only_in_names(wanted, present))
         })
     }
 
@@ -46,7 +46,7 @@ pub(super) fn is_unchanged(one: &Attributes, other: Option<&Attributes>) -> bool
     other.is_some_and(|other| state(one) == state(other))
 }
 
-pub(super) fn has_several_names(inode: &Attributes) -> bool {
+pub(super) fn is_hard_linked(inode: &Attributes) -> bool {
     inode.kind != FileKind::Directory && inode.links > 1
 }
 

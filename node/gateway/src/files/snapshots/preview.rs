@@ -6,7 +6,7 @@ use quorumfs_proto::{FileKind, InodeNumber, Name};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::pairs::{Pair, Pairs, has_several_names};
+use super::pairs::{Pair, Pairs, is_hard_linked};
 use crate::files::access::Access;
 use crate::files::error::CallError;
 use crate::files::locate::display_names;
@@ -91,7 +91,7 @@ impl Preview {
                 } else {
                     0
                 };
-                if has_several_names(wanted) {
+                if is_hard_linked(wanted) {
                     self.linked_bytes.entry(wanted.inode).or_insert(bytes);
                 } else {
                     self.bytes += bytes;

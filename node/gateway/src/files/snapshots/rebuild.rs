@@ -15,10 +15,11 @@ use quorumfs_proto::{
 };
 use tokio::sync::Mutex;
 
-use super::pairs::{Pair, Pairs, has_several_names, is_unchanged};
+use super::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
 use crate::files::access::Access;
 use crate::files::copying::{
-    COMMAND_BYTES_MAX, Listed, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share, share_rest,
+    COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share,
+    share_rest,
 };
 use crate::files::error::CallError;
 
@@ -49,7 +50,7 @@ struct Batch {
 /// One restore.
 pub(super) struct Rebuild {
     pub(super) access: Access,
-    pub(super) listed: Listed,
+    pub(super) listed: CopyProgress,
     /// Whether to also restore setuid and setgid bits, file capabilities and `trusted.` attributes.
     pub(super) is_privileged: bool,
     /// Maps each hard-linked file in the snapshot to its live inode.
@@ -156,7 +157,7 @@ impl Rebuild {
             return Ok(());
         }
         if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
-            && has_several_names(wanted)
+            && is_hard_linked(wanted)
             && self.linked.lock().await.get(&wanted.inode) == Some(&present.inode)
         {
             return Ok(());
@@ -170,7 +171,7 @@ impl Rebuild {
             self.removed.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         };
-        let linked = match has_several_names(&wanted) {
+        let linked = match is_hard_linked(&wanted) {
             true => Some(self.linked.lock().await),
             false => None,
         };
@@ -218,8 +219,8 @@ impl Rebuild {
         }
         let (operations, began) = (std::mem::take(&mut batch.operations), Instant::now());
         let outcome = loop {
-            match self.access.together(operations.clone()).await {
-                Err(CallError::PreconditionResult(FsError::QuotaExceeded))
+            match self.access.apply(operations.clone()).await {
+                Err(CallError::Rejected(FsError::QuotaExceeded))
                     if self.removed.load(Ordering::Relaxed) > 0 && began.elapsed() < RECLAIMING_TIME =>
                 {
                     tokio::time::sleep(RECLAIMING_TIME / 100).await
@@ -232,13 +233,13 @@ impl Rebuild {
         let mut last = None;
         for (index, wanted) in std::mem::take(&mut batch.made) {
             let Some(&OperationResult::Entry { inode, .. }) = outcome.results.get(index) else {
-                return Err(CallError::PreconditionResult(FsError::Io));
+                return Err(CallError::Rejected(FsError::Io));
             };
             let shared = processed(outcome.results.get(index + 1));
             if wanted.kind == FileKind::File && shared < wanted.size {
                 share_rest(&self.access, wanted.inode, inode, shared, wanted.size).await?;
                 self.access
-                    .together(vec![self.set_attributes(&wanted, Target::Inode(inode))])
+                    .apply(vec![self.set_attributes(&wanted, Target::Inode(inode))])
                     .await?;
             }
             self.set_xattrs(&wanted, inode, 0).await?;
@@ -289,12 +290,12 @@ impl Rebuild {
         );
         let present = match present_count {
             0 => Vec::new(),
-            _ => self.access.ask(Query::xattr_names(to)).await?,
+            _ => self.access.query(Query::xattr_names(to)).await?,
         };
         for name in present {
             if is_permitted(&name) && values.iter().all(|(stays, _)| *stays != name) {
                 self.access
-                    .together(vec![Operation::RemoveXattr { inode, name }])
+                    .apply(vec![Operation::RemoveXattr { inode, name }])
                     .await?;
             }
         }
@@ -302,7 +303,7 @@ impl Rebuild {
         for (name, value) in values {
             if is_permitted(&name) {
                 self.access
-                    .together(vec![Operation::SetXattr {
+                    .apply(vec![Operation::SetXattr {
                         inode,
                         name,
                         value,

@@ -19,7 +19,7 @@ use super::pairs::Pair;
 use super::preview::{Preview, RestoreChange};
 use super::rebuild::{Directory, Rebuild};
 use super::versions::{home_of, in_no_snapshot, is_same_version, path_in};
-use crate::files::access::verdict;
+use crate::files::access::fs_result;
 use crate::files::dav::PermittedDirectory;
 use crate::files::error::{ApiError, CallError, ErrorBody};
 use crate::files::json_body::json_body_or_none;
@@ -112,7 +112,7 @@ pub(in crate::files) async fn restore(
         return Err(ApiError::forbidden("not_permitted", message));
     }
     let access = service.access_to_snapshots().await?;
-    let present = verdict(access.resolve(&path).await)?.ok();
+    let present = fs_result(access.resolve(&path).await)?.ok();
     let depth = usize::from(request.depth.unwrap_or(0))
         .max(home.len())
         .min(path.len());
@@ -121,7 +121,7 @@ pub(in crate::files) async fn restore(
         &path,
         present.as_ref(),
     )?;
-    if to != path && verdict(access.resolve(&to).await)?.is_ok() {
+    if to != path && fs_result(access.resolve(&to).await)?.is_ok() {
         return Err(
             ApiError::conflict("exists", format!("'/{}' already exists", display_names(&to)))
                 .hint("choose a destination that does not exist"),
@@ -193,7 +193,7 @@ impl RestoreRequest {
                         format!("'{text}' is not an RFC 3339 timestamp"),
                     )
                 })?;
-                let found = all.find(|version| counts_from(&version.snapshot).seconds <= at.as_second());
+                let found = all.find(|version| nominal_time(&version.snapshot).seconds <= at.as_second());
                 found.ok_or_else(|| missing(format!("no snapshot was taken at or before {text}")))?
             }
             (None, None) if present.is_some_and(|present| present.kind == FileKind::Directory) => {
@@ -223,7 +223,7 @@ impl RestoreRequest {
 }
 
 /// Returns a snapshot's nominal time. The automatic snapshot for 18:00 is taken a moment later, but a request for 18:00 should select it.
-fn counts_from(snapshot: &Snapshot) -> Timestamp {
+fn nominal_time(snapshot: &Snapshot) -> Timestamp {
     const LATE_S_MAX: i64 = 2;
     let late_s = snapshot.time.seconds.rem_euclid(60);
     match snapshot.kind == SnapshotKind::Automatic && late_s <= LATE_S_MAX {
@@ -247,12 +247,12 @@ async fn run(
         change: PathUse::Replaces,
         tokens: Vec::new(),
     };
-    access.together(vec![Operation::Require(unlocked)]).await?;
+    access.apply(vec![Operation::Require(unlocked)]).await?;
     let (mut replaced_in, mut other) = (None, None);
     if replaces {
         let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
         replaced_in = Some(saved.await?);
-        other = verdict(access.resolve(to).await)?.ok();
+        other = fs_result(access.resolve(to).await)?.ok();
     }
     let stopped = |error| stopped(error, &version.snapshot, replaced_in.as_ref());
     let wanted = version.found;
@@ -317,12 +317,10 @@ async fn parent_at(
 /// Explains why a restore is not complete.
 fn stopped(error: CallError, from: &Snapshot, replaced_in: Option<&Snapshot>) -> ApiError {
     let error = match error {
-        CallError::PreconditionResult(FsError::Exists | FsError::NotFound | FsError::Stale) => {
-            ApiError::conflict(
-                "changed_meanwhile",
-                "another client changed the same entries or deleted the snapshot during the restore",
-            )
-        }
+        CallError::Rejected(FsError::Exists | FsError::NotFound | FsError::Stale) => ApiError::conflict(
+            "changed_meanwhile",
+            "another client changed the same entries or deleted the snapshot during the restore",
+        ),
         other => other.into(),
     };
     let back = replaced_in.map(|before| format!("; the previous state is saved in '{}'", before.name));

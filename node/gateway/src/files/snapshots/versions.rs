@@ -12,7 +12,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::catalog::SnapshotView;
-use crate::files::access::{Access, verdict};
+use crate::files::access::{Access, fs_result};
 use crate::files::dav::PermittedDirectory;
 use crate::files::error::{ApiError, ErrorBody};
 use crate::files::list::{FileEntry, file_entry};
@@ -65,7 +65,7 @@ pub(in crate::files) async fn versions(
     uri: Uri,
 ) -> Result<Json<VersionsView>, ApiError> {
     let (path, access) = (names_of(&uri)?, service.access_to_snapshots().await?);
-    let present = verdict(access.resolve(&path).await)?.ok();
+    let present = fs_result(access.resolve(&path).await)?.ok();
     let view = |snapshot: &Snapshot, path: Vec<Name>, attributes: Attributes| VersionView {
         snapshot: snapshot.into(),
         is_present: present
@@ -85,13 +85,13 @@ pub(in crate::files) async fn versions(
     let lost = match &present {
         None if found.is_empty() => return Err(in_no_snapshot(&path)),
         Some(directory) if directory.kind == FileKind::Directory => {
-            let mut deleted = access.ask(Query::deleted(directory.inode)).await?;
-            let mut verdicts = HashMap::new();
+            let mut deleted = access.query(Query::deleted(directory.inode)).await?;
+            let mut visibility = HashMap::new();
             for entry in std::mem::take(&mut deleted.entries) {
                 let id = entry.snapshot.id;
-                let is_visible = match verdicts.get(&id) {
+                let is_visible = match visibility.get(&id) {
                     Some(is_visible) => *is_visible,
-                    None => *verdicts
+                    None => *visibility
                         .entry(id)
                         .or_insert(access.may_see(directory.inode, id).await?),
                 };
@@ -123,7 +123,7 @@ impl Access {
     /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories at or below `home`.
     pub(super) async fn versions(&self, path: &[Name], home: &[Name]) -> Result<Vec<Version>, ApiError> {
         let mut versions = self
-            .ask(Query::versions(path.to_vec(), home.len() as u16))
+            .query(Query::versions(path.to_vec(), home.len() as u16))
             .await?;
         if self.home.is_some() {
             for version in versions.iter_mut().filter(|version| version.found.is_some()) {

@@ -172,8 +172,8 @@ pub(super) async fn add(
             grpc_address: grpc_address.clone(),
         };
         async move {
-            let answer = leader.add_member(request).await?.into_inner();
-            Ok((!answer.not_leader).then_some(()))
+            let response = leader.add_member(request).await?.into_inner();
+            Ok((!response.not_leader).then_some(()))
         }
     };
     call_leader(&node, ask).await?;
@@ -225,16 +225,16 @@ pub(super) async fn remove(
         let may_have_been_applied = &may_have_been_applied;
         async move {
             let began = Instant::now();
-            let answer = leader
+            let response = leader
                 .remove_members(request)
                 .await
-                .map(|answer| answer.into_inner());
+                .map(|response| response.into_inner());
             // A node that is not the leader rejects the request immediately, without changing anything.
-            if answer.is_err() || began.elapsed() > RETRY_INTERVAL {
+            if response.is_err() || began.elapsed() > RETRY_INTERVAL {
                 may_have_been_applied.store(true, Ordering::Relaxed);
             }
-            let answer = answer?;
-            Ok((!answer.not_leader).then_some((answer.pending, answer.out)))
+            let response = response?;
+            Ok((!response.not_leader).then_some((response.pending, response.out)))
         }
     };
     let (pending, out) = call_leader(&node, ask).await?;
@@ -289,8 +289,8 @@ pub(super) async fn set_replicas(
             replicas: replicas.into(),
         };
         async move {
-            let answer = leader.set_replicas(request).await?.into_inner();
-            Ok((!answer.not_leader).then_some(()))
+            let response = leader.set_replicas(request).await?.into_inner();
+            Ok((!response.not_leader).then_some(()))
         }
     };
     call_leader(&node, ask).await?;
@@ -325,7 +325,7 @@ where
             Some(Err(error)) => reason = error,
             Some(Ok(peer)) => {
                 match tokio::time::timeout(CHANGE_TIMEOUT, ask(peer)).await {
-                    Ok(Ok(Some(answer))) => return Ok(answer),
+                    Ok(Ok(Some(response))) => return Ok(response),
                     Ok(Ok(None)) => {
                         reason = "leadership is changing".to_string();
                         // The time in which a node processed the request does not count as time without a leader.

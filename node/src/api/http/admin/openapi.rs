@@ -12,7 +12,7 @@ use utoipa::openapi::path::Operation;
 use utoipa::openapi::{Content, PathItem, Ref, Response, ResponseBuilder};
 
 use crate::api::http::authorization::login;
-use crate::api::http::authorization::requirement::is_free;
+use crate::api::http::authorization::requirement::is_public;
 use crate::api::http::{pages, status};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::ErrorBody;
@@ -100,10 +100,10 @@ fn document() -> utoipa::openapi::OpenApi {
     for (path, item) in paths {
         let name = path.replace(['/', '{', '}', '.', '-'], " ");
         let name = name.split_whitespace().collect::<Vec<_>>().join("_");
-        let is_free = is_free(path.split('/').nth(1).unwrap_or_default());
+        let is_public = is_public(path.split('/').nth(1).unwrap_or_default());
         for (method, operation) in operations(item) {
             operation.operation_id = Some(format!("{method}_{name}"));
-            if !is_free {
+            if !is_public {
                 let responses = &mut operation.responses.responses;
                 responses.insert("401".into(), refusal("The token is missing or invalid").into());
                 responses.insert(

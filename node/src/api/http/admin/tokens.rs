@@ -257,8 +257,8 @@ async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiE
             token: token_bytes.clone(),
         };
         async move {
-            let answer = leader.set_token(request).await?.into_inner();
-            Ok((!answer.not_leader).then_some(()))
+            let response = leader.set_token(request).await?.into_inner();
+            Ok((!response.not_leader).then_some(()))
         }
     };
     call_leader(node, ask).await?;

@@ -21,7 +21,7 @@ use quorumfs_node_gateway::files::names_of;
 use quorumfs_node_gateway::files::path::display;
 
 /// How long the totals of large trees are cached.
-const REMEMBERED_FOR: Duration = Duration::from_mins(1);
+const CACHE_TTL: Duration = Duration::from_mins(1);
 /// The maximum number of subdirectories in a response.
 const LARGEST_MAX: usize = 10_000;
 
@@ -30,7 +30,7 @@ const WIDE_ENTRIES_MIN: u64 = 10_000;
 
 /// Recently computed totals.
 #[derive(Default)]
-pub(super) struct Counted {
+pub(super) struct UsageCache {
     /// The time at which the oldest cached total was computed.
     since: Option<Instant>,
     trees: CountedTrees,
@@ -38,7 +38,7 @@ pub(super) struct Counted {
 }
 
 /// The lock is held while counting, so that concurrent requests reuse the result.
-type Remembered = Arc<Mutex<Counted>>;
+type SharedCache = Arc<Mutex<UsageCache>>;
 
 /// The totals of a directory tree.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
@@ -78,7 +78,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
         .route("/usage", get(usage))
         .route("/usage/", get(usage))
         .route("/usage/{*path}", get(usage))
-        .layer(Extension(Remembered::default()))
+        .layer(Extension(SharedCache::default()))
 }
 
 /// Returns the disk usage of a directory and of each of its subdirectories.
@@ -98,7 +98,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
 )]
 pub(super) async fn usage(
     State(node): State<Arc<Node>>,
-    Extension(remembered): Extension<Remembered>,
+    Extension(cache): Extension<SharedCache>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<UsageReport>, ApiError> {
@@ -106,12 +106,12 @@ pub(super) async fn usage(
     let wanted = headers
         .typed_get::<CacheControl>()
         .and_then(|wanted| wanted.max_age());
-    let age_max = wanted.unwrap_or(REMEMBERED_FOR).min(REMEMBERED_FOR);
+    let age_max = wanted.unwrap_or(CACHE_TTL).min(CACHE_TTL);
     // Lock first, so that waiting requests do not hold a metadata view open.
-    let mut counted = remembered.lock_owned().await;
+    let mut counted = cache.lock_owned().await;
     let (view, directory) = existing_directory(parts(&node)?, &path).await?;
     if counted.since.is_some_and(|since| since.elapsed() >= age_max) {
-        *counted = Counted::default();
+        *counted = UsageCache::default();
     }
     let count = quorumfs_runtime::blocking(move || counted.report(&view, directory, path.last())).await;
     count
@@ -120,7 +120,7 @@ pub(super) async fn usage(
         .map_err(refusal)
 }
 
-impl Counted {
+impl UsageCache {
     fn report(
         &mut self,
         view: &View,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Authorizer, COOKIE_NAME, refused, scope_name, shown_token};
+use super::{Authorizer, COOKIE_NAME, refused, request_token, scope_name};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::origin::reject_cross_site;
@@ -34,12 +34,12 @@ pub(in crate::api) struct LoginRequest {
     token: String,
 }
 
-pub(super) fn routes(authority: Arc<Authorizer>) -> Router {
+pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {
     Router::new()
         .route("/login", post(login).get(permission).delete(logout))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn(reject_cross_site))
-        .with_state(authority)
+        .with_state(authorizer)
 }
 
 /// Logs a browser in by storing its token in a cookie.
@@ -57,7 +57,7 @@ pub(super) fn routes(authority: Arc<Authorizer>) -> Router {
     )
 )]
 pub(in crate::api) async fn login(
-    State(authority): State<Arc<Authorizer>>,
+    State(authorizer): State<Arc<Authorizer>>,
     request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
     let body = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await;
@@ -66,8 +66,8 @@ pub(in crate::api) async fn login(
     let token = token
         .parse()
         .map_err(|_| refused("the supplied credential is not a token").hint("a token begins with qfs_"))?;
-    authority.permission(&token)?;
-    Ok(cookie(&authority, &token.to_string(), AGE_S_MAX))
+    authorizer.permission(&token)?;
+    Ok(cookie(&authorizer, &token.to_string(), AGE_S_MAX))
 }
 
 /// The permissions of a token.
@@ -92,11 +92,11 @@ pub(in crate::api) struct Permitted {
     )
 )]
 pub(in crate::api) async fn permission(
-    State(authority): State<Arc<Authorizer>>,
+    State(authorizer): State<Arc<Authorizer>>,
     headers: HeaderMap,
 ) -> Result<Json<Permitted>, ApiError> {
-    let token = shown_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
-    let permission = authority.permission(&token)?;
+    let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
+    let permission = authorizer.permission(&token)?;
     Ok(Json(Permitted {
         scope: scope_name(permission.scope),
         directory: display(&joined(&permission.directory)),
@@ -110,12 +110,12 @@ pub(in crate::api) async fn permission(
     tag = "tokens",
     responses((status = 204, description = "The cookie is removed"))
 )]
-pub(in crate::api) async fn logout(State(authority): State<Arc<Authorizer>>) -> impl IntoResponse {
-    cookie(&authority, "", 0)
+pub(in crate::api) async fn logout(State(authorizer): State<Arc<Authorizer>>) -> impl IntoResponse {
+    cookie(&authorizer, "", 0)
 }
 
-fn cookie(authority: &Authorizer, value: &str, age_s: u32) -> impl IntoResponse + use<> {
-    let secure = if authority.is_encrypted { "; Secure" } else { "" };
+fn cookie(authorizer: &Authorizer, value: &str, age_s: u32) -> impl IntoResponse + use<> {
+    let secure = if authorizer.is_encrypted { "; Secure" } else { "" };
     let cookie = format!("{COOKIE_NAME}={value}; Path=/; HttpOnly; SameSite=Strict; Max-Age={age_s}{secure}");
     let cookie = HeaderValue::try_from(cookie).expect("a token has only letters, digits and underscores");
     (StatusCode::NO_CONTENT, [(SET_COOKIE, cookie)])

@@ -30,7 +30,7 @@ use quorumfs_proto::{Name, Timestamp};
 use tracing::{error, warn};
 
 use self::own_token::OwnToken;
-use self::requirement::{Requirement, endpoint_of, is_free, requirement_of};
+use self::requirement::{Requirement, endpoint_of, is_public, requirement_of};
 use self::token_text::TokenText;
 use quorumfs_node_core::connection_info::Role;
 use quorumfs_node_core::logging::RecentMessages;
@@ -147,29 +147,29 @@ fn unreadable(fault: &dyn std::fmt::Display) -> ApiError {
 }
 
 /// The default hint of a 401.
-const WAY_TO_A_TOKEN: &str = "send Authorization: Bearer TOKEN; to get a token, run `quorumfs token create` as root on a node, or read the file \
+const TOKEN_HINT: &str = "send Authorization: Bearer TOKEN; to get a token, run `quorumfs token create` as root on a node, or read the file \
  admin-token in this node's data directory";
 
 fn refused(message: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, "token_refused", message)
         .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
-        .hint(WAY_TO_A_TOKEN)
+        .hint(TOKEN_HINT)
 }
 
 /// Adds `/login` to `router`, and wraps it in the authorization check.
-pub fn protected(router: Router, authority: Authorizer) -> Router {
-    let authority = Arc::new(authority);
+pub fn protected(router: Router, authorizer: Authorizer) -> Router {
+    let authorizer = Arc::new(authorizer);
     router
-        .merge(login::routes(authority.clone()))
-        .layer(from_fn_with_state(authority, check))
+        .merge(login::routes(authorizer.clone()))
+        .layer(from_fn_with_state(authorizer, check))
 }
 
 async fn check(
-    State(authority): State<Arc<Authorizer>>,
+    State(authorizer): State<Arc<Authorizer>>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    if is_free(endpoint_of(request.uri())) || authority.is_open() {
+    if is_public(endpoint_of(request.uri())) || authorizer.is_open() {
         return Ok(next.run(request).await);
     }
     // Parse paths and queries only after the client has authenticated.
@@ -179,7 +179,7 @@ async fn check(
     {
         return Ok(next.run(request).await);
     }
-    let Some(token) = shown_token(request.headers())? else {
+    let Some(token) = request_token(request.headers())? else {
         // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt: the dashboard has its own.
         let way = match request.uri().path().starts_with("/dav") {
             true => r#"Basic realm="QuorumFS: any name, and a token as the password""#,
@@ -191,9 +191,9 @@ async fn check(
             "this request requires a token",
         )
         .header(WWW_AUTHENTICATE, HeaderValue::from_static(way))
-        .hint(WAY_TO_A_TOKEN));
+        .hint(TOKEN_HINT));
     };
-    let permission = authority.permission(&token)?;
+    let permission = authorizer.permission(&token)?;
     let requirement = required(&request)?;
     if !permission.covers(&requirement) {
         return Err(not_permitted(&permission, &requirement));
@@ -245,7 +245,7 @@ pub(in crate::api) fn scope_name(scope: TokenScope) -> &'static str {
 }
 
 /// Returns the request's token, if any. Fails with 401 if the request has credentials but none is a well-formed token.
-fn shown_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
+fn request_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     let bearer = headers.typed_get::<Authorization<Bearer>>();
     let basic = headers.typed_get::<Authorization<Basic>>();
     let cookie = headers.typed_get::<Cookie>();

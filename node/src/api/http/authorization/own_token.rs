@@ -21,12 +21,12 @@ impl OwnToken {
     /// The ID that is reserved for local admin tokens.
     pub(super) const ID: TokenId = TokenId(0);
 
-    /// Reads the token in `folder`, or creates one if it is missing or invalid.
+    /// Reads the token in `directory`, or creates one if it is missing or invalid.
     ///
     /// # Errors
     /// If the file cannot be read or written.
-    pub fn load_or_make(folder: &Path) -> io::Result<OwnToken> {
-        let file = folder.join(FILE);
+    pub fn load_or_make(directory: &Path) -> io::Result<OwnToken> {
+        let file = directory.join(FILE);
         let text = match std::fs::read_to_string(&file) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
@@ -62,12 +62,12 @@ mod tests {
 
     #[test]
     fn the_token_of_a_node_stays_the_same() {
-        let folder = tempfile::tempdir().unwrap();
-        OwnToken::load_or_make(folder.path()).unwrap();
-        let text = std::fs::read_to_string(folder.path().join(FILE)).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        OwnToken::load_or_make(directory.path()).unwrap();
+        let text = std::fs::read_to_string(directory.path().join(FILE)).unwrap();
         let token: TokenText = text.parse().unwrap();
-        assert!(OwnToken::load_or_make(folder.path()).unwrap().is(&token));
-        std::fs::write(folder.path().join(FILE), "torn").unwrap();
-        assert!(!OwnToken::load_or_make(folder.path()).unwrap().is(&token));
+        assert!(OwnToken::load_or_make(directory.path()).unwrap().is(&token));
+        std::fs::write(directory.path().join(FILE), "torn").unwrap();
+        assert!(!OwnToken::load_or_make(directory.path()).unwrap().is(&token));
     }
 }

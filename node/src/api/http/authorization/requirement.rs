@@ -12,7 +12,7 @@ use quorumfs_node_gateway::files::names_of;
 /// The permission that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Requirement {
-    /// Nothing: see [`is_free`].
+    /// Nothing: see [`is_public`].
     Nothing,
     /// A scope on this file or directory.
     Files(TokenScope, Vec<Name>),
@@ -23,7 +23,7 @@ pub(super) enum Requirement {
 }
 
 /// Whether an endpoint, identified by its first path segment, needs no token: it exposes no stored data, or does its own authentication.
-pub(in crate::api) fn is_free(endpoint: &str) -> bool {
+pub(in crate::api) fn is_public(endpoint: &str) -> bool {
     matches!(
         endpoint,
         // The pages and the OpenAPI document are static. The last two endpoints check the cluster secret.
@@ -56,7 +56,7 @@ pub(super) fn requirement_of(
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     let scope = |to_change| if is_read { TokenScope::Read } else { to_change };
     Ok(match endpoint_of(uri) {
-        free if is_free(free) => Requirement::Nothing,
+        free if is_public(free) => Requirement::Nothing,
         "upload" if method == Method::DELETE => Requirement::Files(TokenScope::Write, parent_of(uri)?),
         "upload" | "download" | "restore" => Requirement::Files(scope(TokenScope::Write), names_of(uri)?),
         "dav" => match method.as_str() {

@@ -46,17 +46,17 @@ impl Resource {
 
 impl Call {
     /// Resolves a path. Fails with 403 if it is outside the client's permitted directory.
-    pub(super) async fn place(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
-        let place = match if_exists(self.access.resolve(&names).await)? {
-            None => self.spelled(names).await?,
+    pub(super) async fn resource(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
+        let resource = match if_exists(self.access.resolve(&names).await)? {
+            None => self.resolve_normalized(names).await?,
             found => Resource { names, found },
         };
-        match place.names.starts_with(&self.permitted) {
-            true => Ok(place),
+        match resource.names.starts_with(&self.permitted) {
+            true => Ok(resource),
             false => {
                 let message = format!(
                     "the token does not grant access to '{}'",
-                    locate::display_names(&place.names)
+                    locate::display_names(&resource.names)
                 );
                 Err(ApiError::forbidden("not_permitted", message))
             }
@@ -64,36 +64,36 @@ impl Call {
     }
 
     /// Resolves a path component by component, trying each normalization form.
-    async fn spelled(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
-        let mut place = Resource { names, found: None };
-        if place.names.iter().all(|name| name.as_bytes().is_ascii()) {
-            return Ok(place);
+    async fn resolve_normalized(&self, names: Vec<Name>) -> Result<Resource, ApiError> {
+        let mut resource = Resource { names, found: None };
+        if resource.names.iter().all(|name| name.as_bytes().is_ascii()) {
+            return Ok(resource);
         }
         let mut directory = InodeNumber::ROOT;
-        for at in 0..place.names.len() {
+        for at in 0..resource.names.len() {
             let mut found = None;
-            for form in forms(&place.names[at]) {
+            for form in forms(&resource.names[at]) {
                 found = if_exists(self.access.lookup(directory, &form).await)?;
                 if found.is_some() {
-                    place.names[at] = form;
+                    resource.names[at] = form;
                     break;
                 }
             }
             let Some(attributes) = found else {
-                return Ok(place);
+                return Ok(resource);
             };
             directory = attributes.inode;
-            if at + 1 == place.names.len() {
-                place.found = Some(attributes);
+            if at + 1 == resource.names.len() {
+                resource.found = Some(attributes);
             }
         }
-        Ok(place)
+        Ok(resource)
     }
 
     /// Returns a resource's directory entry and its parent's attributes. Fails with 403 for the root, and with 409 if the parent is
     /// missing.
-    pub(super) async fn entry(&self, place: &Resource) -> Result<(Entry, Attributes), ApiError> {
-        let Some((_, parents)) = place.names.split_last() else {
+    pub(super) async fn entry(&self, resource: &Resource) -> Result<(Entry, Attributes), ApiError> {
+        let Some((_, parents)) = resource.names.split_last() else {
             return Err(ApiError::forbidden(
                 "root",
                 "the root directory cannot be created, moved, replaced or deleted",
@@ -103,9 +103,9 @@ impl Call {
             .filter(|parent| parent.kind == FileKind::Directory)
             .ok_or_else(|| locate::no_directory(parents))?;
         let entry = Entry {
-            path: place.names.clone(),
+            path: resource.names.clone(),
             parent: parent.inode,
-            found: place.found.clone(),
+            found: resource.found.clone(),
         };
         Ok((entry, parent))
     }
