@@ -60,8 +60,9 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
 
 fn slots(slots: &[u16]) -> String {
     let slots: Vec<String> = slots.iter().map(u16::to_string).collect();
-    match slots.is_empty() {
-        true => String::from("none"),
-        false => slots.join(", "),
+    if slots.is_empty() {
+        String::from("none")
+    } else {
+        slots.join(", ")
     }
 }

@@ -114,9 +114,10 @@ pub fn receive(stream: impl Read, dir: &Path, removal: Removal) -> anyhow::Resul
     unpack().map_err(|error| {
         let cause = error.root_cause().downcast_ref().map(io::Error::kind);
         let is_full = matches!(cause, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
-        let remedy = match is_full && removal == Removal::Last {
-            true => " (free some space first, or use --remove-first)",
-            false => "",
+        let remedy = if is_full && removal == Removal::Last {
+            " (free some space first, or use --remove-first)"
+        } else {
+            ""
         };
         let dir = dir.display();
         error.context(format!(

@@ -104,9 +104,10 @@ fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Re
     let content = File::open(file).with_context(|| cannot_read(file))?;
     let about = content.metadata().with_context(|| cannot_read(file))?;
     // The length of a pipe or a device is not known.
-    let body = match about.is_file() {
-        true => Body::sized(bar.wrap_read(content), about.len()),
-        false => Body::new(content),
+    let body = if about.is_file() {
+        Body::sized(bar.wrap_read(content), about.len())
+    } else {
+        Body::new(content)
     };
     node.upload(&format!("/upload/{to}"), body).map(drop)
 }

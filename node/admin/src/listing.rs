@@ -32,12 +32,13 @@ impl Entry {
     fn line(&self, name: &str, long: bool) -> String {
         let (mode, uid, gid, mtime) = (&self.mode, self.uid, self.gid, &self.mtime);
         let slash = if self.kind == "directory" { "/" } else { "" };
-        match long {
-            true => format!(
+        if long {
+            format!(
                 "{mode:>4} {uid:>6} {gid:>6} {:>10} {mtime} {name}{slash}",
                 size(self.size)
-            ),
-            false => format!("{name}{slash}"),
+            )
+        } else {
+            format!("{name}{slash}")
         }
     }
 }
@@ -133,9 +134,12 @@ pub fn usage(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::R
     let asked = node.send_with(
         &Method::GET,
         &format!("/usage/{}", encoded(directory)),
-        |request| match fresh {
-            true => request.header(CACHE_CONTROL, "max-age=0"),
-            false => request,
+        |request| {
+            if fresh {
+                request.header(CACHE_CONTROL, "max-age=0")
+            } else {
+                request
+            }
         },
     );
     let (report, mut output): (Value, _) = (asked?.json()?, io::stdout().lock());

@@ -35,9 +35,10 @@ pub fn confirm(warning: &str) -> std::io::Result<bool> {
 pub fn for_stdout(text: &str) -> Cow<'_, str> {
     static IS_TERMINAL: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::io::stdout().is_terminal());
-    match *IS_TERMINAL {
-        true => printable_lines(text).into(),
-        false => text.into(),
+    if *IS_TERMINAL {
+        printable_lines(text).into()
+    } else {
+        text.into()
     }
 }
 

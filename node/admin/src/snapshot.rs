@@ -131,9 +131,10 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
 }
 
 fn removal(is_first: bool) -> backup::Removal {
-    match is_first {
-        true => backup::Removal::First,
-        false => backup::Removal::Last,
+    if is_first {
+        backup::Removal::First
+    } else {
+        backup::Removal::Last
     }
 }
 
@@ -188,9 +189,12 @@ fn transfer(
     removal: backup::Removal,
 ) -> anyhow::Result<()> {
     // An older node ignores this header and sends complete files.
-    let response = node.send_with(&Method::GET, url, |request| match reuses {
-        true => request.header("accept", "application/x-tar; format=2"),
-        false => request,
+    let response = node.send_with(&Method::GET, url, |request| {
+        if reuses {
+            request.header("accept", "application/x-tar; format=2")
+        } else {
+            request
+        }
     })?;
     let bar = progress::of_bytes(None);
     let mut stream = bar.wrap_read(response);

@@ -61,9 +61,10 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             if let Some(warning) = made["warning"].as_str() {
                 complain!("{warning}");
             }
-            match json {
-                true => say!("{made}"),
-                false => say!("{}", serde_json::from_value::<NewToken>(made)?.token),
+            if json {
+                say!("{made}")
+            } else {
+                say!("{}", serde_json::from_value::<NewToken>(made)?.token)
             }
         }
         TokenAction::Revoke { ids } => {

@@ -102,9 +102,10 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let past = History::deserialize(past)?;
-    match past.versions.is_empty() {
-        true => say!("No snapshot contains this path yet."),
-        false => say!("{:<19}  {:<19}  {:>13}  SNAPSHOT", "AS OF", "MODIFIED", "SIZE"),
+    if past.versions.is_empty() {
+        say!("No snapshot contains this path yet.")
+    } else {
+        say!("{:<19}  {:<19}  {:>13}  SNAPSHOT", "AS OF", "MODIFIED", "SIZE")
     }
     for Version {
         snapshot,
@@ -246,10 +247,7 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
     if is_root && !dry_run && at.or(named).is_some() && std::io::stdin().is_terminal() {
         confirm_root(request(true).ok().and_then(|response| response.json().ok()))?;
     }
-    let response = request(dry_run).map_err(|error| match error.is::<NoResponse>() && !dry_run {
-        false => error,
-        true => error.context("the restore may be incomplete; repeat it with --at SNAPSHOT (`quorumfs history` lists the snapshots)"),
-    });
+    let response = request(dry_run).map_err(|error| if error.is::<NoResponse>() && !dry_run { error.context("the restore may be incomplete; repeat it with --at SNAPSHOT (`quorumfs history` lists the snapshots)") } else { error });
     let done: Value = response?.json()?;
     if json {
         say!("{done}");

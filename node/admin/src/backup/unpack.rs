@@ -70,9 +70,10 @@ impl Tree {
         let absent = format!("{staging}.absent");
         let is_mount_point = fs::rename(files.join(&absent), dir.join(&absent))
             .is_err_and(|error| error.kind() == ErrorKind::CrossesDevices);
-        let (staging, top_mtime) = match is_mount_point {
-            true => (files.join(staging), Some(files.metadata()?.modified()?)),
-            false => (dir.join(staging), None),
+        let (staging, top_mtime) = if is_mount_point {
+            (files.join(staging), Some(files.metadata()?.modified()?))
+        } else {
+            (dir.join(staging), None)
         };
         if removal == Removal::First {
             remove(&staging)?;

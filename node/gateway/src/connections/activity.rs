@@ -93,9 +93,10 @@ impl Activity {
 
     /// Returns the time for which the client has acknowledged nothing; zero if nothing is outstanding.
     pub fn stalled(&self) -> Duration {
-        match self.has_unacknowledged.load(Ordering::Relaxed) {
-            true => self.since_progress(),
-            false => Duration::ZERO,
+        if self.has_unacknowledged.load(Ordering::Relaxed) {
+            self.since_progress()
+        } else {
+            Duration::ZERO
         }
     }
 

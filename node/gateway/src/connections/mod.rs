@@ -166,9 +166,10 @@ async fn serve_connection(
         return serve_stream(metered, Extensions::new(), slot, served).await;
     };
     let handshake = async {
-        match tls::begins_tls(&mut stream).await {
-            true => Some(tls.accept(Metered::new(stream, Arc::clone(&slot.activity))).await),
-            false => None,
+        if tls::begins_tls(&mut stream).await {
+            Some(tls.accept(Metered::new(stream, Arc::clone(&slot.activity))).await)
+        } else {
+            None
         }
     };
     let accepted = tokio::select! {

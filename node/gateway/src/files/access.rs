@@ -115,9 +115,10 @@ impl Access {
         let found = self
             .call(|filesystem| async move { filesystem.lookup(parent, name.as_bytes()).await })
             .await?;
-        match parent.snapshot() != Some(SnapshotId::LIST) || self.may_enter(found.inode).await? {
-            true => Ok(found),
-            false => Err(CallError::Rejected(FsError::NotFound)),
+        if parent.snapshot() != Some(SnapshotId::LIST) || self.may_enter(found.inode).await? {
+            Ok(found)
+        } else {
+            Err(CallError::Rejected(FsError::NotFound))
         }
     }
 

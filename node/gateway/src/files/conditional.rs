@@ -104,9 +104,10 @@ pub(super) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) ->
         depends = Depends::OnVersion;
         is_met &= listed.precondition_passes(tag);
     }
-    match is_met {
-        true => Ok(depends),
-        false => Err(precondition_error(found)),
+    if is_met {
+        Ok(depends)
+    } else {
+        Err(precondition_error(found))
     }
 }
 

@@ -149,9 +149,10 @@ impl Call {
         let mtime = self.client_mtime();
         let stored = upload::store(&self.service, request, &path, guard, Parents::Required, mtime);
         let (stored, _) = stored.await?;
-        let mut response = match stored.is_new {
-            true => upload::created(&path, &stored),
-            false => StatusCode::NO_CONTENT.into_response(),
+        let mut response = if stored.is_new {
+            upload::created(&path, &stored)
+        } else {
+            StatusCode::NO_CONTENT.into_response()
         };
         if let Ok(tag) = HeaderValue::try_from(etag(&stored.attributes)) {
             response.headers_mut().insert(ETAG, tag);

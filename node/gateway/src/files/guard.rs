@@ -101,10 +101,12 @@ impl Guard {
     /// Like [`Guard::requirements`], for a request that only reads `entry` and is therefore not affected by locks.
     pub(super) fn preconditions(&self, access: &Access, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
         let depends = conditional::permits_change(&self.headers, entry.found.as_ref())?;
-        match depends == Depends::OnVersion || self.is_about_version {
-            false => Ok(Vec::new()),
-            true if !access.has_conditions => Err(needs_newer_nodes("conditional writes")),
-            true => Ok(vec![entry.unchanged(Version::Same)]),
+        if depends == Depends::OnNothing && !self.is_about_version {
+            Ok(Vec::new())
+        } else if access.has_conditions {
+            Ok(vec![entry.unchanged(Version::Same)])
+        } else {
+            Err(needs_newer_nodes("conditional writes"))
         }
     }
 }

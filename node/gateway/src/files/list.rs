@@ -103,9 +103,10 @@ pub(super) async fn list(
     let access = service.access().await?;
     let permit = service.permit(&service.lists, &progress).await?;
     let Some(directory) = find_directory(&access, &parameters.prefix.directory).await? else {
-        return match parameters.must_exist {
-            true => Err(no_directory(&parameters.prefix.directory)),
-            false => Ok(Json(json!([])).into_response()),
+        return if parameters.must_exist {
+            Err(no_directory(&parameters.prefix.directory))
+        } else {
+            Ok(Json(json!([])).into_response())
         };
     };
     let mut path = joined(&parameters.prefix.directory);

@@ -82,9 +82,10 @@ pub fn property_changes(body: &[u8]) -> Result<Vec<PropertyChange>, BadXml> {
             value: kind.is_dav("set").then(|| value_of(property)),
         }));
     }
-    match changes.is_empty() {
-        true => Err(BadXml::Missing("prop")),
-        false => Ok(changes),
+    if changes.is_empty() {
+        Err(BadXml::Missing("prop"))
+    } else {
+        Ok(changes)
     }
 }
 

@@ -54,9 +54,10 @@ impl IfHeader {
             });
             rest = after.trim_start();
         }
-        match lists.is_empty() {
-            true => Err(BadIf),
-            false => Ok(IfHeader { lists }),
+        if lists.is_empty() {
+            Err(BadIf)
+        } else {
+            Ok(IfHeader { lists })
         }
     }
 
@@ -96,9 +97,10 @@ fn conditions(text: &str) -> Result<(Vec<Condition>, &str), BadIf> {
     let mut rest = text.trim_start();
     loop {
         if let Some(after) = rest.strip_prefix(')') {
-            return match found.is_empty() {
-                true => Err(BadIf),
-                false => Ok((found, after)),
+            return if found.is_empty() {
+                Err(BadIf)
+            } else {
+                Ok((found, after))
             };
         }
         let (negation, after) = rest.split_at_checked(3).unwrap_or(("", rest));

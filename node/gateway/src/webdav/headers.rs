@@ -36,9 +36,10 @@ pub fn overwrite(value: &str) -> Option<bool> {
 pub fn timeout_seconds(value: &str) -> Option<u64> {
     let first = value.split(',').next()?.trim();
     let (unit, number) = first.split_at_checked("Second-".len())?;
-    match unit.eq_ignore_ascii_case("Second-") {
-        true => number.parse().ok(),
-        false => None,
+    if unit.eq_ignore_ascii_case("Second-") {
+        number.parse().ok()
+    } else {
+        None
     }
 }
 

@@ -21,9 +21,12 @@ pub(crate) enum Rejected {
 }
 
 pub(crate) fn check(text: &str) -> Result<(), Rejected> {
-    let at_most = |count: usize, maximum: usize, what| match count <= maximum {
-        true => Ok(()),
-        false => Err(Rejected::Exceeds(maximum, what)),
+    let at_most = |count: usize, maximum: usize, what| {
+        if count <= maximum {
+            Ok(())
+        } else {
+            Err(Rejected::Exceeds(maximum, what))
+        }
     };
     // For each open element, the number of attributes on it and its ancestors.
     let mut open: Vec<usize> = Vec::new();

@@ -103,9 +103,10 @@ pub(crate) fn document(text: &str) -> Result<Document<'_>, BadXml> {
 /// Parses a body whose outermost element is `top`.
 pub(crate) fn parse<'a>(text: &'a str, top: &'static str) -> Result<Document<'a>, BadXml> {
     let document = document(text)?;
-    match XmlName::of(document.root_element()).is_dav(top) {
-        true => Ok(document),
-        false => Err(BadXml::OtherElement(top)),
+    if XmlName::of(document.root_element()).is_dav(top) {
+        Ok(document)
+    } else {
+        Err(BadXml::OtherElement(top))
     }
 }
 
@@ -144,9 +145,10 @@ fn push_attribute_value(out: &mut String, value: &str) {
 /// Adds an element with `content`, which is XML already.
 pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
     out.push('<');
-    let tag = match name.namespace == DAV {
-        true => format!("D:{}", name.local),
-        false => name.local.clone(),
+    let tag = if name.namespace == DAV {
+        format!("D:{}", name.local)
+    } else {
+        name.local.clone()
     };
     out.push_str(&tag);
     if name.namespace != DAV {
@@ -154,15 +156,14 @@ pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
         push_attribute_value(out, &name.namespace);
         out.push('"');
     }
-    match content.is_empty() {
-        true => out.push_str("/>"),
-        false => {
-            out.push('>');
-            out.push_str(content);
-            out.push_str("</");
-            out.push_str(&tag);
-            out.push('>');
-        }
+    if content.is_empty() {
+        out.push_str("/>")
+    } else {
+        out.push('>');
+        out.push_str(content);
+        out.push_str("</");
+        out.push_str(&tag);
+        out.push('>');
     }
 }
 

@@ -141,9 +141,10 @@ impl Call {
             Transfer::Move => self.move_to(paths).await?,
             Transfer::Copy => Arc::new(self).copy(paths, depth).await?,
         };
-        Ok(match is_new {
-            true => StatusCode::CREATED.into_response(),
-            false => StatusCode::NO_CONTENT.into_response(),
+        Ok(if is_new {
+            StatusCode::CREATED.into_response()
+        } else {
+            StatusCode::NO_CONTENT.into_response()
         })
     }
 
@@ -201,13 +202,12 @@ impl Call {
     ) -> Result<(Entry, Option<quorumfs_proto::Attributes>), ApiError> {
         let (into, _) = self.entry(&paths.to).await?;
         let replaced = into.found.clone();
-        match replaced.is_some() && !paths.may_replace {
-            false => Ok((into, replaced)),
-            true => {
-                let message = format!("'{}' already exists", display_names(&into.path));
-                Err(ApiError::new(StatusCode::PRECONDITION_FAILED, "exists", message)
-                    .hint("send Overwrite: T to replace it"))
-            }
+        if replaced.is_some() && !paths.may_replace {
+            let message = format!("'{}' already exists", display_names(&into.path));
+            Err(ApiError::new(StatusCode::PRECONDITION_FAILED, "exists", message)
+                .hint("send Overwrite: T to replace it"))
+        } else {
+            Ok((into, replaced))
         }
     }
 

@@ -322,9 +322,10 @@ impl Running {
 
 /// Creates the 409 for a source that was removed during the copy.
 fn removed_meanwhile(path: &[Name]) -> ApiError {
-    let what = match path.is_empty() {
-        true => "a subdirectory of the source".to_string(),
-        false => format!("'{}'", display_names(path)),
+    let what = if path.is_empty() {
+        "a subdirectory of the source".to_string()
+    } else {
+        format!("'{}'", display_names(path))
     };
     let message = format!("{what} was removed or replaced while it was being copied; no copy was created");
     ApiError::conflict("removed_meanwhile", message)

@@ -118,17 +118,16 @@ impl Call {
         found: Attributes,
         is_head: bool,
     ) -> Result<Response, ApiError> {
-        let body = match is_head {
-            true => Body::empty(),
-            false => {
-                let permit = self.service.permit(&self.service.lists, &self.progress).await?;
-                let links = links(
-                    self.access.clone(),
-                    permit,
-                    DirectoryCursor::new(names, found.inode),
-                );
-                self.start_body(Box::pin(links)).await?
-            }
+        let body = if is_head {
+            Body::empty()
+        } else {
+            let permit = self.service.permit(&self.service.lists, &self.progress).await?;
+            let links = links(
+                self.access.clone(),
+                permit,
+                DirectoryCursor::new(names, found.inode),
+            );
+            self.start_body(Box::pin(links)).await?
         };
         let headers = [
             (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),

@@ -103,9 +103,10 @@ pub(super) async fn describe_lock_conflict(
             continue;
         };
         let owner = owner_text(std::str::from_utf8(&lock.owner).unwrap_or_default());
-        let by = match owner.is_empty() {
-            true => "an anonymous client".to_string(),
-            false => owner.chars().take(100).collect(),
+        let by = if owner.is_empty() {
+            "an anonymous client".to_string()
+        } else {
+            owner.chars().take(100).collect()
         };
         let until = times::http_date(lock.expires).unwrap_or_default();
         let message = format!(
@@ -156,12 +157,14 @@ impl Call {
             .values()
             .flat_map(|(_, tokens)| tokens)
             .any(|token| header.tokens().any(|shown| shown == token));
-        match is_met {
-            true => Ok(guard),
-            false if !guard.tokens.is_empty() && !has_lock => Err(not_locked(
+        if is_met {
+            Ok(guard)
+        } else if !guard.tokens.is_empty() && !has_lock {
+            Err(not_locked(
                 "the submitted lock token has expired or does not apply to this path",
-            )),
-            false => Err(precondition_error(resource.found.as_ref())),
+            ))
+        } else {
+            Err(precondition_error(resource.found.as_ref()))
         }
     }
 
@@ -217,9 +220,10 @@ impl Call {
                     return Err(error.unwrap_or_else(|| FsError::NotFound.into()));
                 }
                 Some(_) => {
-                    let mut operations = match resource.names.is_empty() {
-                        true => Vec::new(),
-                        false => guard.preconditions(&self.access, &self.entry(&resource).await?.0)?,
+                    let mut operations = if resource.names.is_empty() {
+                        Vec::new()
+                    } else {
+                        guard.preconditions(&self.access, &self.entry(&resource).await?.0)?
                     };
                     operations.push(take);
                     fs_result(self.access.apply(operations).await)?.map(|_| StatusCode::OK)

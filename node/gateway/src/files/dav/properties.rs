@@ -62,9 +62,10 @@ impl Propfind {
             WantedProperties::Names => false,
             WantedProperties::These(names) => names.iter().any(|name| name.is_dav("lockdiscovery")),
         };
-        let locks = match asks_for_locks {
-            true => KnownLocks::of(access, path).await?,
-            false => KnownLocks::default(),
+        let locks = if asks_for_locks {
+            KnownLocks::of(access, path).await?
+        } else {
+            KnownLocks::default()
         };
         Ok(Propfind { wanted, locks })
     }
@@ -304,13 +305,12 @@ impl Call {
             let found = resource.existing()?.clone();
             let guard = self.guard(resource).await?;
             let inode = Target::Inode(found.inode);
-            let mut operations = match resource.names.is_empty() {
+            let mut operations = if resource.names.is_empty() {
                 // The root cannot be replaced, and has no directory entry to check.
-                true => Vec::new(),
-                false => {
-                    let (entry, _) = self.entry(resource).await?;
-                    guard.requirements(&self.access, &entry, PathUse::Changes)?
-                }
+                Vec::new()
+            } else {
+                let (entry, _) = self.entry(resource).await?;
+                guard.requirements(&self.access, &entry, PathUse::Changes)?
             };
             let mut known = BTreeSet::new();
             if found.xattr_count > 0 {

@@ -51,15 +51,14 @@ impl Call {
             None => self.resolve_normalized(names).await?,
             found => Resource { names, found },
         };
-        match resource.names.starts_with(&self.permitted) {
-            true => Ok(resource),
-            false => {
-                let message = format!(
-                    "the token does not grant access to '{}'",
-                    locate::display_names(&resource.names)
-                );
-                Err(ApiError::forbidden("not_permitted", message))
-            }
+        if resource.names.starts_with(&self.permitted) {
+            Ok(resource)
+        } else {
+            let message = format!(
+                "the token does not grant access to '{}'",
+                locate::display_names(&resource.names)
+            );
+            Err(ApiError::forbidden("not_permitted", message))
         }
     }
 

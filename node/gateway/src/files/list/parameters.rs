@@ -43,12 +43,13 @@ impl Pattern {
 
     /// Matches a pattern without a slash against the file name, like `find -name`, and any other against the relative path `below`.
     fn matches(&self, below: &[u8]) -> bool {
-        let from = match self.text.contains('/') {
-            true => 0,
-            false => below
+        let from = if self.text.contains('/') {
+            0
+        } else {
+            below
                 .iter()
                 .rposition(|byte| *byte == b'/')
-                .map_or(0, |slash| slash + 1),
+                .map_or(0, |slash| slash + 1)
         };
         self.matcher.is_match(OsStr::from_bytes(&below[from..]))
     }
@@ -183,9 +184,10 @@ impl ListParameters {
                 _ => return Err(invalid(format!("limit must be 1 to {LIMIT_MAX}, not '{text}'"))),
             },
             "recursive" => {
-                self.depth = match is_true(name, &text)? {
-                    true => Depth::Tree,
-                    false => Depth::Level,
+                self.depth = if is_true(name, &text)? {
+                    Depth::Tree
+                } else {
+                    Depth::Level
                 }
             }
             "ignore_case" => self.ignores_case = is_true(name, &text)?,

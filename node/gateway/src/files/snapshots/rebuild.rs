@@ -171,9 +171,10 @@ impl Rebuild {
             self.removed.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         };
-        let linked = match is_hard_linked(&wanted) {
-            true => Some(self.linked.lock().await),
-            false => None,
+        let linked = if is_hard_linked(&wanted) {
+            Some(self.linked.lock().await)
+        } else {
+            None
         };
         if let Some(made) = linked.as_ref().and_then(|linked| linked.get(&wanted.inode)) {
             batch.operations.push(Operation::Link {

@@ -226,12 +226,13 @@ impl RestoreRequest {
 fn nominal_time(snapshot: &Snapshot) -> Timestamp {
     const LATE_S_MAX: i64 = 2;
     let late_s = snapshot.time.seconds.rem_euclid(60);
-    match snapshot.kind == SnapshotKind::Automatic && late_s <= LATE_S_MAX {
-        true => Timestamp {
+    if snapshot.kind == SnapshotKind::Automatic && late_s <= LATE_S_MAX {
+        Timestamp {
             seconds: snapshot.time.seconds - late_s,
             nanoseconds: 0,
-        },
-        false => snapshot.time,
+        }
+    } else {
+        snapshot.time
     }
 }
 

@@ -95,9 +95,10 @@ pub(in crate::files) async fn versions(
                         .entry(id)
                         .or_insert(access.may_see(directory.inode, id).await?),
                 };
-                match is_visible {
-                    true => deleted.entries.push(entry),
-                    false => deleted.total -= 1,
+                if is_visible {
+                    deleted.entries.push(entry)
+                } else {
+                    deleted.total -= 1
                 }
             }
             deleted

@@ -114,10 +114,11 @@ impl Authorizer {
     /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this node is still starting.
     fn permission(&self, token: &TokenText) -> Result<Permission, ApiError> {
         if token.id == OwnToken::ID {
-            return match self.own.is(token) {
-                true => Ok(Permission::everywhere(TokenScope::Admin)),
-                false => Err(refused("this is not the admin token of this node")
-                    .hint("each node has its own, in the file admin-token in its data directory")),
+            return if self.own.is(token) {
+                Ok(Permission::everywhere(TokenScope::Admin))
+            } else {
+                Err(refused("this is not the admin token of this node")
+                    .hint("each node has its own, in the file admin-token in its data directory"))
             };
         }
         let Some(parts) = self.node.parts() else {
@@ -181,9 +182,10 @@ async fn check(
     }
     let Some(token) = request_token(request.headers())? else {
         // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt: the dashboard has its own.
-        let way = match request.uri().path().starts_with("/dav") {
-            true => r#"Basic realm="QuorumFS: any name, and a token as the password""#,
-            false => "Bearer",
+        let way = if request.uri().path().starts_with("/dav") {
+            r#"Basic realm="QuorumFS: any name, and a token as the password""#
+        } else {
+            "Bearer"
         };
         return Err(ApiError::new(
             StatusCode::UNAUTHORIZED,
@@ -223,15 +225,14 @@ fn not_permitted(permission: &Permission, requirement: &Requirement) -> ApiError
             scope_name(permission.scope)
         ),
     );
-    match permission.directory.is_empty() {
-        true => error,
-        false => {
-            let directory = display(&joined(&permission.directory));
-            error.hint(format!(
+    if permission.directory.is_empty() {
+        error
+    } else {
+        let directory = display(&joined(&permission.directory));
+        error.hint(format!(
                 "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory \
                  itself cannot be removed"
             ))
-        }
     }
 }
 
@@ -259,8 +260,9 @@ fn request_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     .filter(|text| !text.is_empty())
     .collect();
     let token = shown.iter().find_map(|text| text.parse().ok());
-    match token.is_none() && !shown.is_empty() {
-        true => Err(refused("the supplied credential is not a token").hint("a token begins with qfs_")),
-        false => Ok(token),
+    if token.is_none() && !shown.is_empty() {
+        Err(refused("the supplied credential is not a token").hint("a token begins with qfs_"))
+    } else {
+        Ok(token)
     }
 }
