@@ -21,6 +21,8 @@ const LARGE: usize = 1 << 20;
 
 #[derive(Serialize)]
 struct Row {
+    workload: &'static str,
+    /// The workload's label in earlier releases, which scripts may match.
     what: &'static str,
     value: f64,
     unit: &'static str,
@@ -47,20 +49,26 @@ pub fn run(directory: &Path, time: Duration, mib: usize, json: bool) -> anyhow::
         say!("{}", serde_json::to_string(&rows)?);
         return Ok(());
     }
-    for Row { what, value, unit } in rows {
-        say!("{what:<40} {value:>10.0} {unit}");
+    for row in rows {
+        say!("{:<40} {:>10.0} {}", row.workload, row.value, row.unit);
     }
     Ok(())
 }
 
 fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> {
-    let row = |what, value, unit| Row { what, value, unit };
-    let per_s = |what, value| row(what, value, "per s");
     let large = dir.join("large");
     // Random data defeats compression and deduplication.
     let mut random: SmallRng = rand::make_rng();
     let mut block = vec![0; LARGE];
     let mut rows = Vec::new();
+    let mut add = |workload, what, value, unit| {
+        rows.push(Row {
+            workload,
+            what,
+            value,
+            unit,
+        })
+    };
 
     let begin = Instant::now();
     let mut file = File::create(&large)?;
@@ -69,20 +77,22 @@ fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> 
         file.write_all(&block)?;
     }
     file.sync_all()?;
-    rows.push(row(
+    add(
+        "sequential write + fsync",
         "write a large file, and fsync",
         mib as f64 / seconds(begin),
         "MiB/s",
-    ));
+    );
 
     let begin = Instant::now();
     let mut file = File::open(&large)?;
     while file.read(&mut block)? > 0 {}
-    rows.push(row(
+    add(
+        "sequential read (may be cached)",
         "read it, as far as caches have it",
         mib as f64 / seconds(begin),
         "MiB/s",
-    ));
+    );
 
     let mut small = vec![0; SMALL];
     let file = OpenOptions::new().read(true).write(true).open(&large)?;
@@ -91,13 +101,18 @@ fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> 
         let at = random.random_range(0..blocks);
         file.read_exact_at(&mut small, at * SMALL as u64)
     })?;
-    rows.push(per_s("read 4 KiB anywhere", rate));
+    add("random 4 KiB read", "read 4 KiB anywhere", rate, "per s");
     let rate = repeat(time, |_| {
         let at = random.random_range(0..blocks);
         file.write_all_at(&small, at * SMALL as u64)?;
         file.sync_data()
     })?;
-    rows.push(per_s("write 4 KiB anywhere, and fdatasync", rate));
+    add(
+        "random 4 KiB write + fdatasync",
+        "write 4 KiB anywhere, and fdatasync",
+        rate,
+        "per s",
+    );
 
     let name = |number: u64| dir.join(format!("small-{number}"));
     let mut made = 0;
@@ -105,20 +120,20 @@ fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> 
         made = number + 1;
         fs::write(name(number), &small)
     })?;
-    rows.push(per_s("new files of 4 KiB", rate));
+    add("create 4 KiB file", "new files of 4 KiB", rate, "per s");
     let rate = repeat(time, |number| fs::metadata(name(number % made)).map(drop))?;
-    rows.push(per_s("stat", rate));
+    add("stat", "stat", rate, "per s");
     let rate = repeat(time, |number| {
         let (from, to) = (name(number % made), dir.join("renamed"));
         fs::rename(&from, &to)?;
         fs::rename(&to, &from)
     })?;
-    rows.push(per_s("rename", 2.0 * rate));
+    add("rename", "rename", 2.0 * rate, "per s");
     let begin = Instant::now();
     (0..made).try_for_each(|number| fs::remove_file(name(number)))?;
-    rows.push(per_s("unlink", made as f64 / seconds(begin)));
+    add("unlink", "unlink", made as f64 / seconds(begin), "per s");
     let rate = repeat(time, |number| fs::create_dir(dir.join(format!("dir-{number}"))))?;
-    rows.push(per_s("mkdir", rate));
+    add("mkdir", "mkdir", rate, "per s");
     Ok(rows)
 }
 

@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::output::{printable, say};
 use crate::{ATTENTION, FAILED};
 
-/// A member with its own report, as in `GET /nodes`.
+/// A member in `GET /nodes`. These types use the older field names, which nodes of every release send.
 #[derive(Deserialize)]
 struct Member {
     slot: u16,
@@ -21,6 +21,7 @@ struct Member {
     leader: bool,
     #[serde(default)]
     replaced: bool,
+    /// The member's own report; `None` if it is unreachable.
     says: Option<Report>,
 }
 
@@ -33,6 +34,7 @@ struct Report {
     mounts: Vec<String>,
     #[serde(default)]
     version: String,
+    /// The reason why the member is out of sync, if it is.
     aside: Option<String>,
 }
 
@@ -62,15 +64,24 @@ struct ClusterHealth {
     removed: bool,
 }
 
-#[derive(Clone, Copy, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
+/// Serialized under the older names, which nodes of every release send.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 enum State {
-    Well,
-    Attention,
-    Stopped,
+    #[serde(rename = "well")]
+    Healthy,
+    #[serde(rename = "attention")]
+    Degraded,
+    #[serde(rename = "stopped")]
+    Unavailable,
 }
 
 impl ClusterHealth {
+    /// Returns the summary, starting with the state. Older nodes omit that prefix.
+    fn headline(&self) -> String {
+        let prefix = format!("{:?}: ", self.state);
+        format!("{prefix}{}", self.sentence.trim_start_matches(&prefix))
+    }
+
     /// Estimates the health for a node that is too old to report it. The estimate omits how many failures are tolerated, because
     /// such a node does not report which members are out of sync.
     fn of_older_node(
@@ -91,11 +102,11 @@ impl ClusterHealth {
                 own.writable,
                 reachable == members.len().max(1) && reasons.is_empty(),
             ) {
-                (false, _) => State::Stopped,
-                (true, false) => State::Attention,
-                (true, true) => State::Well,
+                (false, _) => State::Unavailable,
+                (true, false) => State::Degraded,
+                (true, true) => State::Healthy,
             },
-            sentence: format!("{reachable} of {} nodes answer.", members.len()),
+            sentence: format!("{reachable} of {} nodes are reachable.", members.len()),
             reasons,
             notices: vec![
                 "this node is older than this command; upgrade it to see how many node failures the cluster tolerates".to_string(),
@@ -107,7 +118,7 @@ impl ClusterHealth {
 
 /// The reports from which the status is printed.
 pub struct Status {
-    judgement: ClusterHealth,
+    summary: ClusterHealth,
     space: Option<Space>,
     snapshots: Value,
     nodes: Value,
@@ -134,7 +145,7 @@ impl Status {
         };
         Ok(Status {
             repair,
-            judgement: own
+            summary: own
                 .judgement
                 .take()
                 .unwrap_or_else(|| ClusterHealth::of_older_node(&own, &members, &health, &recovery)),
@@ -158,9 +169,9 @@ impl Status {
 
     /// Returns the status as text for one screen.
     pub fn screen(&self) -> String {
-        let judgement = &self.judgement;
-        let mut lines = vec![judgement.sentence.clone(), String::new()];
-        if !judgement.removed && !self.members.is_empty() {
+        let summary = &self.summary;
+        let mut lines = vec![summary.headline(), String::new()];
+        if !summary.removed && !self.members.is_empty() {
             lines.push(row(["NODE", "ROLE", "HTTP", "DATA", "FREE", "OPS/S", "VERSION"]));
             let members = self.members.iter().filter(|member| !member.replaced);
             lines.extend(members.map(Member::row));
@@ -172,14 +183,9 @@ impl Status {
             let reports = leader.flat_map(|leader| &leader.says);
             lines.extend(reports.flat_map(|says| says.mounts.clone()));
         }
-        lines.extend(
-            judgement
-                .reasons
-                .iter()
-                .map(|reason| format!("problem: {reason}")),
-        );
+        lines.extend(summary.reasons.iter().map(|reason| format!("problem: {reason}")));
         lines.extend(self.lost_file_lines());
-        lines.extend(judgement.notices.iter().map(|notice| format!("notice: {notice}")));
+        lines.extend(summary.notices.iter().map(|notice| format!("notice: {notice}")));
         lines.join("\n") + "\n"
     }
 
@@ -266,18 +272,25 @@ fn row([slot, role, address, held, free, calls, version]: [&str; 7]) -> String {
 pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     let status = Status::fetch(node)?;
     if json {
-        say!(
-            "{}",
-            json!({"judgement": status.judgement, "nodes": status.nodes, "health": status.health, "recovery": status.recovery, "snapshots": status.snapshots,
-                   "lost_files": status.repair["unrepairable_files"]})
-        );
+        let mut cluster_health = json!(status.summary);
+        cluster_health["state"] = format!("{:?}", status.summary.state).to_lowercase().into();
+        let report = json!({
+            "cluster_health": cluster_health,
+            "judgement": status.summary,
+            "nodes": status.nodes,
+            "health": status.health,
+            "recovery": status.recovery,
+            "snapshots": status.snapshots,
+            "lost_files": status.repair["unrepairable_files"],
+        });
+        say!("{report}");
     } else {
         crate::output::print(&status.screen());
     }
-    Ok(match status.judgement.state {
-        State::Well => ExitCode::SUCCESS,
-        State::Attention => ExitCode::from(ATTENTION),
-        State::Stopped => ExitCode::from(FAILED),
+    Ok(match status.summary.state {
+        State::Healthy => ExitCode::SUCCESS,
+        State::Degraded => ExitCode::from(ATTENTION),
+        State::Unavailable => ExitCode::from(FAILED),
     })
 }
 
@@ -291,6 +304,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_headline_names_the_state_once_for_old_and_new_nodes() {
+        for (state, word) in [
+            ("well", "Healthy"),
+            ("attention", "Degraded"),
+            ("stopped", "Unavailable"),
+        ] {
+            let expected = format!("{word}: details.");
+            for sentence in ["details.", &expected] {
+                let sent = json!({"state": state, "sentence": sentence, "reasons": [], "notices": [], "removed": false});
+                let health = ClusterHealth::deserialize(&sent).unwrap();
+                assert_eq!(health.headline(), expected);
+                assert_eq!(json!(health), sent);
+            }
+        }
+    }
+
+    #[test]
     fn every_node_has_a_line_also_if_an_older_one_was_asked() {
         let says = json!({"available_bytes": 5_u64 << 30, "chunk_bytes_held": 0, "operations_per_s": 7.4, "mounts": ["mount on desk:/mnt"]});
         let nodes = json!([
@@ -299,12 +329,12 @@ mod tests {
         ]);
         let members: Vec<Member> = Deserialize::deserialize(&nodes).unwrap();
         let own = NodeStatus::deserialize(json!({"writable": true})).unwrap();
-        let judgement = ClusterHealth::of_older_node(&own, &members, &Value::Null, &Value::Null);
-        assert!(matches!(judgement.state, State::Attention));
+        let summary = ClusterHealth::of_older_node(&own, &members, &Value::Null, &Value::Null);
+        assert!(matches!(summary.state, State::Degraded));
         let shown = Status {
             repair: Value::Null,
             snapshots: Value::Null,
-            judgement,
+            summary,
             space: None,
             nodes,
             members,
@@ -313,10 +343,10 @@ mod tests {
         }
         .screen();
         for part in [
-            "1 of 2 nodes answer.\n",
+            "Degraded: 1 of 2 nodes are reachable.\n",
             "\n1     leader ",
             "5.0 GiB",
-            "\n2     away ",
+            "\n2     unreachable ",
             "\nmount on desk:/mnt\n",
         ] {
             assert!(shown.contains(part), "{shown}");

@@ -27,7 +27,7 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     );
     assert_eq!(said(&["ls"]), "a b/\na b/ä%.txt\n");
     assert_eq!(said(&["get", "a b/ä%.txt"]), "Dear all");
-    assert!(said(&["verify", "/a b/ä%.txt"]).ends_with("Every copy is good.\n"));
+    assert!(said(&["verify", "/a b/ä%.txt"]).ends_with("All replicas are healthy.\n"));
     said(&["quota", "set", "a b", "--bytes", "1MiB"]);
     assert!(said(&["quota", "get", "a b"]).contains(" of 1.0 MiB"));
     said(&["quota", "remove", "a b"]);
@@ -111,7 +111,7 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
     assert_eq!(run("$q ls -C backup/tree"), "a b/    empty/  link    small\n");
     assert_eq!(
         run("$q du backup | tr -s ' '"),
-        " SIZE FILES DIRECTORY\n 1.5 MiB 4 tree/\n 3.0 MiB 5 in all\n"
+        " SIZE FILES DIRECTORY\n 1.5 MiB 4 tree/\n 3.0 MiB 5 total\n"
     );
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
     let through = format!("http://{}", proxy.local_addr().expect("an address"));
@@ -144,7 +144,7 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
     );
     for (wrong, words) in [
         ("rm backup", "rm -r"),
-        ("rm -r backup/tree/..", "has no `..`"),
+        ("rm -r backup/tree/..", "must not contain `..`"),
         ("du none", "no directory"),
     ] {
         let said = run(&format!("! $q {wrong} 2>&1"));
@@ -216,7 +216,7 @@ fn a_path_inside_a_mount_is_not_taken_for_another_file_of_the_cluster() {
     // The name of such a mount does not say which directory it shows.
     for (directory, script) in [
         ("/", "test $(quorumfs get ./x) = root"),
-        ("/work", "fails 'another directory' quorumfs rm ./x"),
+        ("/work", "fails 'different directory' quorumfs rm ./x"),
     ] {
         let options = quorumfs_tests::mount::MountOptions::options("fsname=store/shared");
         let named = quorumfs_tests::mount::Mount::start(

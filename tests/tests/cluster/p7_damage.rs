@@ -161,11 +161,11 @@ fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_ar
         assert!(done, "{said}");
     }
     cluster.start_node(5);
-    let mut expected = Vec::from_iter(lost.iter().map(|(path, ..)| format!("lost content in: /{path}")));
+    let mut expected = Vec::from_iter(lost.iter().map(|(path, ..)| format!("lost data in: /{path}")));
     expected.sort();
     wait_for("the status lists exactly the lost files", LIMIT, || {
         let screen = String::from_utf8(cluster.quorumfs(&[4], &["status"]).stdout).expect("text");
-        let mut listed = Vec::from_iter(screen.lines().filter(|line| line.starts_with("lost content")));
+        let mut listed = Vec::from_iter(screen.lines().filter(|line| line.starts_with("lost data")));
         listed.sort_unstable();
         listed == expected
             && cluster
@@ -195,7 +195,7 @@ fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_con
     cluster.start_node(1);
     wait_for("the lone survivor reports the loss", LIMIT, || {
         String::from_utf8_lossy(&cluster.quorumfs(&[1], &["status"]).stdout)
-            .matches("lost content in: ")
+            .matches("lost data in: ")
             .count()
             == files.len()
     });

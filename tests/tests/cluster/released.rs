@@ -118,3 +118,27 @@ fn what_programs_of_earlier_versions_use_is_there() {
     }
     assert!(lost.is_empty(), "programs may rely on these: {lost:#?}");
 }
+
+#[test]
+fn the_command_prints_standard_json_names_beside_the_released_ones() {
+    let sandbox = Sandbox::light("released-json");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let json = |arguments: &[&str]| -> Value {
+        let output = cluster.quorumfs(&[1], &[&["--json"], arguments].concat());
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+    };
+    cluster.wait_status(1, "Healthy: ");
+    let mut status = json(&["status"]);
+    assert_eq!(status["cluster_health"]["state"].take(), "healthy");
+    assert_eq!(status["judgement"]["state"].take(), "well");
+    assert_eq!(status["cluster_health"], status["judgement"]);
+
+    let members = json(&["members"]);
+    assert_eq!(members["replica_count"], 1);
+    assert_eq!(members["copies"], 1);
+
+    let directory = sandbox.folder().to_str().expect("UTF-8");
+    let rows = json(&["bench", directory, "--time", "0.1", "--size", "1"]);
+    assert_eq!(rows[2]["workload"], "random 4 KiB read");
+    assert_eq!(rows[2]["what"], "read 4 KiB anywhere");
+}

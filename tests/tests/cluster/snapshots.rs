@@ -161,7 +161,7 @@ fn p7_what_only_a_snapshot_has_is_repaired_and_comes_to_a_wiped_node() {
         sandbox.folder(),
         "quorumfs snapshot create then; quorumfs rm -r gone",
     ));
-    cluster.wait_status(1, "snapshots: 1; they alone keep 390.6 KiB");
+    cluster.wait_status(1, "snapshots: 1; space used only by snapshots: 390.6 KiB");
     cluster.wait_at_rest();
     damage(&cluster, 2, &files[0], 5000);
     wait_for("the scrub has repaired it", PATIENCE, || {
@@ -196,7 +196,7 @@ fn snapshots_come_by_themselves_and_a_full_disk_leaves_the_way_back() {
         run("quorumfs snapshot schedule").contains("60 minutes, 24 hours and 30 days")
     });
     run(
-        "quorumfs snapshot schedule --time-zone Asia/Kolkata; fails 'no time zone' quorumfs snapshot schedule --time-zone Mars",
+        "quorumfs snapshot schedule --time-zone Asia/Kolkata; fails 'unknown time zone' quorumfs snapshot schedule --time-zone Mars",
     );
     // One command, so that no snapshot has half of it.
     run("echo precious | quorumfs put - letter");

@@ -29,7 +29,7 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
     run("quorumfs snapshot create same; echo second >a/b/letter; quorumfs snapshot create second");
     assert_eq!(
         run("quorumfs history a/b/letter | tail -n +2 | cut -c53-"),
-        "4 B  same\n7 B  second  (as it is now)\n"
+        "4 B  same\n7 B  second  (current)\n"
     );
     assert_eq!(
         run("quorumfs restore a/b/letter >/dev/null; cat a/b/letter"),
@@ -44,8 +44,8 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
         run("quorumfs restore a/b/letter --at '0s ago' >/dev/null; cat a/b/letter; stat -c %u a/b"),
         "second\n7\n"
     );
-    run("fails 'no snapshot has' quorumfs restore never; fails 'say to which time' quorumfs restore tree
-        fails 'as old as' quorumfs restore tree --at yesterday; fails neither quorumfs restore tree --at soon
+    run("fails 'no snapshot contains' quorumfs restore never; fails 'specify the snapshot or time' quorumfs restore tree
+        fails 'at or before' quorumfs restore tree --at yesterday; fails neither quorumfs restore tree --at soon
         fails exists quorumfs restore a/b/letter --to tree; fails 'does not exist' quorumfs restore a/b/letter --to x/y
         fails already quorumfs snapshot create first; fails 'no snapshot' quorumfs snapshot show third");
 
@@ -96,7 +96,7 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
 
     // It fits the quota once, not twice.
     run("mkdir q; quorumfs quota set q --bytes 1MiB; head -c 600K /dev/zero >q/f; mkdir .snapshots/fits q/below; mv q/f q/below
-        quorumfs restore q --at fits; rm q/f; quorumfs quota set q --bytes 1KiB; fails 'in part.*before-restore' quorumfs restore q --at fits");
+        quorumfs restore q --at fits; rm q/f; quorumfs quota set q --bytes 1KiB; fails 'incomplete.*before-restore' quorumfs restore q --at fits");
 }
 
 #[test]
@@ -112,9 +112,9 @@ fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
     run("quorumfs snapshot send one | quorumfs snapshot receive ../backup");
     tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
     run("cd ..; quorumfs snapshot send two --since one >changes; head -c 6000 changes >part
-        fails 'send without --since' quorumfs snapshot receive empty <changes; fails 'no stream' quorumfs snapshot receive backup </dev/null
-        fails 'not whole' quorumfs snapshot receive backup <part; fails 'in part' quorumfs snapshot send one --since two --to backup
-        quorumfs snapshot receive backup <changes; fails \"has the snapshot 'two'\" quorumfs snapshot receive backup <changes
+        fails 'send without --since' quorumfs snapshot receive empty <changes; fails 'not a stream' quorumfs snapshot receive backup </dev/null
+        fails 'is incomplete' quorumfs snapshot receive backup <part; fails 'partly received' quorumfs snapshot send one --since two --to backup
+        quorumfs snapshot receive backup <changes; fails \"contains snapshot 'two'\" quorumfs snapshot receive backup <changes
         getfacl -n backup/files/tree/oddities/new | grep -q :10:");
     tree::assert_equal(&mount.path(".snapshots/two"), &sandbox.path("backup/files"));
     let members = run("tar --warning=none -tf ../changes");
@@ -126,7 +126,7 @@ fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
     tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
 
     // The night after an interruption. One name of a file has moved with its directory.
-    run("fails 'not whole' quorumfs snapshot receive ../backup <../part; mv tree/oddities/length-4 .; mkdir .snapshots/three
+    run("fails 'is incomplete' quorumfs snapshot receive ../backup <../part; mv tree/oddities/length-4 .; mkdir .snapshots/three
         quorumfs snapshot send three --to ../backup");
     tree::assert_equal(&mount.path(".snapshots/three"), &sandbox.path("backup/files"));
     let said = run(
@@ -148,7 +148,7 @@ fn a_backup_that_is_interrupted_anywhere_has_every_file_in_its_old_or_new_versio
         quorumfs snapshot create new; quorumfs snapshot send new --since old >../changes");
     run(
         r#"cd ..; for length in $(seq 1100 1500 $(($(stat -c %s changes) - 2000))); do
-            rm -rf backup; cp -a first backup; head -c $length changes >part; fails 'not whole' quorumfs snapshot receive backup <part
+            rm -rf backup; cp -a first backup; head -c $length changes >part; fails 'is incomplete' quorumfs snapshot receive backup <part
             grep -rqx one backup; grep -rqx two backup; grep -rqx rotated backup
             cmp -s old backup/files/changed || seq 3000 | cmp - backup/files/changed
             quorumfs snapshot receive backup <changes; test "$(ls -A backup | xargs)" = 'files incoming snapshot.json'
@@ -166,7 +166,7 @@ fn a_backup_on_a_small_filesystem_of_its_own_follows_a_replacement_if_it_may_rem
         cp -r old new; rm -r old; quorumfs snapshot create new
         mv ../backup/files ../files; mkdir ../backup/files; mount -t tmpfs -o size=4m none ../backup/files; trap 'umount ../backup/files' EXIT
         cp -a ../files/. ../backup/files
-        fails 'with --remove-first' quorumfs snapshot send new --to ../backup; cmp new/file ../backup/files/old/file
+        fails 'use --remove-first' quorumfs snapshot send new --to ../backup; cmp new/file ../backup/files/old/file
         quorumfs snapshot send new --to ../backup --remove-first; diff -r .snapshots/new ../backup/files";
     shell(&cluster.script_in(mount.directory(), script));
 }
@@ -342,9 +342,9 @@ fn a_backup_sends_neither_holes_nor_what_the_receiver_has() {
     let assert_whole =
         |backup| tree::assert_equal(&mount.path(".snapshots/two"), &sandbox.path(backup).join("files"));
     assert_whole("backup");
-    run("cd ..; cp -a before cut; head -c -4000 changes | fails 'not whole' quorumfs snapshot receive cut
+    run("cd ..; cp -a before cut; head -c -4000 changes | fails 'is incomplete' quorumfs snapshot receive cut
         fails 'without --reuse' quorumfs snapshot receive cut <changes; quorumfs snapshot send two --to cut
-        echo tampered >before/files/gone/b; quorumfs snapshot send two --to before 2>&1 | grep -c 'sent whole'");
+        echo tampered >before/files/gone/b; quorumfs snapshot send two --to before 2>&1 | grep -c 'files in full'");
     assert_whole("cut");
     assert_whole("before");
 }
@@ -421,7 +421,7 @@ fn a_path_through_a_real_snapshots_directory_never_rolls_back_its_parent() {
     shell(&cluster.script_in(
         mount.directory(),
         "mkdir top; quorumfs snapshot create then; mkdir -p top/.snapshots/then; touch top/newer
-        fails 'no snapshot has' quorumfs restore top/.snapshots/then; test -e top/newer",
+        fails 'no snapshot contains' quorumfs restore top/.snapshots/then; test -e top/newer",
     ));
 }
 

@@ -61,6 +61,9 @@ pub(super) struct MembershipView {
     /// The configured number of replicas of each chunk.
     replicas: u8,
     /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most all of them.
+    replica_count: usize,
+    /// The older name of `replica_count`.
+    #[schema(deprecated)]
     copies: usize,
     /// The reason why a removal is still pending, or null. Reported only by the leader, and in the response to the removal request.
     removal: Option<String>,
@@ -134,6 +137,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         members,
         failures_tolerated: consensus.voter_sets().failures_tolerated(),
         replicas: parts.placement.replicas(),
+        replica_count: parts.placement.copies(),
         copies: parts.placement.copies(),
         removal: parts.membership_changes.pending_removal(),
     })
