@@ -247,7 +247,12 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
     if is_root && !dry_run && at.or(named).is_some() && std::io::stdin().is_terminal() {
         confirm_root(request(true).ok().and_then(|response| response.json().ok()))?;
     }
-    let response = request(dry_run).map_err(|error| if error.is::<NoResponse>() && !dry_run { error.context("the restore may be incomplete; repeat it with --at SNAPSHOT (`quorumfs history` lists the snapshots)") } else { error });
+    let response = request(dry_run).map_err(|error| {
+        if dry_run || !error.is::<NoResponse>() {
+            return error;
+        }
+        error.context("the restore may be incomplete; repeat it with --at SNAPSHOT (see `quorumfs history`)")
+    });
     let done: Value = response?.json()?;
     if json {
         say!("{done}");
