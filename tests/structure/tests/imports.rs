@@ -1,228 +1,282 @@
-//! What imports what: no two files of a crate depend on each other, not even by way of others.
+//! Checks that no two files of a crate import each other, directly or through other files.
 //!
-//! Between crates Cargo sees to that; inside one nothing does. Each file is a room; a path in its code (`use` or in
-//! place) that leads into another file of the crate is an arrow. A module's file that hands on what its children define
-//! (`pub use`), or only declares them, does not depend on them, and what is inside a module may use what its file defines.
-//! Tests are left out. The graph is written to `target/imports.dot` (Graphviz: `dot -Tsvg target/imports.dot`).
+//! Cargo rules out cycles between crates, but nothing does within one. This test builds a graph of the files of every target
+//! in the workspace. A path in a file's code leads to the file that defines the item, through any re-exports on the way.
+//!
+//! These are not dependencies: declaring a module, re-exporting an item without using it, using an item that an enclosing
+//! module defines, and anything under `#[cfg(test)]`. Method calls and macro arguments are invisible to the check.
+//! The graph is written to `target/imports.dot` (Graphviz: `dot -Tsvg target/imports.dot`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use petgraph::algo::tarjan_scc;
 use petgraph::dot::{Config, Dot};
 use petgraph::graphmap::DiGraphMap;
 use syn::visit::{self, Visit};
 
-/// Every crate with more than a file or two.
-const CRATES: &[&str] = &[
-    "proto",
-    "node",
-    "node/consensus",
-    "node/metadata",
-    "node/gateway",
-    "node/core",
-    "node/content",
-    "mount",
-    "mount/fs",
-    "mount/client",
-];
+/// The segments of a Rust path.
+type Segments = Vec<String>;
+/// Pairs of an importing file and an imported file.
+type Imports = BTreeSet<(PathBuf, PathBuf)>;
 
-/// The top of the source tree.
-fn workspace_directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+/// Maximum number of `use` declarations followed for one path. It ends the recursion on a declaration like `use time::time`.
+const HOPS_MAX: usize = 8;
+
+#[derive(Default)]
+struct Module {
+    file: PathBuf,
+    /// The names that `use` declarations bring in, with their paths. A glob has the name `*`.
+    aliases: Vec<(String, Segments)>,
+    /// The names of the types, traits, functions and constants defined here.
+    defined: BTreeSet<String>,
+    /// The paths that the code uses.
+    used: BTreeSet<Segments>,
 }
 
-/// A module: the names that lead to it from the crate's root.
-type ModulePath = Vec<String>;
+/// The modules of one crate, collected by following `mod` declarations from its root file.
+struct Crate<'a> {
+    read: &'a dyn Fn(&Path) -> Option<String>,
+    directory: PathBuf,
+    modules: BTreeMap<Segments, Module>,
+    /// The module being visited.
+    current: Segments,
+}
 
-/// The files of one crate, by their modules.
-fn modules_of(crate_directory: &Path) -> BTreeMap<ModulePath, PathBuf> {
-    fn collect(folder: &Path, module: &ModulePath, found: &mut BTreeMap<ModulePath, PathBuf>) {
-        for entry in fs::read_dir(folder).expect("list the sources").flatten() {
-            let path = entry.path();
-            let stem = path
-                .file_stem()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned();
-            let mut inner = module.clone();
-            if path.is_dir() {
-                if stem != "tests" {
-                    inner.push(stem);
-                    collect(&path, &inner, found);
-                }
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                match stem.as_str() {
-                    "lib" | "mod" => {}
-                    // A program is a crate of its own, above the library.
-                    "main" | "tests" => continue,
-                    _ => inner.push(stem),
-                }
-                found.insert(inner, path);
-            }
-        }
+impl Crate<'_> {
+    fn module(&mut self) -> &mut Module {
+        self.modules.entry(self.current.clone()).or_default()
     }
-    let mut found = BTreeMap::new();
-    collect(&crate_directory.join("src"), &ModulePath::new(), &mut found);
-    found
-}
 
-/// Collects the modules that the paths of one file lead into.
-struct Arrows<'a> {
-    modules: &'a BTreeMap<ModulePath, PathBuf>,
-    /// Of the file.
-    own: ModulePath,
-    found: Vec<ModulePath>,
-}
+    /// Parses the first of `files` that exists as the current module.
+    fn load(&mut self, files: &[PathBuf]) {
+        let found = files.iter().find_map(|file| Some((file, (self.read)(file)?)));
+        let (file, text) = found.unwrap_or_else(|| panic!("cannot read any of {files:?}"));
+        self.module().file = file.clone();
+        self.visit_file(
+            &syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display())),
+        );
+    }
 
-impl Arrows<'_> {
-    /// The module of the file that `path` leads into, if that is one of this crate.
-    fn add(&mut self, path: &[String]) {
-        let mut at: ModulePath = match path.first().map(String::as_str) {
-            Some("crate") => ModulePath::new(),
-            Some("self") => self.own.clone(),
-            Some("super") => self.own[..self.own.len().saturating_sub(1)].to_vec(),
-            // The name of a child, or of another crate.
-            Some(first) => {
-                let child = [&self.own[..], &[first.to_string()]].concat();
-                if !self.modules.contains_key(&child) {
-                    return;
-                }
-                child
-            }
-            None => return,
+    /// Returns the module that defines `path`, as written in `module`, or `None` for an item of another crate.
+    fn resolve(&self, module: &[String], path: &[String], hops: usize) -> Option<Segments> {
+        let Some((name, rest)) = path.split_first() else {
+            return Some(module.to_vec());
         };
-        for name in &path[1..] {
-            if name == "super" {
-                at.pop();
-                continue;
-            }
-            at.push(name.clone());
-            if !self.modules.contains_key(&at) {
-                at.pop();
-                break;
-            }
+        let next = match name.as_str() {
+            "crate" => Vec::new(),
+            "self" => module.to_vec(),
+            "super" => module.split_last()?.1.to_vec(),
+            _ => [module, &path[..1]].concat(),
+        };
+        if self.modules.contains_key(&next) {
+            return self.resolve(&next, rest, hops);
         }
-        if !self.own.starts_with(&at) && self.modules.contains_key(&at) {
-            self.found.push(at);
+        let Module { aliases, defined, .. } = &self.modules[module];
+        let hops = hops.checked_sub(1)?;
+        if let Some((_, target)) = aliases.iter().find(|(alias, _)| alias == name) {
+            return self
+                .resolve(module, &[target, rest].concat(), hops)
+                .filter(|found| found != module);
         }
-    }
-
-    fn add_tree(&mut self, before: &[String], tree: &syn::UseTree) {
-        match tree {
-            syn::UseTree::Path(path) => {
-                let longer = [before, &[path.ident.to_string()]].concat();
-                self.add_tree(&longer, &path.tree);
-            }
-            syn::UseTree::Group(group) => group.items.iter().for_each(|item| self.add_tree(before, item)),
-            syn::UseTree::Name(name) => self.add(&[before, &[name.ident.to_string()]].concat()),
-            syn::UseTree::Rename(rename) => self.add(&[before, &[rename.ident.to_string()]].concat()),
-            syn::UseTree::Glob(_) => self.add(before),
-        }
+        let globs = aliases
+            .iter()
+            .filter(|(alias, _)| alias == "*" && !defined.contains(name));
+        let from_glob = globs
+            .filter_map(|(_, target)| self.resolve(module, &[target, path].concat(), hops))
+            .find(|found| self.modules[found].defined.contains(name));
+        // A name that is not found at all may be defined by a macro in this module.
+        from_glob.or_else(|| Some(module.to_vec()))
     }
 }
 
-fn is_for_tests(attributes: &[syn::Attribute]) -> bool {
+/// Returns each name that a `use` tree brings in, with its path.
+fn flatten(prefix: &[String], tree: &syn::UseTree) -> Vec<(String, Segments)> {
+    let path_to = |name: &syn::Ident| [prefix, &[name.to_string()]].concat();
+    match tree {
+        syn::UseTree::Path(path) => flatten(&path_to(&path.ident), &path.tree),
+        syn::UseTree::Group(group) => group
+            .items
+            .iter()
+            .flat_map(|item| flatten(prefix, item))
+            .collect(),
+        syn::UseTree::Name(name) if name.ident == "self" => {
+            vec![(prefix[prefix.len() - 1].clone(), prefix.to_vec())]
+        }
+        syn::UseTree::Name(name) => vec![(name.ident.to_string(), path_to(&name.ident))],
+        syn::UseTree::Rename(rename) => vec![(rename.rename.to_string(), path_to(&rename.ident))],
+        syn::UseTree::Glob(_) => vec![("*".to_string(), prefix.to_vec())],
+    }
+}
+
+/// Whether an item is for unit tests only, or is a module borrowed from another crate with `#[path]`.
+fn is_skipped(attributes: &[syn::Attribute]) -> bool {
     attributes.iter().any(|attribute| {
-        let is_cfg = attribute.path().is_ident("cfg");
-        attribute.path().is_ident("test")
-            || is_cfg
-                && attribute
-                    .parse_args::<syn::Ident>()
-                    .is_ok_and(|what| what == "test")
+        let names_test = attribute
+            .parse_args::<syn::Ident>()
+            .is_ok_and(|name| name == "test");
+        attribute.path().is_ident("path") || attribute.path().is_ident("cfg") && names_test
     })
 }
 
-impl<'ast> Visit<'ast> for Arrows<'_> {
-    fn visit_item_mod(&mut self, module: &'ast syn::ItemMod) {
-        if !is_for_tests(&module.attrs) {
-            visit::visit_item_mod(self, module);
+impl<'ast> Visit<'ast> for Crate<'_> {
+    fn visit_item(&mut self, item: &'ast syn::Item) {
+        let (attributes, name) = match item {
+            syn::Item::Const(item) => (&item.attrs, Some(&item.ident)),
+            syn::Item::Enum(item) => (&item.attrs, Some(&item.ident)),
+            syn::Item::Fn(item) => (&item.attrs, Some(&item.sig.ident)),
+            syn::Item::Static(item) => (&item.attrs, Some(&item.ident)),
+            syn::Item::Struct(item) => (&item.attrs, Some(&item.ident)),
+            syn::Item::Trait(item) => (&item.attrs, Some(&item.ident)),
+            syn::Item::Type(item) => (&item.attrs, Some(&item.ident)),
+            syn::Item::Impl(item) => (&item.attrs, None),
+            syn::Item::Mod(item) => (&item.attrs, None),
+            syn::Item::Use(item) => (&item.attrs, None),
+            _ => return,
+        };
+        if !is_skipped(attributes) {
+            self.module().defined.extend(name.map(ToString::to_string));
+            visit::visit_item(self, item);
         }
     }
 
+    fn visit_item_mod(&mut self, module: &'ast syn::ItemMod) {
+        let parent_file = self.module().file.clone();
+        self.current.push(module.ident.to_string());
+        if module.content.is_some() {
+            self.module().file = parent_file;
+            visit::visit_item_mod(self, module);
+        } else {
+            let stem = self.directory.join(self.current.join("/"));
+            self.load(&[stem.with_extension("rs"), stem.join("mod.rs")]);
+        }
+        self.current.pop();
+    }
+
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
-        // What is handed on is not used here.
-        if matches!(item.vis, syn::Visibility::Inherited) && !is_for_tests(&item.attrs) {
-            self.add_tree(&[], &item.tree);
+        for (name, path) in flatten(&[], &item.tree) {
+            if matches!(item.vis, syn::Visibility::Inherited) {
+                self.module().used.insert(path.clone());
+            }
+            self.module().aliases.push((name, path));
         }
     }
 
     fn visit_path(&mut self, path: &'ast syn::Path) {
-        if path.segments.len() > 1 {
-            let names: Vec<String> = path
-                .segments
-                .iter()
-                .map(|segment| segment.ident.to_string())
-                .collect();
-            self.add(&names);
+        let segments: Segments = path
+            .segments
+            .iter()
+            .map(|segment| segment.ident.to_string())
+            .collect();
+        // A single lower-case name is usually a variable, which may be named like a module.
+        if segments.len() > 1 || segments[0].starts_with(char::is_uppercase) {
+            self.module().used.insert(segments);
         }
         visit::visit_path(self, path);
     }
 }
 
-#[test]
-fn no_import_runs_in_a_circle() {
-    let root = workspace_directory();
-    let mut graph: DiGraphMap<&str, ()> = DiGraphMap::new();
-    let crates: Vec<_> = CRATES
-        .iter()
-        .map(|folder| modules_of(&root.join(folder)))
-        .collect();
-    let relative = |path: &'_ PathBuf| {
-        path.strip_prefix(&root)
-            .expect("below the root")
-            .to_string_lossy()
-            .into_owned()
+/// Returns the imports between the files of the crate whose root file is `root`.
+fn imports_of(root: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Imports {
+    let mut parsed = Crate {
+        read,
+        directory: root.parent().expect("a file has a parent").to_path_buf(),
+        modules: BTreeMap::new(),
+        current: Segments::new(),
     };
-    let names: Vec<BTreeMap<ModulePath, String>> = crates
-        .iter()
-        .map(|modules| {
-            modules
-                .iter()
-                .map(|(module, path)| (module.clone(), relative(path)))
-                .collect()
-        })
-        .collect();
-    for (modules, names) in crates.iter().zip(&names) {
-        for (module, path) in modules {
-            let text = fs::read_to_string(path).expect("read a source file");
-            let file = syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-            let mut arrows = Arrows {
-                modules,
-                own: module.clone(),
-                found: Vec::new(),
-            };
-            arrows.visit_file(&file);
-            graph.add_node(&names[module]);
-            for target in arrows.found {
-                graph.add_edge(&names[module], &names[&target], ());
+    parsed.load(&[root.to_path_buf()]);
+    let mut imports = Imports::new();
+    for (own, module) in &parsed.modules {
+        for target in module
+            .used
+            .iter()
+            .filter_map(|path| parsed.resolve(own, path, HOPS_MAX))
+        {
+            let file = &parsed.modules[&target].file;
+            if !own.starts_with(&target) && *file != module.file {
+                imports.insert((module.file.clone(), file.clone()));
             }
         }
     }
-    let drawn = format!("{:?}", Dot::with_config(&graph, &[Config::EdgeNoLabel]));
-    fs::write(
-        Path::new(env!("CARGO_TARGET_TMPDIR"))
-            .join("..")
-            .join("imports.dot"),
-        drawn,
-    )
-    .expect("write the graph");
-    assert!(
-        graph.edge_count() > 500,
-        "only {} imports were seen",
-        graph.edge_count()
-    );
-    let circles: Vec<Vec<&str>> = tarjan_scc(&graph)
-        .into_iter()
-        .filter(|circle| circle.len() > 1)
-        .collect();
-    let edges_in = |circle: &[&str]| -> Vec<String> {
-        let inside = graph
-            .all_edges()
-            .filter(|(from, to, ())| circle.contains(from) && circle.contains(to));
-        inside.map(|(from, to, ())| format!("{from} -> {to}")).collect()
+    imports
+}
+
+fn graph_of(imports: &Imports) -> DiGraphMap<&PathBuf, ()> {
+    imports.iter().map(|(from, to)| (from, to)).collect()
+}
+
+/// Returns the imports within each group of files that depend on each other.
+fn cycles(imports: &Imports) -> Vec<Vec<String>> {
+    let imports_within = |group: Vec<&PathBuf>| {
+        let inside = imports
+            .iter()
+            .filter(|(from, to)| group.contains(&from) && group.contains(&to));
+        inside
+            .map(|(from, to)| format!("{} -> {}", from.display(), to.display()))
+            .collect()
     };
-    let told: Vec<Vec<String>> = circles.iter().map(|circle| edges_in(circle)).collect();
-    assert!(circles.is_empty(), "files that depend on each other: {told:#?}");
+    let groups = tarjan_scc(&graph_of(imports)).into_iter();
+    groups
+        .filter(|group| group.len() > 1)
+        .map(imports_within)
+        .collect()
+}
+
+#[test]
+fn no_import_runs_in_a_circle() {
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--no-deps", "--format-version=1"])
+        .output()
+        .expect("run cargo metadata");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let workspace = Path::new(metadata["workspace_root"].as_str().unwrap());
+    let read = |file: &Path| fs::read_to_string(workspace.join(file)).ok();
+    let mut imports = Imports::new();
+    for package in metadata["packages"].as_array().unwrap() {
+        for target in package["targets"].as_array().unwrap() {
+            let root = Path::new(target["src_path"].as_str().unwrap());
+            imports.extend(imports_of(root.strip_prefix(workspace).unwrap(), &read));
+        }
+    }
+    let dot = format!(
+        "{:?}",
+        Dot::with_config(&graph_of(&imports), &[Config::EdgeNoLabel])
+    );
+    fs::write(Path::new(env!("CARGO_TARGET_TMPDIR")).join("../imports.dot"), dot).expect("write the graph");
+    assert!(imports.len() > 500, "only {} imports were found", imports.len());
+    let cycles = cycles(&imports);
+    assert!(cycles.is_empty(), "files that depend on each other: {cycles:#?}");
+}
+
+#[test]
+fn cycles_are_found_through_re_exports_and_in_binaries() {
+    for (a, b, has_cycle) in [
+        ("use crate::b::c::C;", "", true),
+        ("fn f(_: super::b::c::C) {}", "", true),
+        ("mod inline { use super::super::b::c::C; }", "", true),
+        ("use crate::b::C;", "pub use self::c::C;", true),
+        ("use crate::b::D;", "pub use c::C as D;", true),
+        ("use crate::b::C;", "pub use c::*;", true),
+        ("use crate::b::{self}; type T = b::C;", "pub use c::C;", true),
+        ("use crate::b::B;", "pub use c::C; pub struct B(C);", true),
+        ("use crate::b::B;", "pub use c::C; pub struct B;", false),
+        ("#[cfg(test)] mod tests { use crate::b::c::C; }", "", false),
+    ] {
+        let read = |file: &Path| match file.to_str()? {
+            "main.rs" => Some("mod a; mod b;".to_string()),
+            "a.rs" => Some(format!("pub struct A; {a}")),
+            "b/mod.rs" => Some(format!("pub mod c; {b}")),
+            "b/c.rs" => Some("pub struct C(crate::a::A);".to_string()),
+            _ => None,
+        };
+        let found = cycles(&imports_of(Path::new("main.rs"), &read));
+        assert_eq!(!found.is_empty(), has_cycle, "{a} | {b}");
+    }
 }
