@@ -28,7 +28,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     let token = fs::read_to_string(cluster.data_directory(2).join("admin-token")).expect("read the token");
     browser.fill("token", token.trim());
     browser.click("Log in");
-    browser.wait_text("3 of 3 nodes answer; one more may fail.");
+    browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
     browser.wait_text(&mount.directory().display().to_string());
     browser.wait_item("This node takes part in its cluster");
     browser.picture("calm");
@@ -47,7 +47,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
         .find(|slot| *slot != 2)
         .unwrap_or(cluster.leader());
     cluster.kill(victim);
-    browser.wait_text("2 of 3 nodes answer; none may fail now.");
+    browser.wait_text("Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node.");
     browser.wait_item(&format!(" Node {victim} does not answer"));
     browser.picture("node-down");
     // Its disk was replaced.
@@ -55,7 +55,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     cluster.start_node(victim);
     browser.wait_text("to go");
     browser.picture("healing");
-    browser.wait_text("3 of 3 nodes answer; one more may fail.");
+    browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
     browser.wait_item(&format!("Node {victim} answers again"));
 
     browser.be_a_phone();
@@ -68,7 +68,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("This node has not answered for");
     browser.picture("own-node-down");
     cluster.start_node(2);
-    browser.wait_text("3 of 3 nodes answer; one more may fail.");
+    browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
     let history = cluster.http(2).get("/history").expect(&[200]).text();
     assert!(
         history.contains(&format!("Node {victim} does not answer")),
@@ -250,5 +250,126 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     browser.click("Delete");
     browser.wait_text("3 entries are deleted.");
     assert_eq!(fs::read_dir(&home).expect("list").count(), 0);
+    browser.assert_no_errors();
+}
+
+/// Waits until the JavaScript `expression` has the value `expected` in the page.
+#[track_caller]
+fn wait_value(browser: &Browser, expression: &str, expected: &str) {
+    wait_for(&format!("{expression} is {expected}"), HANG, || {
+        browser.script(&format!("return String({expression})")) == expected
+    });
+}
+
+#[test]
+fn without_a_majority_the_dashboard_gives_advice_and_offers_no_removal() {
+    let sandbox = Sandbox::light("dashboard-majority");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let cluster = Cluster::builder(&sandbox).for_faults().start();
+    let buttons = "[...document.querySelectorAll('article button')].map(button => button.innerText)";
+    browser.open(&format!("http://{}/", cluster.http(1).address()));
+    wait_value(&browser, buttons, "Remove,Remove");
+    let labels = r"document.body.innerText.match(/\w+(?=: \d+% of [\d.]+ .iB used)/g)";
+    wait_value(&browser, labels, "Disk,Disk,Disk,Cluster");
+
+    cluster.kill(2);
+    cluster.kill(3);
+    browser.wait_text("What to do");
+    browser.wait_item(&format!(
+        "Start node 2 ({}) and node 3",
+        cluster.http(2).address()
+    ));
+    browser.wait_item("quorumfs-node recover --help");
+    browser.wait_text("Unreachable: connection refused");
+    wait_value(&browser, buttons, "");
+    assert!(!browser.text().contains("os error"), "{}", browser.text());
+
+    cluster.start_node(2);
+    browser.wait_no_text("What to do");
+    wait_value(&browser, buttons, "Remove,Remove");
+    browser.assert_no_errors();
+}
+
+#[test]
+fn names_are_in_natural_order_across_pages() {
+    let sandbox = Sandbox::light("browser-order");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let mut names =
+        Vec::from_iter((1..=520).map(|number| format!("{}{number}", ["scan", "Scan"][number % 2])));
+    for name in names.iter().rev() {
+        fs::write(mount.path(name), "").expect("write");
+    }
+    let shown = "[...document.querySelectorAll('td.name')].map(cell => cell.textContent)";
+    browser.open(&format!("http://{}/browse/", http.address()));
+    for other_order in ["Name ↑", "Name ↓"] {
+        wait_value(&browser, shown, &names[..500].join(","));
+        browser.click("Next");
+        wait_value(&browser, shown, &names[500..].join(","));
+        browser.click(other_order);
+        names.reverse();
+    }
+    let by_bytes: serde_json::Value = http.get("/files?dir=&sort=name&limit=2").expect(&[200]).json();
+    assert_eq!(by_bytes[1]["path"], "Scan101");
+    browser.assert_no_errors();
+}
+
+#[test]
+fn files_have_type_icons_and_pictures_are_browsed_in_a_grid() {
+    let sandbox = Sandbox::light("browser-grid");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    fs::create_dir(mount.path("album.png")).expect("mkdir");
+    // Each picture is recognized by its width.
+    for (name, width) in [("1.svg", 100), ("10 #%.SVG", 200), ("album.png/inner.svg", 300)] {
+        let picture = format!("<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='50'/>");
+        fs::write(mount.path(name), picture).expect("write");
+    }
+    for name in ["2.txt", "3 corrupt.jpg", "a.zip", "b"] {
+        fs::write(mount.path(name), "plain text").expect("write");
+    }
+    std::os::unix::fs::symlink("1.svg", mount.path("c.svg")).expect("symlink");
+    let wait_pictures = |within: &str, widths: &str| {
+        let found = format!("[...document.querySelectorAll('{within} img')].map(img => img.naturalWidth)");
+        wait_value(&browser, &found, widths);
+    };
+
+    browser.open(&format!("http://{}/browse/", cluster.http(1).address()));
+    let icons = "[...document.querySelectorAll('.icon')].map(icon => icon.ariaLabel)";
+    wait_value(
+        &browser,
+        icons,
+        "directory,picture,document,picture,picture,archive,file,symlink",
+    );
+    browser.click("Grid");
+    wait_pictures(".grid", "100,200");
+    browser.click("1.svg");
+    let disabled = "document.querySelector('dialog :disabled')?.innerText";
+    wait_value(&browser, disabled, "Previous");
+    browser.click("Next");
+    browser.wait_text("This browser cannot show the file");
+    browser.click("Next");
+    wait_pictures("dialog", "200");
+    wait_value(&browser, disabled, "Next");
+    browser.script("dispatchEvent(new KeyboardEvent('keydown', { key: 'ArrowLeft' }))");
+    browser.wait_text("Picture 2 of 3");
+    browser.click("Previous");
+    wait_pictures("dialog", "100");
+    browser.click("Close");
+
+    browser.click("album.png");
+    wait_pictures(".grid", "300");
+    browser.click("Select inner.svg");
+    browser.wait_text("1 selected");
+    browser.be_a_phone();
+    browser.wait_fits();
     browser.assert_no_errors();
 }

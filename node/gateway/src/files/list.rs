@@ -1,5 +1,6 @@
 //! `GET /files`: paginated file listings.
 
+mod natural;
 mod parameters;
 mod sorted;
 
@@ -77,7 +78,7 @@ pub(super) struct FileEntry {
         ("glob" = Option<String>, Query, description = "A glob pattern, such as `*.txt` or `**/test/*`. It is matched against file names or, if it contains a \
          slash, against paths relative to the directory"),
         ("ignore_case" = Option<bool>, Query, description = "Whether `glob` is case-insensitive; false by default"),
-        ("sort" = Option<String>, Query, description = "`name`, `size` or `mtime`; prefix with `-` for descending order. Directories come first. Requires `dir`"),
+        ("sort" = Option<String>, Query, description = "`name` (byte order), `natural` (ignores case, compares numbers by value), `size` or `mtime`; prefix with `-` for descending order. Directories come first. Requires `dir`"),
         ("offset" = Option<u32>, Query, description = "The number of entries to skip; requires `sort`", maximum = 100_000),
         ("recursive" = Option<bool>, Query, description = "Whether to list subdirectories; true by default"),
         ("kind" = Option<String>, Query, description = "`all`, or a list of `file,directory,symlink,…`"),

@@ -25,34 +25,22 @@ const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; c
 
 const PAGE: &str = include_str!("pages/assets/page.html");
 
-/// The files below `/assets/`, with their types.
-const ASSETS: [(&str, &str, &str); 14] = [
-    ("past.js", JAVASCRIPT, include_str!("pages/assets/past.js")),
-    ("changes.js", JAVASCRIPT, include_str!("pages/assets/changes.js")),
-    ("preview.js", JAVASCRIPT, include_str!("pages/assets/preview.js")),
-    ("app.js", JAVASCRIPT, include_str!("pages/assets/app.js")),
-    ("browser.js", JAVASCRIPT, include_str!("pages/assets/browser.js")),
-    (
-        "dashboard.js",
-        JAVASCRIPT,
-        include_str!("pages/assets/dashboard.js"),
-    ),
-    ("listing.js", JAVASCRIPT, include_str!("pages/assets/listing.js")),
-    ("node.js", JAVASCRIPT, include_str!("pages/assets/node.js")),
-    ("preact.js", JAVASCRIPT, include_str!("pages/assets/preact.js")),
-    ("style.css", CSS, include_str!("pages/assets/style.css")),
-    ("uploads.js", JAVASCRIPT, include_str!("pages/assets/uploads.js")),
-    ("uplot.css", CSS, include_str!("pages/assets/uplot.css")),
-    ("uplot.js", JAVASCRIPT, include_str!("pages/assets/uplot.js")),
-    ("widgets.js", JAVASCRIPT, include_str!("pages/assets/widgets.js")),
-];
+macro_rules! assets {
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("pages/assets/", $name)))),*] };
+}
+
+/// The names and contents of the files under `/assets/`.
+const ASSETS: &[(&str, &str)] = assets! {
+    "app.js" "browser.js" "changes.js" "dashboard.js" "gallery.js" "health.js" "icons.js" "listing.js" "node.js"
+    "past.js" "preact.js" "preview.js" "style.css" "uploads.js" "uplot.css" "uplot.js" "widgets.js"
+};
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 
 /// One entity tag for all assets, so that a browser never mixes those of two versions.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let mut digest = Sha256::new();
-    ASSETS.iter().for_each(|(_, _, text)| digest.update(text));
+    ASSETS.iter().for_each(|(_, text)| digest.update(text));
     format!("\"{}\"", hex::encode(&digest.finalize()[..8]))
 });
 
@@ -85,8 +73,8 @@ pub(in crate::api) async fn page() -> impl IntoResponse {
 }
 
 async fn asset(Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
-    let asset = ASSETS.iter().find(|(known, _, _)| *known == name);
-    let Some((_, media_type, text)) = asset else {
+    let asset = ASSETS.iter().find(|(known, _)| *known == name);
+    let Some((_, text)) = asset else {
         let message = format!("there is no {}", uri.path());
         return Err(ApiError::new(StatusCode::NOT_FOUND, "no_such_endpoint", message));
     };
@@ -98,6 +86,7 @@ async fn asset(Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> Result
     if known.is_some_and(|known| !known.precondition_passes(&version)) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
+    let media_type = if name.ends_with(".css") { CSS } else { JAVASCRIPT };
     let described = [
         (CONTENT_TYPE, HeaderValue::from_static(media_type)),
         (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
@@ -131,8 +120,14 @@ mod tests {
         }
         let mut named = PAGE.split("/assets/").skip(1);
         assert!(named.clone().count() > 2);
-        assert!(named.all(|rest| ASSETS.iter().any(|(name, _, _)| rest.starts_with(name))));
-        for (name, _, text) in ASSETS {
+        assert!(named.all(|rest| ASSETS.iter().any(|(name, _)| rest.starts_with(name))));
+        for (name, text) in ASSETS {
+            for import in text.split("from './").skip(1) {
+                assert!(
+                    ASSETS.iter().any(|(known, _)| import.starts_with(known)),
+                    "{name}"
+                );
+            }
             let path = format!("/assets/{name}");
             let response = get(&path, "\"other\"").await;
             assert_eq!(

@@ -194,7 +194,7 @@ impl ListParameters {
             "sort" => {
                 let unknown = || {
                     invalid(format!(
-                        "sort must be name, size or mtime, optionally prefixed with '-', not '{text}'"
+                        "sort must be name, natural, size or mtime, optionally prefixed with '-', not '{text}'"
                     ))
                 };
                 self.sort = Some(Sort::named(&text).ok_or_else(unknown)?);

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
+use super::natural::natural_key;
 use crate::files::error::ApiError;
 use crate::files::walk::{Directories, WalkEntry};
 
@@ -19,6 +20,7 @@ const SLACK: usize = 16 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SortKey {
     Name,
+    Natural,
     Size,
     Mtime,
 }
@@ -31,11 +33,12 @@ pub(super) struct Sort {
 }
 
 impl SortKey {
-    pub(super) const ALL: [SortKey; 3] = [SortKey::Name, SortKey::Size, SortKey::Mtime];
+    pub(super) const ALL: [SortKey; 4] = [SortKey::Name, SortKey::Natural, SortKey::Size, SortKey::Mtime];
 
     pub(super) fn name(self) -> &'static str {
         match self {
             SortKey::Name => "name",
+            SortKey::Natural => "natural",
             SortKey::Size => "size",
             SortKey::Mtime => "mtime",
         }
@@ -60,6 +63,7 @@ impl Sort {
         let is_file = |kind: FileKind| kind != FileKind::Directory;
         let by_key = match self.key {
             SortKey::Name => one.name.cmp(&other.name),
+            SortKey::Natural => one.natural.cmp(&other.natural),
             SortKey::Size => a.size.cmp(&b.size),
             SortKey::Mtime => a.mtime.cmp(&b.mtime),
         };
@@ -78,6 +82,7 @@ impl Sort {
 /// An entry without its directory's path, which saves memory.
 struct Named {
     name: Name,
+    natural: Option<Vec<u8>>,
     attributes: Attributes,
 }
 
@@ -113,7 +118,12 @@ pub(super) async fn sorted_page(
             if includes(entry.name.as_bytes(), attributes.kind) {
                 total += 1;
                 let name = entry.name;
-                kept.push(Named { name, attributes });
+                let natural = (sort.key == SortKey::Natural).then(|| natural_key(name.as_bytes()));
+                kept.push(Named {
+                    name,
+                    natural,
+                    attributes,
+                });
             }
         }
         if kept.len() > end + SLACK {

@@ -5,7 +5,8 @@ import { Dialog, Link, go } from './widgets.js';
 import { Copies, Copy, Delete, Move, NewFolder, Rename } from './changes.js';
 import { PAGE_LENGTH, PAGES_MAX, asked, changedUrl, inSnapshot, isPast, useListing, useUsage } from './listing.js';
 import { Deleted, Restore, Versions } from './past.js';
-import { Preview } from './preview.js';
+import { Gallery, Tile } from './gallery.js';
+import { Icon } from './icons.js';
 import { uploads } from './uploads.js';
 import { bytes, counted, decoded, number, permitted, time } from './node.js';
 
@@ -36,10 +37,10 @@ const Menu = ({ entries, show, onClose }) => html`<${Dialog} title=${entries[0].
 function Entry({ entry, depth, below, isChosen, onChoice, show }) {
   const title = entry.path.split('/').slice(depth).join('/');
   const opened = entry.isFolder ? html`<${Link} class="folder" href=${`/browse/${entry.url}/`}>${title}</${Link}>`
-    : entry.kind === 'file' ? html`<button class="link" onClick=${() => show(Preview, [entry])}>${title}</button>`
+    : entry.kind === 'file' ? html`<button class="link" onClick=${() => show(Gallery, [entry])}>${title}</button>`
     : html`${title} <span class="soft">(${entry.kind.replace('_', ' ')})</span>`;
   return html`<tr><td><input type="checkbox" aria-label=${`Select ${entry.name}`} checked=${isChosen} onChange=${onChoice} /></td>
-    <td class="name">${opened}</td>
+    <td class="name"><div><${Icon} entry=${entry} />${opened}</div></td>
     <td class="number" title=${below && counted(below.files, 'file')}>${entry.isFolder ? below && bytes(below.bytes) : bytes(entry.size)}</td>
     <td class="number when">${time(entry.mtime)}</td>
     <td class="number"><button class="plain" aria-label=${`Actions for ${entry.name}`} onClick=${() => show(Menu, [entry])}>⋯</button></td></tr>`;
@@ -59,10 +60,10 @@ function Column({ name, title, sort, ...rest }) {
     <${Link} href=${changedUrl({ sort: next === 'name' ? '' : next, page: '' })}>${title}${isAscending ? ' ↑' : isDescending ? ' ↓' : ''}</${Link}></th>`;
 }
 
-function Crumbs({ names }) {
+function Crumbs({ names, isGrid }) {
   const crumb = (title, depth) => {
     const folder = names.slice(0, depth).map(name => `${name}/`).join('');
-    return folder.startsWith(permitted.home) ? html`<${Link} href=${`/browse/${folder}`} aria-current=${depth === names.length ? 'page' : null}>${title}</${Link}>` : title;
+    return folder.startsWith(permitted.home) ? html`<${Link} href=${`/browse/${folder}${isGrid ? '?view=grid' : ''}`} aria-current=${depth === names.length ? 'page' : null}>${title}</${Link}>` : title;
   };
   return html`<nav class="crumbs" aria-label="Folder">${crumb('Files', 0)}${names.map((name, at) => html` / ${crumb(decoded(name), at + 1)}`)}</nav>`;
 }
@@ -79,7 +80,7 @@ function Pages({ page, total }) {
 export function Browser() {
   const [note, setNote] = useState(''), [dialog, setDialog] = useState(null), [chosenUrls, setChosenUrls] = useState([]);
   const [isTarget, setIsTarget] = useState(false), files = useRef(), folders = useRef();
-  const { folder, names, find, sort, page, url } = asked();
+  const { folder, names, find, sort, page, url, isGrid } = asked();
   const [{ entries, total, problem, hint, isPartial }, load] = useListing(url), usage = useUsage(folder, entries);
   useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); setChosenUrls([]); setDialog(null); }, [url]);
 
@@ -102,7 +103,7 @@ export function Browser() {
   const lookFor = event => { event.preventDefault(); go(changedUrl({ find: event.target.find.value.trim(), page: '' })); };
 
   return html`<main class=${`files${isTarget ? ' target' : ''}`} onDragOver=${event => { event.preventDefault(); setIsTarget(true); }} onDragLeave=${() => setIsTarget(false)} onDrop=${drop}>
-    <${Crumbs} names=${names} />
+    <${Crumbs} names=${names} isGrid=${isGrid} />
     ${old && html`<section class="verdict warn">This is how it was in the snapshot ${old.snapshot}. <${Link} href=${`/browse/${old.above}`}>Back to the present</${Link}></section>`}
     <div class="row tools">
       ${permitted.mayWrite && old && html`<button class="primary" onClick=${() => show(Restore, here)}>Restore this folder</button>`}
@@ -114,6 +115,7 @@ export function Browser() {
         <input type="file" multiple hidden ref=${files} onChange=${upload} />`}
       ${!isOld && html`<button onClick=${() => show(Deleted, here)}>Deleted</button>`}
       ${(old || !isOld) && html`<button onClick=${() => show(Versions, here)}>Earlier versions</button>`}
+      <${Link} class="button" href=${changedUrl({ view: isGrid ? '' : 'grid' })}>${isGrid ? 'List' : 'Grid'}</${Link}>
       <form role="search" class="row" onSubmit=${lookFor}><input type="search" name="find" key=${url} defaultValue=${find} placeholder="Search here and below: report, *.mp4" aria-label="Search in this folder" /><button>Search</button></form>
     </div>
     <p role="status" class="note">${note}</p>
@@ -122,7 +124,9 @@ export function Browser() {
     ${!entries && !problem && html`<p class="soft">Loading …</p>`}
     ${entries && html`
       ${find && html`<p>${isPartial ? 'The first ' : ''}${counted(total, 'name matches', 'names match')} “${find}”. <${Link} href=${changedUrl({ find: '' })}>Show the folder</${Link}></p>`}
-      ${entries.length > 0 && html`<table><thead><tr>
+      ${isGrid && html`<ul class="grid">${inOrder(entries, sort, usage).map(entry => html`<${Tile} key=${entry.url + entry.mtime} entry=${entry}
+        isChosen=${chosen.includes(entry)} onChoice=${() => choose(entry)} onOpen=${() => show(Gallery, [entry])} />`)}</ul>`}
+      ${!isGrid && entries.length > 0 && html`<table><thead><tr>
         <th><input type="checkbox" aria-label="Select all" checked=${chosen.length === entries.length} onChange=${chooseAll} /></th>
         ${find ? html`<th>Name</th><th class="number">Size</th><th class="number when">Changed</th>` : html`
           <${Column} name="name" title="Name" sort=${sort} /><${Column} name="size" title="Size" sort=${sort} class="number" />
@@ -133,6 +137,6 @@ export function Browser() {
       ${!find && entries.length > 0 && html`<${Pages} page=${page} total=${total} />
         ${usage.total && html`<p class="soft">${bytes(usage.total.bytes)} in ${counted(usage.total.files, 'file')} and ${counted(usage.total.directories, 'folder')}, with all below</p>`}`}`}
     ${chosen.length > 0 && html`<div class="row chosen"><b>${number(chosen.length)} selected</b><${Actions} entries=${outermost} show=${show} /></div>`}
-    ${dialog && html`<${dialog.Shown} entries=${dialog.entries} usage=${usage} show=${show} onChanged=${changed} onClose=${() => setDialog(null)} />`}
+    ${dialog && html`<${dialog.Shown} entries=${dialog.entries} listing=${entries} usage=${usage} show=${show} onChanged=${changed} onClose=${() => setDialog(null)} />`}
   </main>`;
 }

@@ -86,7 +86,7 @@ function FolderChoice({ folder, without, onChoice }) {
   const [known, setKnown] = useState({});
   useEffect(() => {
     const asking = new AbortController();
-    get(`/files?dir=${folder}&kind=directory&sort=name&limit=${FOLDERS_SHOWN}`, { signal: asking.signal })
+    get(`/files?dir=${folder}&kind=directory&sort=natural&limit=${FOLDERS_SHOWN}`, { signal: asking.signal })
       .then(found => setKnown({ folder, found: withNames(found) }), error => asking.signal.aborted || setKnown({ folder, problem: explained(error) }));
     return () => asking.abort();
   }, [folder]);

@@ -1,6 +1,7 @@
 // The dashboard: how the cluster is, what happened, and what can be done about it.
 
 import { html, useEffect, useRef, useState } from './preact.js';
+import { MajorityAdvice, Message, UsageBar, hasMajority } from './health.js';
 import { Dialog, Question } from './widgets.js';
 import { bytes, call, capitalized, counted, duration, explained, get, micros, number, post, time } from './node.js';
 
@@ -8,7 +9,7 @@ const REFRESH_MS = 2000, HIDDEN_REFRESH_MS = 10000, HISTORY_MS = 10000;
 /** A node that has not answered by then is stuck, or cut off. */
 const SILENCE_MS_MAX = 5000;
 const EVENTS_SHOWN = 8;
-const LEVELS = { well: 'good', attention: 'warn', stopped: 'bad' };
+const LEVELS = { healthy: 'good', degraded: 'warn', unavailable: 'bad' };
 
 /** Keeps the reports of the node fresh. `silentSince` is the time since which it does not answer. */
 function useReports() {
@@ -48,39 +49,38 @@ function verdict({ status, repair, silentSince }) {
   if (silentSince) {
     return { level: 'bad', text: `This node has not answered for ${duration((Date.now() - silentSince) / 1000)}.`, reasons: ['What is below is the last that it said.'], others };
   }
-  const { state, sentence, reasons, notices, removed } = status.judgement;
+  const { state, sentence, reasons, notices, removed } = status.health;
   const lost = repair?.unrepairable_files.length ? [`damaged files: ${repair.unrepairable_files.slice(0, 100).join(', ')}`] : [];
   return { level: LEVELS[state], text: sentence, reasons: [...reasons, ...lost, ...notices].map(text => `${capitalized(text)}.`), others: removed ? others : [] };
 }
 
-const healing = says => says.recovery_seconds_to_go == null ? `${bytes(says.bytes_missing)}` : `${bytes(says.bytes_missing)}; ${duration(says.recovery_seconds_to_go)} to go`;
+const healing = report => report.recovery_seconds_to_go == null ? `${bytes(report.bytes_missing)}` : `${bytes(report.bytes_missing)}; ${duration(report.recovery_seconds_to_go)} to go`;
 
 function Verdict(reports) {
   const { level, text, reasons, others } = verdict(reports);
   return html`<section class=${`verdict ${level}`} role="status">${text}
-    ${(reasons.length > 0 || others?.length > 0) && html`<ul>${reasons.map(reason => html`<li>${reason}</li>`)}
+    ${(reasons.length > 0 || others?.length > 0) && html`<ul>${reasons.map(reason => html`<li><${Message} text=${reason} /></li>`)}
       ${others?.map(member => html`<li>Another node: <a href=${`${location.protocol}//${member.http_address}/`}>${member.http_address}</a></li>`)}</ul>`}</section>`;
 }
 
 const Facts = ({ rows }) => html`<dl>${rows.filter(Boolean).map(([name, value, isBad]) => html`<dt>${name}</dt><dd class=${isBad && 'bad'}>${value}</dd>`)}</dl>`;
-const Bar = ({ share, title }) => html`<div class="bar" title=${title}><i style=${`width: ${Math.round(share * 100)}%`}></i></div>`;
 
 function Node({ node, own, health, onRemove }) {
-  const { says } = node, peer = health?.peers?.find(peer => peer.slot === node.slot);
-  const level = !says ? 'bad' : says.aside || says.chunks_missing || !says.has_room || !node.voter ? 'warn' : 'good';
-  const isOwn = node.slot === own, used = says ? 1 - says.available_bytes / says.capacity_bytes : 0;
+  const { report } = node, peer = health?.peers?.find(peer => peer.slot === node.slot);
+  const level = !report ? 'bad' : report.not_participating || report.chunks_missing || !report.has_space || !node.voter ? 'warn' : 'good';
+  const isOwn = node.slot === own;
   return html`<article class=${level}>
-    <h3>Node ${node.slot}${node.leader && says && !says.aside && html` <span class="tag lead">leader</span>`}${!node.voter && html` <span class="tag">joining</span>`}${isOwn && html` <span class="tag">this one</span>`}</h3>
+    <h3>Node ${node.slot}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${!node.voter && html` <span class="tag">joining</span>`}${isOwn && html` <span class="tag">this one</span>`}</h3>
     <p class="soft">${isOwn ? node.http_address : html`<a href=${`${location.protocol}//${node.http_address}/`}>${node.http_address}</a>`}</p>
-    ${says ? html`<${Facts} rows=${[
-        ['Content', bytes(says.chunk_bytes_held)],
-        says.chunks_missing > 0 && ['Missing', healing(says), true],
-        ['Free', bytes(says.available_bytes), !says.has_room],
+    ${report ? html`<${Facts} rows=${[
+        ['Content', bytes(report.chunk_bytes_held)],
+        report.chunks_missing > 0 && ['Missing', healing(report), true],
+        ['Free', bytes(report.available_bytes), !report.has_space],
         peer && ['Answers in', micros(peer.response.mean_us)],
-        ['Version', says.version || 'unknown']]} />
-      <${Bar} share=${used} title=${`${Math.round(used * 100)} % of ${bytes(says.capacity_bytes)} is used`} />`
-    : html`<p class="bad">It does not answer: ${node.problem}</p>`}
-    ${!isOwn && html`<button class="plain" onClick=${() => onRemove(node)}>Remove</button>`}</article>`;
+        ['Version', report.version || 'unknown']]} />
+      <${UsageBar} label="Disk" space=${report} />`
+    : html`<p class="bad">Unreachable: <${Message} text=${node.problem ?? 'no response'} /></p>`}
+    ${!isOwn && onRemove && html`<button class="plain" onClick=${() => onRemove(node)}>Remove</button>`}</article>`;
 }
 
 // `least` is the smallest end of the axis, so that silence does not look like work.
@@ -116,7 +116,7 @@ function Plot({ plot, history }) {
 function Events({ history }) {
   const [all, setAll] = useState(false), shown = all ? history.events : history.events.slice(0, EVENTS_SHOWN);
   return html`<section><h2>What happened</h2>
-    <ol class="events">${shown.map(event => html`<li class=${event.severity}><time>${time(event.unix_ms)}</time> ${event.text}</li>`)}</ol>
+    <ol class="events">${shown.map(event => html`<li class=${event.severity}><time>${time(event.unix_ms)}</time> <${Message} text=${event.text} /></li>`)}</ol>
     ${history.events.length > shown.length && html`<button class="plain" onClick=${() => setAll(true)}>Show all ${history.events.length}</button>`}</section>`;
 }
 
@@ -139,7 +139,7 @@ function VerifyFile({ onClose }) {
   return html`<${Dialog} title=${result.file_path} onClose=${onClose}>
     <p class=${['degraded', 'damaged'].includes(result.state) && 'bad'}>${FILE_STATES[result.state]}</p>
     <table><thead><tr><th>Node</th><th class="number">Intact</th><th class="number">Damaged</th><th class="number">Missing</th><th class="number">Repaired</th></tr></thead>
-      <tbody>${result.nodes.map(node => html`<tr><td>${node.slot}${node.error && html` <small>${node.error}</small>`}</td>
+      <tbody>${result.nodes.map(node => html`<tr><td>${node.slot}${node.error && html` <small><${Message} text=${node.error} /></small>`}</td>
         ${[node.healthy, node.corrupt, node.missing, node.repaired].map(count => html`<td class="number">${number(count)}</td>`)}</tr>`)}</tbody></table>
     <div class="row end"><button onClick=${onClose}>Close</button></div></${Dialog}>`;
 }
@@ -171,19 +171,21 @@ export function Dashboard() {
   const { status, nodes, health, recovery, repair, history, silentSince, problem } = reports;
   useEffect(() => { document.title = 'QuorumFS'; }, []);
   if (!status) return html`<main><section class=${`verdict ${problem && 'bad'}`} role="status">${problem || 'Loading …'}</section></main>`;
-  if (status.judgement.removed) return html`<main><${Verdict} ...${reports} />${history && html`<${Events} history=${history} />`}</main>`;
+  if (status.health.removed) return html`<main><${Verdict} ...${reports} />${history && html`<${Events} history=${history} />`}</main>`;
   const space = status.cluster_space, clock = health?.clock ?? status.clock;
   // Mounts report to the leader alone.
-  const leader = nodes?.find(node => node.leader)?.says, mounts = leader && !leader.aside ? leader.mounts : null;
-  const used = space && 1 - space.available_bytes / space.capacity_bytes;
+  const leader = nodes?.find(node => node.leader)?.report, mounts = leader && !leader.not_participating ? leader.mounts : null;
+  const lacksMajority = status.health.state === 'unavailable' && nodes?.some(node => node.voter) && !hasMajority(nodes);
+  const canRemove = !lacksMajority && !silentSince;
   return html`<main class=${silentSince && 'silent'}>
     <${Verdict} ...${reports} />
-    ${nodes && html`<section><h2>Nodes</h2><div class="nodes">${nodes.filter(node => !node.replaced).map(node => html`<${Node} key=${node.slot} node=${node} own=${status.node.slot} health=${health} onRemove=${setRemoves} />`)}</div></section>`}
+    ${lacksMajority && html`<${MajorityAdvice} nodes=${nodes} />`}
+    ${nodes && html`<section><h2>Nodes</h2><div class="nodes">${nodes.filter(node => !node.replaced).map(node => html`<${Node} key=${node.slot} node=${node} own=${status.node.slot} health=${health} onRemove=${canRemove && setRemoves} />`)}</div></section>`}
     <div class="columns">
       <section><h2>Space for files</h2>
-        ${space ? html`<p class="large">${bytes(space.capacity_bytes - space.available_bytes)} <span class="soft">used, ${bytes(space.available_bytes)} free</span></p><${Bar} share=${used} title=${`${Math.round(used * 100)} % is used`} />` : html`<p class="soft">Not known yet.</p>`}
+        ${space ? html`<p class="large">${bytes(space.capacity_bytes - space.available_bytes)} <span class="soft">used, ${bytes(space.available_bytes)} free</span></p><${UsageBar} label="Cluster" space=${space} />` : html`<p class="soft">Not known yet.</p>`}
         ${status.snapshots?.count > 0 && html`<p class="soft">${bytes(status.snapshots.kept_bytes)} of it only in ${counted(status.snapshots.count, 'snapshot')}</p>`}
-        ${recovery && html`<${Facts} rows=${[['Files and folders', number(recovery.total_files)], ['Copies of each chunk', number(recovery.copies)]]} />`}</section>
+        ${recovery && html`<${Facts} rows=${[['Files and folders', number(recovery.total_files)], ['Copies of each chunk', number(recovery.replica_count)]]} />`}</section>
       <section><h2>Mounts</h2>
         ${mounts?.length ? html`<ul class="mounts">${mounts.map(mount => html`<li>${mount.replace(/^mount on /, '')}</li>`)}</ul>` : html`<p class="soft">${mounts ? 'No machine has the files mounted.' : 'Not known without a leader.'}</p>`}</section>
       <section><h2>Content of this node</h2>

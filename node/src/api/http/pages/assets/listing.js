@@ -23,6 +23,7 @@ export function asked() {
   return {
     url: location.pathname + location.search, folder: names.map(name => `${name}/`).join(''), names,
     sort: query.get('sort') || 'name', page: Number(query.get('page')) || 1, find: query.get('find') || '',
+    isGrid: query.get('view') === 'grid',
   };
 }
 
@@ -51,7 +52,7 @@ export const withNames = entries => entries.map(entry => (
 /** Returns the entries of a page, and the number of all. */
 async function list({ folder, sort, page }, signal) {
   const offset = (page - 1) * PAGE_LENGTH;
-  const answer = await call('GET', `/files?dir=${folder}&${new URLSearchParams({ sort, offset, limit: PAGE_LENGTH })}`, { signal });
+  const answer = await call('GET', `/files?dir=${folder}&${new URLSearchParams({ sort: sort.replace('name', 'natural'), offset, limit: PAGE_LENGTH })}`, { signal });
   return { entries: await answer.json(), total: Number(answer.headers.get('X-Total-Count')) };
 }
 
@@ -66,6 +67,8 @@ async function search({ folder, find }, signal) {
     entries.push(...await answer.json());
     next = answer.headers.get('Link')?.match(/<(.*)>/)[1];
   }
+  const { compare } = new Intl.Collator('en', { numeric: true });
+  entries.sort((one, other) => compare(one.path, other.path));
   return { entries, total: entries.length, isPartial: Boolean(next) };
 }
 

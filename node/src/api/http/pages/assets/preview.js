@@ -1,6 +1,7 @@
 // A look at a file: pictures, video, audio, PDF and text.
 
 import { html, useEffect, useState } from './preact.js';
+import { typeOf } from './icons.js';
 import { Dialog } from './widgets.js';
 import { bytes, call, explained, time } from './node.js';
 
@@ -8,13 +9,12 @@ import { bytes, call, explained, time } from './node.js';
 const TEXT_BYTES_MAX = 64 << 10;
 
 /** What shows a file, by its name. Players seek by asking for ranges. */
-const VIEWERS = [
-  [/\.(avif|bmp|gif|ico|jpe?g|png|svg|webp)$/i, ({ url, name, onError }) => html`<img src=${url} alt=${name} onError=${onError} />`],
-  [/\.(m4v|mkv|mov|mp4|ogv|webm)$/i, ({ url, onError }) => html`<video src=${url} controls playsinline preload="metadata" onError=${onError}></video>`],
-  [/\.(aac|flac|m4a|mp3|oga|ogg|opus|wav)$/i, ({ url, onError }) => html`<audio src=${url} controls preload="metadata" onError=${onError}></audio>`],
-  [/\.pdf$/i, ({ url, name }) => navigator.pdfViewerEnabled ? html`<iframe src=${url} title=${name}></iframe>` : html`<${NotShown} />`],
-  [/./s, Text],
-];
+const VIEWERS = {
+  picture: ({ url, name, onError }) => html`<img src=${url} alt=${name} onError=${onError} />`,
+  video: ({ url, onError }) => html`<video src=${url} controls playsinline preload="metadata" onError=${onError}></video>`,
+  audio: ({ url, onError }) => html`<audio src=${url} controls preload="metadata" onError=${onError}></audio>`,
+  pdf: ({ url, name }) => navigator.pdfViewerEnabled ? html`<iframe src=${url} title=${name}></iframe>` : html`<${NotShown} />`,
+};
 
 const NotShown = () => html`<p class="soft">This browser cannot show the file. Download it.</p>`;
 
@@ -31,11 +31,12 @@ function Text({ url, size }) {
   return html`<pre tabindex="0">${text}</pre>${size > TEXT_BYTES_MAX && html`<p class="soft">Only the beginning is shown.</p>`}`;
 }
 
-export function Preview({ entries: [{ name, size, mtime, url: path }], onClose }) {
-  const url = `/download/${path}`, [hasFailed, setHasFailed] = useState(false);
-  const Viewer = hasFailed ? NotShown : VIEWERS.find(([names]) => names.test(name))[1];
+export function Preview({ entries: [entry], onClose, children }) {
+  const { name, size, mtime } = entry, url = `/download/${entry.url}`, [failedUrl, setFailedUrl] = useState(null);
+  const Viewer = failedUrl === url ? NotShown : VIEWERS[typeOf(entry)] ?? Text;
   return html`<${Dialog} title=${name} onClose=${onClose} wide>
-    ${size ? html`<${Viewer} url=${url} name=${name} size=${size} onError=${() => setHasFailed(true)} />` : html`<p class="soft">This file is empty.</p>`}
+    <div class=${children ? 'stage' : ''}>${size ? html`<${Viewer} key=${url} url=${url} name=${name} size=${size} onError=${() => setFailedUrl(url)} />` : html`<p class="soft">This file is empty.</p>`}</div>
+    ${children}
     <div class="row end"><span class="soft">${bytes(size)}, ${time(mtime)}</span>
       <button onClick=${onClose}>Close</button><a class="button primary" href=${url} download=${name}>Download</a></div></${Dialog}>`;
 }
