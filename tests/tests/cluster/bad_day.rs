@@ -52,8 +52,8 @@ fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
     browser.wait_text(too_few);
     browser.wait_text("Not known without a leader.");
     assert_eq!(
-        browser.script("return document.querySelector('.verdict').className"),
-        "verdict bad"
+        browser.script("return document.querySelector('.banner').className"),
+        "banner bad"
     );
     browser.picture("no-majority");
 

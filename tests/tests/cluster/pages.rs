@@ -37,7 +37,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.click("Verify a file");
     browser.fill("Path", "file");
     browser.click("Verify");
-    browser.wait_text("All copies are intact.");
+    browser.wait_text("All replicas are intact.");
     browser.click("Close");
 
     // Neither the leader, whose death moves the mount, nor the node that is asked.
@@ -65,7 +65,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.assert_no_errors();
 
     cluster.kill(2);
-    browser.wait_text("This node has not answered for");
+    browser.wait_text("This node has not responded for");
     browser.picture("own-node-down");
     cluster.start_node(2);
     browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
@@ -106,11 +106,11 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
 
     browser.click("New folder");
     browser.fill("Name", "new");
-    browser.click("Make");
-    browser.wait_text("new is made.");
+    browser.click("Create");
+    browser.wait_text("new was created.");
     browser.click("New folder");
     browser.fill("Name", "new");
-    browser.click("Make");
+    browser.click("Create");
     browser.wait_text("There is already something named new.");
     browser.click("Cancel");
 
@@ -127,7 +127,7 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.click("new");
     browser.wait_text("This folder is empty.");
     browser.limit_upload(None);
-    browser.wait_text("exists already");
+    browser.wait_text("already exists");
     assert_eq!(
         fs::read(mount.path("docs/note.txt")).expect("read"),
         b"a line of text"
@@ -147,12 +147,12 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.wait_text("There is already something named two.bin.");
     browser.fill("New name", "three.bin");
     browser.click("Rename");
-    browser.wait_text("one.bin is now three.bin.");
+    browser.wait_text("one.bin was renamed to three.bin.");
     browser.click("Actions for 50 % & more");
     browser.click("Delete");
-    browser.wait_text("The folder and everything in it will be gone.");
+    browser.wait_text("The folder and everything in it will be deleted.");
     browser.click("Delete");
-    browser.wait_text("50 % & more is deleted.");
+    browser.wait_text("50 % & more was deleted.");
     assert!(!mount.path("docs/50 % & more").exists());
     assert!(mount.path("docs/three.bin").exists() && !mount.path("docs/one.bin").exists());
 
@@ -218,7 +218,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     for step in ["Actions for trip", "Copy", "Copy here"] {
         browser.click(step);
     }
-    browser.wait_text("trip is copied.");
+    browser.wait_text("trip was copied.");
     browser.wait_text("in 6 files");
     shell(&format!(
         "diff -r '{}' '{}/Copy of trip'",
@@ -239,7 +239,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     for step in ["Move", "↑ Up", "Into old", "Move here"] {
         browser.click(step);
     }
-    browser.wait_text("2 entries are moved.");
+    browser.wait_text("2 entries were moved.");
     assert!(home.join("old/day/Song.WAV").exists() && !home.join("trip/b+c.txt").exists());
 
     browser.click("anna b");
@@ -248,7 +248,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     browser.click("Delete");
     browser.wait_item("Copy of trip (3 files, 1.0 MiB)");
     browser.click("Delete");
-    browser.wait_text("3 entries are deleted.");
+    browser.wait_text("3 entries were deleted.");
     assert_eq!(fs::read_dir(&home).expect("list").count(), 0);
     browser.assert_no_errors();
 }

@@ -243,13 +243,13 @@ fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
     step("Log in", "letter.txt");
     step("Deleted", "1 entry, last seen");
     browser.picture("undo-deleted");
-    step("Open", "This is how it was in the snapshot yesterday");
-    browser.wait_text("Changed");
+    step("Open", "You are viewing the snapshot yesterday");
+    browser.wait_text("Modified");
     browser.picture("undo-inside");
     step("Restore this folder", "Restore trip?");
-    step("Restore", "trip is restored");
+    step("Restore", "trip was restored");
     assert_eq!(run("cat anna/trip/day/a.txt; find anna -perm -u+s"), "sun\n");
-    step("Back to the present", "letter.txt");
+    step("Back to current files", "letter.txt");
     browser.be_a_phone();
     step("Actions for letter.txt", "Rename");
     step("Earlier versions", "Saved");
@@ -259,7 +259,7 @@ fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
     step("Close", "Saved");
     step("Restore", "Keep both");
     browser.picture("undo-restore");
-    step("Restore", "letter.txt is restored");
+    step("Restore", "letter.txt was restored");
     assert_eq!(
         fs::read(mount.path("anna/letter.txt")).expect("read"),
         b"Dear all\n"

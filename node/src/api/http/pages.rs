@@ -1,7 +1,7 @@
 //! `/` and `/browse/…`: the dashboard and the file browser.
 //!
-//! Both are one page, whose scripts are in the program and use only the endpoints of this node. `preact.js` (rendering) and
-//! `uplot.js` (plots) are the published files of their projects; no step builds anything.
+//! Both are one single-page application. Its scripts are embedded in the binary and call only this node. There is no build
+//! step: `preact.js` (rendering) and `uplot.js` (plots) are the files that those projects publish.
 
 use std::sync::LazyLock;
 
@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 
 use quorumfs_node_gateway::files::error::ApiError;
 
-/// The page loads and runs nothing that is not in the program or in a file that it shows, even if a file name contains markup.
+/// The page may load only embedded assets and the files that it previews, even if a file name contains markup.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; \
                       img-src 'self' data:; media-src 'self'; frame-src 'self'; \
                       form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
@@ -37,7 +37,7 @@ const ASSETS: &[(&str, &str)] = assets! {
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 
-/// One entity tag for all assets, so that a browser never mixes those of two versions.
+/// One entity tag for all assets, so that a browser never mixes assets from two versions.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let mut digest = Sha256::new();
     ASSETS.iter().for_each(|(_, text)| digest.update(text));

@@ -1,9 +1,9 @@
-// The page: its head, the log-in, and which part of it a URL shows.
+// The application shell: header, login and routing.
 
 import { html, render, useEffect, useState } from './preact.js';
 import { Dashboard } from './dashboard.js';
 import { Browser } from './browser.js';
-import { asked } from './listing.js';
+import { currentView } from './listing.js';
 import { UploadList, uploads } from './uploads.js';
 import { Dialog, Link } from './widgets.js';
 import { call, explained, learnWhatIsPermitted, permitted, whenLoginIsNeeded } from './node.js';
@@ -18,7 +18,7 @@ function Login({ onClose }) {
     } catch (error) { setProblem(explained(error)); }
   };
   return html`<${Dialog} title="Log in" onClose=${onClose}>
-    <p>This node requires a token. <code>quorumfs token create</code> makes one; the node's own is in the file <code>admin-token</code> of its data folder.</p>
+    <p>This node requires a token. <code>quorumfs token create</code> creates one. The node's admin token is in the file <code>admin-token</code> in its data directory.</p>
     <form class="row" onSubmit=${logIn}>
       <input type="password" name="token" autocomplete="current-password" aria-label="Token" placeholder="qfs_…" required autofocus />
       <button class="primary">Log in</button>
@@ -53,5 +53,5 @@ function App() {
 }
 
 await learnWhatIsPermitted();
-if (!asked().folder.startsWith(permitted.home)) history.replaceState(null, '', `/browse/${permitted.home}`);
+if (!currentView().folder.startsWith(permitted.home)) history.replaceState(null, '', `/browse/${permitted.home}`);
 render(html`<${App} />`, document.getElementById('app'));

@@ -1,24 +1,24 @@
-// The file browser. Its URL is that of the folder: /browse/FOLDER/?sort=-size&page=3&find=TEXT.
+// The file browser. Its state is in the URL: /browse/FOLDER/?sort=-size&page=3&find=TEXT&view=grid.
 
 import { html, useEffect, useRef, useState } from './preact.js';
 import { Dialog, Link, go } from './widgets.js';
 import { Copies, Copy, Delete, Move, NewFolder, Rename } from './changes.js';
-import { PAGE_LENGTH, PAGES_MAX, asked, changedUrl, inSnapshot, isPast, useListing, useUsage } from './listing.js';
+import { PAGE_LENGTH, PAGES_MAX, currentView, changedUrl, inSnapshot, isPast, useListing, useUsage } from './listing.js';
 import { Deleted, Restore, Versions } from './past.js';
 import { Gallery, Tile } from './gallery.js';
 import { Icon } from './icons.js';
 import { uploads } from './uploads.js';
 import { bytes, counted, decoded, number, permitted, time } from './node.js';
 
-/** A file comes as it is, anything else as a tar archive. */
+/** A single file is downloaded directly, and anything else as a tar archive. */
 function downloadUrl(entries) {
-  const [first] = entries, { folder, names } = asked();
+  const [first] = entries, { folder, names } = currentView();
   if (entries.length === 1 && first.kind === 'file') return `/download/${first.url}`;
   if (entries.length === 1 && first.isFolder) return `/archive/${first.url}`;
   return `/archive/${folder}?${entries.map(entry => `only=${entry.url.split('/').slice(names.length).join('/')}`).join('&')}`;
 }
 
-/** What can be done with entries; `show` opens a dialog about them. */
+/** The action buttons for `entries`. `show` opens a dialog. */
 function Actions({ entries, show }) {
   return html`<a class="button" href=${downloadUrl(entries)} download="">Download</a>
     ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
@@ -46,7 +46,7 @@ function Entry({ entry, depth, below, isChosen, onChoice, show }) {
     <td class="number"><button class="plain" aria-label=${`Actions for ${entry.name}`} onClick=${() => show(Menu, [entry])}>⋯</button></td></tr>`;
 }
 
-/** The node sorts folders by their number of entries; those of a page are put in the order of the sizes shown. */
+/** The node sorts folders by their number of entries; this reorders the folders of one page by the sizes shown. */
 function inOrder(entries, sort, usage) {
   const sign = { size: 1, '-size': -1 }[sort], size = entry => usage.of(entry)?.bytes ?? 0;
   if (!sign) return entries;
@@ -80,14 +80,14 @@ function Pages({ page, total }) {
 export function Browser() {
   const [note, setNote] = useState(''), [dialog, setDialog] = useState(null), [chosenUrls, setChosenUrls] = useState([]);
   const [isTarget, setIsTarget] = useState(false), files = useRef(), folders = useRef();
-  const { folder, names, find, sort, page, url, isGrid } = asked();
+  const { folder, names, find, sort, page, url, isGrid } = currentView();
   const [{ entries, total, problem, hint, isPartial }, load] = useListing(url), usage = useUsage(folder, entries);
   useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); setChosenUrls([]); setDialog(null); }, [url]);
 
   const isOld = names.includes('.snapshots') && (entries?.every(isPast) ?? true), old = isOld && inSnapshot(folder);
   const here = [{ url: names.join('/'), isFolder: true, isOld }];
   const chosen = entries?.filter(entry => chosenUrls.includes(entry.url)) ?? [];
-  // A search may find a folder and what is in it.
+  // A search may find both a folder and entries inside it.
   const outermost = chosen.filter(entry => !chosen.some(other => other.isFolder && entry.url.startsWith(`${other.url}/`)));
   const choose = ({ url }) => setChosenUrls(urls => urls.includes(url) ? urls.filter(other => other !== url) : [...urls, url]);
   const chooseAll = event => setChosenUrls(event.target.checked ? entries.map(entry => entry.url) : []);
@@ -98,13 +98,13 @@ export function Browser() {
     event.preventDefault();
     setIsTarget(false);
     const dropped = [...event.dataTransfer.items].map(item => item.webkitGetAsEntry()).filter(Boolean);
-    uploads.addDropped(folder, dropped).then(load, error => setNote(`Not all of it is uploaded: ${error.message}`));
+    uploads.addDropped(folder, dropped).then(load, error => setNote(`Some files were not uploaded: ${error.message}`));
   };
   const lookFor = event => { event.preventDefault(); go(changedUrl({ find: event.target.find.value.trim(), page: '' })); };
 
   return html`<main class=${`files${isTarget ? ' target' : ''}`} onDragOver=${event => { event.preventDefault(); setIsTarget(true); }} onDragLeave=${() => setIsTarget(false)} onDrop=${drop}>
     <${Crumbs} names=${names} isGrid=${isGrid} />
-    ${old && html`<section class="verdict warn">This is how it was in the snapshot ${old.snapshot}. <${Link} href=${`/browse/${old.above}`}>Back to the present</${Link}></section>`}
+    ${old && html`<section class="banner warn">You are viewing the snapshot ${old.snapshot}. <${Link} href=${`/browse/${old.above}`}>Back to current files</${Link}></section>`}
     <div class="row tools">
       ${permitted.mayWrite && old && html`<button class="primary" onClick=${() => show(Restore, here)}>Restore this folder</button>`}
       ${permitted.mayWrite && !isOld && html`
@@ -116,26 +116,26 @@ export function Browser() {
       ${!isOld && html`<button onClick=${() => show(Deleted, here)}>Deleted</button>`}
       ${(old || !isOld) && html`<button onClick=${() => show(Versions, here)}>Earlier versions</button>`}
       <${Link} class="button" href=${changedUrl({ view: isGrid ? '' : 'grid' })}>${isGrid ? 'List' : 'Grid'}</${Link}>
-      <form role="search" class="row" onSubmit=${lookFor}><input type="search" name="find" key=${url} defaultValue=${find} placeholder="Search here and below: report, *.mp4" aria-label="Search in this folder" /><button>Search</button></form>
+      <form role="search" class="row" onSubmit=${lookFor}><input type="search" name="find" key=${url} defaultValue=${find} placeholder="Search by name: report, *.mp4" aria-label="Search in this folder" /><button>Search</button></form>
     </div>
     <p role="status" class="note">${note}</p>
     <${Copies} key=${url} onEnd=${load} />
     ${problem && html`<p class="bad" role="alert">${problem} <button onClick=${load}>Try again</button>${hint && html`<br /><small>${hint}</small>`}</p>`}
-    ${!entries && !problem && html`<p class="soft">Loading …</p>`}
+    ${!entries && !problem && html`<p class="soft">Loading…</p>`}
     ${entries && html`
       ${find && html`<p>${isPartial ? 'The first ' : ''}${counted(total, 'name matches', 'names match')} “${find}”. <${Link} href=${changedUrl({ find: '' })}>Show the folder</${Link}></p>`}
       ${isGrid && html`<ul class="grid">${inOrder(entries, sort, usage).map(entry => html`<${Tile} key=${entry.url + entry.mtime} entry=${entry}
         isChosen=${chosen.includes(entry)} onChoice=${() => choose(entry)} onOpen=${() => show(Gallery, [entry])} />`)}</ul>`}
       ${!isGrid && entries.length > 0 && html`<table><thead><tr>
         <th><input type="checkbox" aria-label="Select all" checked=${chosen.length === entries.length} onChange=${chooseAll} /></th>
-        ${find ? html`<th>Name</th><th class="number">Size</th><th class="number when">Changed</th>` : html`
+        ${find ? html`<th>Name</th><th class="number">Size</th><th class="number when">Modified</th>` : html`
           <${Column} name="name" title="Name" sort=${sort} /><${Column} name="size" title="Size" sort=${sort} class="number" />
-          <${Column} name="mtime" title="Changed" sort=${sort} class="number when" />`}<th></th></tr></thead>
+          <${Column} name="mtime" title="Modified" sort=${sort} class="number when" />`}<th></th></tr></thead>
         <tbody>${inOrder(entries, sort, usage).map(entry => html`<${Entry} key=${entry.url} entry=${entry} depth=${names.length} below=${usage.of(entry)}
           isChosen=${chosen.includes(entry)} onChoice=${() => choose(entry)} show=${show} />`)}</tbody></table>`}
-      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Show the first</${Link}>` : `This folder is empty.${permitted.mayWrite && !isOld ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
+      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Go to the first page</${Link}>` : `This folder is empty.${permitted.mayWrite && !isOld ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
       ${!find && entries.length > 0 && html`<${Pages} page=${page} total=${total} />
-        ${usage.total && html`<p class="soft">${bytes(usage.total.bytes)} in ${counted(usage.total.files, 'file')} and ${counted(usage.total.directories, 'folder')}, with all below</p>`}`}`}
+        ${usage.total && html`<p class="soft">${bytes(usage.total.bytes)} in ${counted(usage.total.files, 'file')} and ${counted(usage.total.directories, 'folder')}, including subfolders</p>`}`}`}
     ${chosen.length > 0 && html`<div class="row chosen"><b>${number(chosen.length)} selected</b><${Actions} entries=${outermost} show=${show} /></div>`}
     ${dialog && html`<${dialog.Shown} entries=${dialog.entries} listing=${entries} usage=${usage} show=${show} onChanged=${changed} onClose=${() => setDialog(null)} />`}
   </main>`;

@@ -1,31 +1,31 @@
-// The dialogs that change files. The node deletes, moves and copies each entry as a whole, with all below it, also when the page
-// is closed meanwhile.
+// The dialogs that change files. The node deletes, moves or copies each entry recursively in one request, which continues even
+// if the page is closed.
 
 import { html, useEffect, useRef, useState } from './preact.js';
-import { Question } from './widgets.js';
-import { asked, inSnapshot, isPast, withNames } from './listing.js';
-import { bytes, call, counted, decoded, explained, get, number, permitted, Refusal } from './node.js';
+import { FormDialog } from './widgets.js';
+import { currentView, inSnapshot, isPast, withNames } from './listing.js';
+import { bytes, call, counted, decoded, explained, get, number, permitted, ApiError } from './node.js';
 
-/** Requests at once: fewer than a browser has connections, so that the progress can be asked for. */
+/** Maximum number of concurrent requests. It is below the browser's connection limit, so that progress can still be polled. */
 const RUNNING_MAX = 4;
 const PROGRESS_MS = 1000;
 const NAMES_SHOWN = 5, FOLDERS_SHOWN = 1000;
 
 const titled = entries => entries.length === 1 ? entries[0].name : counted(entries.length, 'entry', 'entries');
-const were = (entries, done) => `${titled(entries)} ${entries.length === 1 ? 'is' : 'are'} ${done}.`;
+const were = (entries, done) => `${titled(entries)} ${entries.length === 1 ? 'was' : 'were'} ${done}.`;
 const parentOf = url => url.replace(/[^/]+\/?$/, '');
-const taken = name => new Refusal(409, { message: `There is already something named ${name}.` });
+const taken = name => new ApiError(409, { message: `There is already something named ${name}.` });
 
 const NameField = ({ label, value }) => html`<input name="name" aria-label=${label} placeholder=${label} defaultValue=${value} required autofocus pattern="(?!\\.\\.?$)[^\\/]+" title="A name without a slash" />`;
 
-/** Moves or copies an entry to the percent-encoded path `to`; replaces nothing. */
+/** Moves or copies an entry to the percent-encoded path `to`. Fails if the destination exists. */
 async function transfer(method, entry, to) {
   try {
     await call(method, `/dav/${entry.url}`, { headers: { Destination: `${location.origin}/dav/${to}`, Overwrite: 'F' }, keepalive: true });
   } catch (error) { throw error.status === 412 ? taken(decoded(to.split('/').pop())) : error; }
 }
 
-/** Returns a function that does something to each entry, and its progress. After a failure it goes on with those that are left. */
+/** Returns a function that applies an action to each entry, and a progress bar. One failure does not stop the other entries. */
 function useEach(entries, onChanged) {
   const done = useRef(new Set()).current, [, setCount] = useState(0);
   const each = async (action, note) => {
@@ -50,38 +50,38 @@ function useEach(entries, onChanged) {
 export function NewFolder({ onChanged, onClose }) {
   const make = async form => {
     try {
-      await call('MKCOL', `/dav/${asked().folder}${encodeURIComponent(form.get('name'))}/`);
+      await call('MKCOL', `/dav/${currentView().folder}${encodeURIComponent(form.get('name'))}/`);
     } catch (error) { throw error.status === 405 ? taken(form.get('name')) : error; }
-    onChanged(`${form.get('name')} is made.`);
+    onChanged(`${form.get('name')} was created.`);
   };
-  return html`<${Question} title="New folder" verb="Make" action=${make} onClose=${onClose}><${NameField} label="Name" /></${Question}>`;
+  return html`<${FormDialog} title="New folder" verb="Create" action=${make} onClose=${onClose}><${NameField} label="Name" /></${FormDialog}>`;
 }
 
 export function Rename({ entries: [entry], onChanged, onClose }) {
   const rename = async form => {
     if (form.get('name') === entry.name) return;
     await transfer('MOVE', entry, parentOf(entry.url) + encodeURIComponent(form.get('name')));
-    onChanged(`${entry.name} is now ${form.get('name')}.`);
+    onChanged(`${entry.name} was renamed to ${form.get('name')}.`);
   };
-  return html`<${Question} title=${`Rename ${entry.name}`} verb="Rename" action=${rename} onClose=${onClose}><${NameField} label="New name" value=${entry.name} /></${Question}>`;
+  return html`<${FormDialog} title=${`Rename ${entry.name}`} verb="Rename" action=${rename} onClose=${onClose}><${NameField} label="New name" value=${entry.name} /></${FormDialog}>`;
 }
 
 export function Delete({ entries, usage, onChanged, onClose }) {
   const [each, progress] = useEach(entries, onChanged), hasFolders = entries.some(entry => entry.isFolder);
   const remove = entry => call('DELETE', `/${entry.isFolder ? 'dav' : 'upload'}/${entry.url}`, { keepalive: true });
-  const what = entries.length > 1 ? `These will be gone${hasFolders ? ', folders with everything in them' : ''}.`
-    : hasFolders ? 'The folder and everything in it will be gone.' : 'The file will be gone.';
+  const what = entries.length > 1 ? `These items will be deleted${hasFolders ? ', including the contents of folders' : ''}.`
+    : hasFolders ? 'The folder and everything in it will be deleted.' : 'The file will be deleted.';
   const size = entry => {
     const below = usage.of(entry);
     return below ? `${counted(below.files, 'file')}, ${bytes(below.bytes)}` : entry.isFolder ? 'folder' : bytes(entry.size);
   };
-  return html`<${Question} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => each(remove, were(entries, 'deleted'))} onClose=${onClose}>
-    <p>${what} <b>Only what is in a snapshot can be restored</b>, under “Deleted”.</p>
+  return html`<${FormDialog} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => each(remove, were(entries, 'deleted'))} onClose=${onClose}>
+    <p>${what} <b>Only items that are in a snapshot can be restored</b>, under “Deleted”.</p>
     <ul>${entries.slice(0, NAMES_SHOWN).map(entry => html`<li>${entry.name} <span class="soft">(${size(entry)})</span></li>`)}
-      ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${progress}</${Question}>`;
+      ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${progress}</${FormDialog}>`;
 }
 
-/** Lets a person walk to a folder; `without` are entries that cannot be entered. */
+/** A folder picker. The entries in `without` are not offered. */
 function FolderChoice({ folder, without, onChoice }) {
   const [known, setKnown] = useState({});
   useEffect(() => {
@@ -99,21 +99,21 @@ function FolderChoice({ folder, without, onChoice }) {
 }
 
 function Transfer({ verb, done, entries, onChanged, onClose }) {
-  const [folder, setFolder] = useState(isPast(entries[0]) ? inSnapshot(entries[0].url).above : asked().folder), [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
+  const [folder, setFolder] = useState(isPast(entries[0]) ? inSnapshot(entries[0].url).above : currentView().folder), [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
   const send = async entry => {
     const name = entry.url.split('/').pop();
     if (folder + name !== entry.url) return transfer(verb.toUpperCase(), entry, folder + name);
-    if (!isCopy) throw new Refusal(409, { message: `${entry.name} is in this folder already. Choose another one.` });
+    if (!isCopy) throw new ApiError(409, { message: `${entry.name} is already in this folder. Choose another folder.` });
     return transfer('COPY', entry, `${folder}Copy%20of%20${name}`);
   };
-  return html`<${Question} title=${`${verb} ${titled(entries)}`} verb=${`${verb} here`} action=${() => each(send, were(entries, done))} onClose=${onClose}>
-    <${FolderChoice} folder=${folder} without=${entries} onChoice=${setFolder} />${progress}${isCopy && html`<${Copies} keepsAsking />`}</${Question}>`;
+  return html`<${FormDialog} title=${`${verb} ${titled(entries)}`} verb=${`${verb} here`} action=${() => each(send, were(entries, done))} onClose=${onClose}>
+    <${FolderChoice} folder=${folder} without=${entries} onChoice=${setFolder} />${progress}${isCopy && html`<${Copies} keepsPolling />`}</${FormDialog}>`;
 }
 export const Move = given => html`<${Transfer} verb="Move" done="moved" ...${given} />`;
 export const Copy = given => html`<${Transfer} verb="Copy" done="copied" ...${given} />`;
 
-/** The copies that the node is making, also those of a page that was closed. */
-export function Copies({ keepsAsking, onEnd }) {
+/** Shows the copy operations running on the node, including those started from a page that has been closed. */
+export function Copies({ keepsPolling, onEnd }) {
   const [copies, setCopies] = useState([]);
   useEffect(() => {
     let isOver = false;
@@ -124,10 +124,10 @@ export function Copies({ keepsAsking, onEnd }) {
         setCopies(now);
         if (now.length < before) onEnd?.();
         before = now.length;
-        isOver = !before && !keepsAsking;
+        isOver = !before && !keepsPolling;
       }
     })();
     return () => { isOver = true; };
   }, []);
-  return copies.map(copy => html`<p role="status"><progress></progress> Copying ${copy.from} to ${copy.to}: ${counted(copy.entries, 'entry', 'entries')}, ${bytes(copy.bytes)} so far. It goes on if this page is closed.</p>`);
+  return copies.map(copy => html`<p role="status"><progress></progress> Copying ${copy.from} to ${copy.to}: ${counted(copy.entries, 'entry', 'entries')}, ${bytes(copy.bytes)} so far. Copying continues if you close this page.</p>`);
 }

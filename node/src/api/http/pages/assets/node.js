@@ -1,23 +1,23 @@
-// The node behind this page: calls, and the text of what they return.
+// HTTP requests to the node that serves this page, and formatting of the values that it returns.
 
-/** A refusal, with the message and the hint of the node. */
-export class Refusal extends Error {
+/** An error response, with the node's message and hint. */
+export class ApiError extends Error {
   constructor(status, body) {
-    super(body.message || `The node answers with status ${status}.`);
+    super(body.message || `The node responded with status ${status}.`);
     Object.assign(this, { status, code: body.code, hint: body.hint });
   }
 }
 
 let onLoginNeeded = () => {};
-/** Sets what happens when the node wants a token. */
+/** Sets the callback that runs when the node requires a token. */
 export const whenLoginIsNeeded = action => { onLoginNeeded = action; };
 
-/** Sends a request. Throws a Refusal, or a TypeError if the node does not answer. */
+/** Sends a request. Throws a ApiError, or a TypeError if the node is unreachable. */
 export async function call(method, url, options = {}) {
-  const answer = await fetch(url, { method, cache: 'no-store', ...options });
-  if (answer.ok) return answer;
-  if (answer.status === 401) onLoginNeeded();
-  throw new Refusal(answer.status, await answer.json().catch(() => ({})));
+  const response = await fetch(url, { method, cache: 'no-store', ...options });
+  if (response.ok) return response;
+  if (response.status === 401) onLoginNeeded();
+  throw new ApiError(response.status, await response.json().catch(() => ({})));
 }
 
 export const get = async (url, options) => (await call('GET', url, options)).json();
@@ -25,13 +25,13 @@ export const post = async (url, body) => (await call('POST', url, { body: JSON.s
 
 export const capitalized = text => text.charAt(0).toUpperCase() + text.slice(1);
 
-/** What to tell a person about a failure. */
-export const explained = error => error instanceof Refusal ? capitalized(error.message) : 'This node does not answer.';
+/** Returns the message to display for an error. */
+export const explained = error => error instanceof ApiError ? capitalized(error.message) : 'This node is not responding.';
 
-/** A path for a URL: each name is encoded, the slashes are not. */
+/** Percent-encodes a path, keeping its slashes. */
 export const encoded = path => path.split('/').map(encodeURIComponent).join('/');
 
-/** A part of a URL for people; bytes that are not UTF-8 stay encoded. */
+/** Decodes part of a URL for display. Text that is not valid UTF-8 stays encoded. */
 export function decoded(name) {
   try { return decodeURIComponent(name); } catch { return name; }
 }
@@ -63,10 +63,10 @@ export function time(moment) {
   return isToday ? date.toLocaleTimeString() : date.toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'short' });
 }
 
-/** What the token of this browser permits. `home` is its only folder, percent-encoded and with a slash at its end, or empty. */
+/** The permissions of this browser's token. `home` is the folder it is restricted to (percent-encoded, ending in a slash), or empty. */
 export const permitted = { home: '', mayWrite: true, hasToken: false };
 export async function learnWhatIsPermitted() {
-  // Without a token the answer is a refusal, which says nothing: the node may be open, or know a certificate.
-  const token = await fetch('/login', { cache: 'no-store' }).then(answer => answer.ok && answer.json(), () => null);
+  // Without a token this request fails, but a login may not be needed: the node may be open or accept a client certificate.
+  const token = await fetch('/login', { cache: 'no-store' }).then(response => response.ok && response.json(), () => null);
   if (token) Object.assign(permitted, { home: token.directory && `${encoded(token.directory)}/`, mayWrite: token.scope !== 'read', hasToken: true });
 }

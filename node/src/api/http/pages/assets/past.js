@@ -1,7 +1,7 @@
-// Undo: the earlier versions of a file or folder, what was deleted in a folder, and bringing them back.
+// Dialogs that list earlier versions and deleted entries, and restore them from snapshots.
 
 import { html, useEffect, useState } from './preact.js';
-import { Dialog, Link, Question } from './widgets.js';
+import { Dialog, Link, FormDialog } from './widgets.js';
 import { Copies } from './changes.js';
 import { inSnapshot, isPast, withNames } from './listing.js';
 import { Preview } from './preview.js';
@@ -9,7 +9,7 @@ import { bytes, counted, decoded, explained, get, number, permitted, post, time 
 
 const nameOf = url => decoded(url.split('/').pop()) || 'Files';
 
-/** What the snapshots have of a path; each version is an entry of a listing, with `seen`, the time of its snapshot. */
+/** Loads the versions of a path from the snapshots. Each is a listing entry plus `seen`, the time of its snapshot. */
 function usePast(url) {
   const [past, setPast] = useState({});
   const entries = versions => withNames(versions.map(({ entry, snapshot, is_present }) => ({ ...entry, seen: snapshot.time, isPresent: is_present })));
@@ -21,7 +21,7 @@ function usePast(url) {
   return past;
 }
 
-/** Versions with what can be done with them. */
+/** A list of versions with their action buttons. */
 function List({ title, versions, problem, none, label, more, show, onClose }) {
   const [looked, setLooked] = useState(null);
   if (looked) return html`<${Preview} entries=${[looked]} onClose=${() => setLooked(null)} />`;
@@ -30,7 +30,7 @@ function List({ title, versions, problem, none, label, more, show, onClose }) {
     ${entry.kind === 'file' && html`<button onClick=${() => setLooked(entry)}>Open</button><a class="button" href=${`/download/${entry.url}`} download="">Download</a>`}
     ${permitted.mayWrite && html`<button disabled=${entry.isPresent} onClick=${() => show(Restore, [entry])}>Restore</button>`}</li>`;
   return html`<${Dialog} title=${title} onClose=${onClose} wide>
-    ${problem ? html`<p class="bad" role="alert">${problem}</p>` : !versions ? html`<p class="soft">Loading …</p>`
+    ${problem ? html`<p class="bad" role="alert">${problem}</p>` : !versions ? html`<p class="soft">Loading…</p>`
       : versions.length ? html`<ul class="past">${versions.map(row)}</ul>` : html`<p class="soft">${none}</p>`}
     <div class="row end"><span class="soft">${more}</span><button onClick=${onClose}>Close</button></div></${Dialog}>`;
 }
@@ -41,8 +41,8 @@ export function Versions({ entries: [entry], ...rest }) {
   const old = entry.isOld ?? isPast(entry) ? inSnapshot(entry.url) : null;
   const url = old?.url ?? entry.url, { versions, problem } = usePast(url);
   const label = version => html`<b>${version.isFolder ? `As of ${time(version.seen)}` : `Saved ${time(version.mtime)}`}</b><br />
-    <small>${sizeOf(version)}${version.isPresent && ', as it is now'}</small>`;
-  return html`<${List} title=${`Earlier versions of ${nameOf(url)}`} versions=${versions} problem=${problem} label=${label} none="No snapshot has it yet." ...${rest} />`;
+    <small>${sizeOf(version)}${version.isPresent && ', same as the current version'}</small>`;
+  return html`<${List} title=${`Earlier versions of ${nameOf(url)}`} versions=${versions} problem=${problem} label=${label} none="No snapshot contains this item yet." ...${rest} />`;
 }
 
 export function Deleted({ entries: [{ url }], ...rest }) {
@@ -50,7 +50,7 @@ export function Deleted({ entries: [{ url }], ...rest }) {
   const label = entry => html`<b class=${entry.isFolder && 'folder'}>${entry.name}</b><br />
     <small>${sizeOf(entry)}, last seen ${time(entry.seen)}. <button class="link" onClick=${() => rest.show(Versions, [entry])}>Earlier versions</button></small>`;
   return html`<${List} title=${`Deleted or moved from ${nameOf(url)}`} versions=${deleted} problem=${problem} label=${label}
-    none="The snapshots have nothing that is gone from this folder." more=${total > deleted?.length && `The last ${number(deleted.length)} of ${number(total)}`} ...${rest} />`;
+    none="The snapshots contain no deleted items for this folder." more=${total > deleted?.length && `The last ${number(deleted.length)} of ${number(total)}`} ...${rest} />`;
 }
 
 /** Restores an entry whose URL leads into a snapshot. */
@@ -61,13 +61,13 @@ export function Restore({ entries: [entry], onChanged, onClose }) {
   const restore = async form => {
     const to = form.get('place') === 'beside' ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
     const done = await post(`/restore/${url}`, { snapshot, depth, to });
-    onChanged(`${to ? beside : name} is restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.`);
+    onChanged(`${to ? beside : name} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.`);
   };
   if (exists === undefined && !problem) return null;
-  return html`<${Question} title=${`Restore ${name}?`} verb="Restore" action=${restore} onClose=${onClose}>
-    <p>It comes back as it was ${entry.seen ? `at ${time(entry.seen)}` : `in the snapshot ${snapshot}`}.</p>
+  return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" action=${restore} onClose=${onClose}>
+    <p>It will be restored as it was ${entry.seen ? `at ${time(entry.seen)}` : `in the snapshot ${snapshot}`}.</p>
     ${exists !== false && html`
-      <label class="choice"><input type="radio" name="place" value="replace" defaultChecked /><span>Replace the present one${entry.isFolder && ', and remove what was added since'}. It stays among the earlier versions.</span></label>
-      ${hasBeside && html`<label class="choice"><input type="radio" name="place" value="beside" /><span>Keep both, this one as <b>${beside}</b></span></label>`}`}
-    <${Copies} keepsAsking /></${Question}>`;
+      <label class="choice"><input type="radio" name="place" value="replace" defaultChecked /><span>Replace the current version${entry.isFolder && ' and remove entries added since'}. The replaced version remains available under “Earlier versions”.</span></label>
+      ${hasBeside && html`<label class="choice"><input type="radio" name="place" value="beside" /><span>Keep both, and restore this version as <b>${beside}</b></span></label>`}`}
+    <${Copies} keepsPolling /></${FormDialog}>`;
 }

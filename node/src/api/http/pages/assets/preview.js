@@ -1,14 +1,14 @@
-// A look at a file: pictures, video, audio, PDF and text.
+// File previews: pictures, video, audio, PDF and text.
 
 import { html, useEffect, useState } from './preact.js';
 import { typeOf } from './icons.js';
 import { Dialog } from './widgets.js';
 import { bytes, call, explained, time } from './node.js';
 
-/** Most bytes of a text that are shown. */
+/** Maximum number of bytes shown of a text file. */
 const TEXT_BYTES_MAX = 64 << 10;
 
-/** What shows a file, by its name. Players seek by asking for ranges. */
+/** The viewer for each file type; other types are shown as text. Media players seek with range requests. */
 const VIEWERS = {
   picture: ({ url, name, onError }) => html`<img src=${url} alt=${name} onError=${onError} />`,
   video: ({ url, onError }) => html`<video src=${url} controls playsinline preload="metadata" onError=${onError}></video>`,
@@ -16,16 +16,16 @@ const VIEWERS = {
   pdf: ({ url, name }) => navigator.pdfViewerEnabled ? html`<iframe src=${url} title=${name}></iframe>` : html`<${NotShown} />`,
 };
 
-const NotShown = () => html`<p class="soft">This browser cannot show the file. Download it.</p>`;
+const NotShown = () => html`<p class="soft">This browser cannot show the file. Download it instead.</p>`;
 
 function Text({ url, size }) {
   const [text, setText] = useState(null);
   useEffect(() => {
     call('GET', url, { headers: { Range: `bytes=0-${TEXT_BYTES_MAX - 1}` } })
-      .then(answer => answer.text())
+      .then(response => response.text())
       .then(setText, error => setText({ problem: explained(error) }));
   }, []);
-  if (text === null) return html`<p class="soft">Loading …</p>`;
+  if (text === null) return html`<p class="soft">Loading…</p>`;
   if (text.problem) return html`<p class="bad" role="alert">${text.problem}</p>`;
   if (text.includes('\0')) return html`<${NotShown} />`;
   return html`<pre tabindex="0">${text}</pre>${size > TEXT_BYTES_MAX && html`<p class="soft">Only the beginning is shown.</p>`}`;

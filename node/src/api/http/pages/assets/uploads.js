@@ -1,10 +1,10 @@
-// Uploads: some at once, each into the folder that was open when it began, with progress and cancel.
+// The upload queue, with progress and cancellation. Each file goes to the folder that was open when the file was added.
 
 import { html, useEffect, useState } from './preact.js';
-import { bytes, call, counted, decoded, encoded, explained, number, Refusal } from './node.js';
+import { bytes, call, counted, decoded, encoded, explained, number, ApiError } from './node.js';
 
 const RUNNING_MAX = 3;
-/** A folder may have thousands of files: those that need a person or are under way are shown first. */
+/** A folder may have thousands of files: uploads that need attention or are in progress are shown first. */
 const ROWS_MAX = 50, STATES = ['failed', 'running', 'blocked', 'waiting', 'done', 'cancelled'];
 const REDRAW_MS = 100;
 
@@ -12,20 +12,20 @@ const REDRAW_MS = 100;
 class Uploads extends EventTarget {
   items = [];
 
-  /** `folder` is percent-encoded, and ends in a slash or is empty. The `name` of a file is its path below that. */
+  /** `folder` is percent-encoded, and ends in a slash or is empty. The `name` of a file is its path relative to `folder`. */
   add(folder, files) {
     for (const { file, name } of files) this.items.push({ file, name, folder, path: folder + encoded(name), state: 'waiting', sent: 0 });
     this.#startNext();
   }
 
-  /** Adds what was dropped: files, and folders with all below them, empty ones too. */
+  /** Adds dropped files and folders recursively, including empty folders. */
   async addDropped(folder, entries) {
     const read = async entry => ({ file: await new Promise((...ends) => entry.file(...ends)), name: entry.fullPath.slice(1) });
     this.add(folder, await Promise.all(entries.filter(entry => entry.isFile).map(read)));
     for (const entry of entries.filter(entry => entry.isDirectory)) {
       await call('MKCOL', `/dav/${folder}${encoded(entry.fullPath.slice(1))}/`).catch(error => { if (error.status !== 405) throw error; });
       const reader = entry.createReader();
-      // A reader gives some at a time, and none at the end.
+      // A reader returns entries in batches; an empty batch marks the end.
       for (let some; (some = await new Promise((...ends) => reader.readEntries(...ends))).length;) await this.addDropped(folder, some);
     }
   }
@@ -39,7 +39,7 @@ class Uploads extends EventTarget {
     this.#startNext();
   }
 
-  /** Replaces what has the names of the uploads. */
+  /** Retries blocked uploads, overwriting the existing files. */
   replace(items) {
     for (const item of items) Object.assign(item, { state: 'waiting', replaces: true });
     this.#startNext();
@@ -82,7 +82,7 @@ class Uploads extends EventTarget {
     }
   }
 
-  /** By XMLHttpRequest, because fetch does not report what was sent. */
+  /** Uses XMLHttpRequest, because fetch does not report upload progress. */
   #send(item) {
     return new Promise((resolve, reject) => {
       const request = item.request = new XMLHttpRequest();
@@ -90,8 +90,8 @@ class Uploads extends EventTarget {
       request.onload = () => {
         if (request.status < 300) return resolve();
         let body = {};
-        try { body = JSON.parse(request.responseText); } catch { /* The status says it. */ }
-        reject(new Refusal(request.status, body));
+        try { body = JSON.parse(request.responseText); } catch { /* The status code is reported instead. */ }
+        reject(new ApiError(request.status, body));
       };
       request.onerror = request.onabort = () => reject(new TypeError());
       request.open('PUT', `/upload/${item.path}`);
@@ -107,7 +107,7 @@ async function exists(path) {
     return true;
   } catch (error) {
     if (error.status === 404) return false;
-    if (error.status === 409) throw new Refusal(409, { message: 'a folder or a link has this name' });
+    if (error.status === 409) throw new ApiError(409, { message: 'a folder or a link has this name' });
     throw error;
   }
 }
@@ -118,9 +118,9 @@ function Row({ item }) {
   const share = item.file.size ? item.sent / item.file.size : 1;
   const states = {
     waiting: 'waiting',
-    // All is sent, and the cluster stores the end of it.
-    running: share < 1 ? `${Math.floor(share * 100)} %` : 'storing',
-    blocked: 'exists already',
+    // Once everything is sent, the cluster still has to store the last chunks.
+    running: share < 1 ? `${Math.floor(share * 100)}%` : 'storing',
+    blocked: 'already exists',
     done: 'stored',
     failed: item.problem,
     cancelled: 'cancelled',
@@ -134,7 +134,7 @@ function Row({ item }) {
   </li>`;
 }
 
-/** The uploads, at the lower edge of the page as long as there are some. */
+/** The upload panel at the bottom of the page. It is hidden when there are no uploads. */
 export function UploadList() {
   const [, redraw] = useState(0);
   useEffect(() => {
@@ -147,7 +147,7 @@ export function UploadList() {
   const open = uploads.inState('waiting', 'running'), blocked = uploads.inState('blocked'), hidden = uploads.items.length - ROWS_MAX;
   const shown = hidden > 0 ? STATES.flatMap(state => uploads.inState(state)).slice(0, ROWS_MAX) : uploads.items;
   return html`<aside class="uploads" aria-label="Uploads">
-    <div class="row"><b role="status">${open.length ? `${counted(open.length, 'upload')} to go` : `${number(uploads.inState('done').length)} of ${counted(uploads.items.length, 'file')} stored`}</b>
+    <div class="row"><b role="status">${open.length ? `${counted(open.length, 'upload')} remaining` : `${number(uploads.inState('done').length)} of ${counted(uploads.items.length, 'file')} stored`}</b>
       ${blocked.length > 1 && html`<button onClick=${() => uploads.replace(blocked)}>Replace ${number(blocked.length)}</button><button onClick=${() => uploads.cancel(blocked)}>Skip ${number(blocked.length)}</button>`}
       ${open.length > 1 && html`<button onClick=${() => uploads.cancel(uploads.inState('waiting', 'running'))}>Cancel all</button>`}
       <button class="plain" onClick=${() => uploads.forgetEnded()}>Clear</button></div>
