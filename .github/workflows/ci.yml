@@ -1,0 +1,41 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # The tests install Debian packages, and need root for FUSE, loop devices and network namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The upgrade tests build earlier releases from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Prepare Git and the toolchain
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup override set "$RUST_VERSION"
+          rustup component add clippy rustfmt
+      - run: .ci/run
+      - uses: actions/upload-artifact@v5
+        if: failure()
+        with:
+          name: test-logs
+          path: target/test-logs
+          if-no-files-found: ignore
