@@ -106,16 +106,10 @@ install_tools() {
 lints() {
   step "cargo fmt"; cargo fmt --all --check
   step "cargo clippy"; cargo clippy --quiet --workspace --all-targets -- -D warnings
-  step "ruff and mypy"
-  local python=$target/tools/python-lints
-  if [ ! -x "$python/bin/mypy" ]; then
-    python3 -c 'import ensurepip' 2>/dev/null || { apt-get update -qq && apt-get install -y -qq python3-venv; } >/dev/null
-    python3 -m venv "$python"
-    "$python/bin/pip" install --quiet --disable-pip-version-check mypy==2.5.0 ruff==0.17.8
-  fi
-  "$python/bin/ruff" check --quiet --no-cache tests/bench/lan.py
-  "$python/bin/mypy" --strict --no-error-summary --cache-dir "$python/cache" tests/bench/lan.py
-  step "shellcheck"; install_missing shellcheck:shellcheck; shellcheck scripts/fuzz.sh
+  step "shell, Python and JavaScript"
+  install_missing shellcheck:shellcheck npm:npm
+  python3 -c 'import ensurepip' 2>/dev/null || { apt-get update -qq && apt-get install -y -qq python3-venv; } >/dev/null
+  scripts/lint.sh
   step "cargo deny"
   if cargo deny --version >/dev/null 2>&1; then
     # Advisories are not asked for: they need the network, and a new one says nothing about this change.
