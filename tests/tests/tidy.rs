@@ -1,5 +1,8 @@
 //! Style that matters: the layers, the length of files, nothing left undone, every promise tested.
 
+#[path = "tidy/links.rs"]
+mod links;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
