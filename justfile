@@ -15,11 +15,11 @@ down:
 quick:
     scripts/test.sh quick
 
-# Licences, sources, versions and known faults of the dependencies (needs the network)
+# Licences, sources, versions and security advisories of the dependencies (needs the network)
 deny:
     cargo deny check
 
-# Unit tests and a few whole clusters, or the whole-cluster tests whose names contain FILTER
+# Unit tests and a few cluster tests, or the cluster tests whose names contain FILTER
 test FILTER="":
     scripts/test.sh {{ if FILTER == "" { "" } else { "cluster " + FILTER } }}
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Measures fresh clusters of three nodes on this machine, release build, through their mounts.
+# Benchmarks a release build through the mounts of fresh three-node clusters on this machine.
 #
 #   scripts/bench.sh [OUT.json] [--rows A,B] [--modes A,B] [--runs N] [--no-counts]   (--help explains them)
 #
-# All copies, all programs and the benchmark share this machine: the figures compare builds that were measured in the
-# same way; three machines would give other figures. Run it on an idle machine. To compare two builds, let them take
-# turns; QUORUMFS_BIN_DIR names the folder of programs that are built already.
+# All nodes, mounts and the benchmark share this machine, so the results are for comparing builds and do not predict those of
+# three machines. Run it on an idle machine, and alternate between the builds that you compare.
+# Set QUORUMFS_BIN_DIR to a directory of prebuilt binaries to skip the build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ "$(id -u)" = 0 ] || { echo "bench.sh: mounting and dropping caches need root: sudo scripts/bench.sh" >&2; exit 1; }

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Fuzzes the parsers with libFuzzer (tests/fuzz). Needs a C++ compiler; installs cargo-fuzz.
 #
-#   scripts/fuzz.sh [SECONDS [TARGET…]]    runs each target for so long (600), with at most 1 GiB of memory
+#   scripts/fuzz.sh [SECONDS [TARGET…]]    runs each target for SECONDS (default 600), with at most 1 GiB of memory
 #
-# The corpus and the inputs that fail are in target/fuzz/runs/TARGET. To repeat a failure, pass its file to the program of the target.
+# The corpus and the inputs that fail are in target/fuzz/runs/TARGET. To reproduce a failure, pass its file to the target's binary.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 seconds=${1:-600}
@@ -11,13 +11,13 @@ seconds=${1:-600}
 names=("${@:2}")
 [ ${#names[@]} -gt 0 ] || mapfile -t names < <(basename -s .rs tests/fuzz/targets/src/bin/*.rs)
 for name in "${names[@]}"; do
-  [ -e "tests/fuzz/targets/src/bin/$name.rs" ] || { echo "fuzz.sh: no target '$name' is in tests/fuzz/targets/src/bin" >&2; exit 2; }
+  [ -e "tests/fuzz/targets/src/bin/$name.rs" ] || { echo "fuzz.sh: there is no target '$name' in tests/fuzz/targets/src/bin" >&2; exit 2; }
 done
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 export PATH=$PATH:$target/tools/bin
 command -v cargo-fuzz >/dev/null || cargo install --quiet --locked --debug --root "$target/tools" cargo-fuzz
 
-# The parsers are fuzzed with the versions of their dependencies that are released. They have no unsafe code, and sanitizers need nightly Rust.
+# Use the workspace's dependency versions. Sanitizers are off: they need nightly Rust, and the parsers have no unsafe code.
 cp Cargo.lock tests/fuzz/targets
 host=$(rustc --print host-tuple)
 cargo fuzz build --fuzz-dir tests/fuzz/targets --target "$host" --target-dir "$target/fuzz" --sanitizer none --codegen-units 16

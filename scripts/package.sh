@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Makes the Debian packages quorumfs-node, quorumfs-mount and quorumfs (the administrator's command) in target/debian.
+# Builds the Debian packages quorumfs-node, quorumfs-mount and quorumfs (the administrator's command) in target/debian.
 #
-#   scripts/package.sh          makes them
+#   scripts/package.sh          builds them
 #   scripts/package.sh check    then installs, upgrades and purges them in a new Debian tree, as root
 #
-# QUORUMFS_PROFILE=dev packs the programs of a development build.
+# QUORUMFS_PROFILE=dev packages the binaries of a development build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 case ${1:-} in '' | check) ;; *) sed -n '2,7s/^# \{0,1\}//p' scripts/package.sh >&2; exit 2 ;; esac
 profile=${QUORUMFS_PROFILE:-release}
-# The packages name files there.
+# The package manifests refer to files in this directory.
 target=$PWD/target
 export CARGO_TARGET_DIR=$target PATH=$PATH:$target/tools/bin
 
@@ -21,7 +21,7 @@ rm -rf "$made"
 mkdir -p "$made"/man-{admin,mount,node} "$target/debian"
 "$programs/quorumfs" man --dir "$made/man-admin"
 for shell in bash fish zsh; do "$programs/quorumfs" completions "$shell" >"$made/quorumfs.$shell"; done
-# Makes the manual page $2 of the package $1 from the help of the command $3; $4 says what it is for.
+# Makes the manual page $2 of the package $1 from the help of the command $3; $4 is its one-line description.
 page() {
   help2man --no-info --locale C.UTF-8 --section 8 --name "$4" --output "$made/man-$1/$2.8" "$3"
   printf '.SH "SEE ALSO"\nThe manual in /usr/share/doc/quorumfs\\-%s.\n' "$1" >>"$made/man-$1/$2.8"
@@ -45,9 +45,9 @@ ls -1 "$target"/debian/*.deb
 command -v debootstrap >/dev/null || apt-get install -y -qq debootstrap >/dev/null
 root=$(mktemp -d "${TMPDIR:-/tmp}/quorumfs-package-XXXXXX")
 trap 'rm -rf --one-file-system "$root"' EXIT
-# Users other than root must get through it.
+# Users other than root must be able to traverse the directory.
 chmod 755 "$root"
-# The release that the packages were built on: older ones lack its C library.
+# Use the Debian release that built the packages, because older releases have an older libc.
 debootstrap --variant=minbase "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$root" >/dev/null
 cp "$target"/debian/*.deb "$root/tmp/"
 inside() { chroot "$root" /usr/bin/env DEBIAN_FRONTEND=noninteractive LC_ALL=C "$@"; }
@@ -57,10 +57,10 @@ inside sh -ec '
   getent passwd quorumfs
   test "$(stat -c "%U %a" /var/lib/quorumfs)" = "quorumfs 700"
   echo "# changed" >>/etc/quorumfs/node.toml'
-# The daemon reads its settings, and says what is missing there.
+# The daemon must read its config file and report the missing setting.
 said=$(inside su -s /bin/sh -c 'quorumfs-node --config /etc/quorumfs/node.toml' quorumfs 2>&1) && exit 1
 grep -q 'slot is not set' <<<"$said" || { echo "$said" >&2; exit 1; }
-# The same version again stands for an upgrade: changed settings stay.
+# Reinstalling simulates an upgrade, which must keep a modified config file.
 inside sh -c 'apt-get install -y -qq --no-install-recommends --reinstall /tmp/*.deb' >/dev/null
 inside grep -q '^# changed' /etc/quorumfs/node.toml
 inside touch /var/lib/quorumfs/file

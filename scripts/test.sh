@@ -1,32 +1,32 @@
 #!/usr/bin/env bash
-# Runs the tests. Needs root, because they mount; installs the packages that are missing.
+# Runs the tests. Needs root, because they mount filesystems. Installs any missing packages.
 #
-#   scripts/test.sh                    builds everything once, runs the unit tests, a few whole clusters and simulated storms
-#   scripts/test.sh all                everything: lints, documentation, all whole clusters, conformance suites and 1,000 storms, too
-#   scripts/test.sh rest               what `all` does beyond `scripts/test.sh` without arguments
-#   scripts/test.sh soak [MINUTES]     unit tests, clusters and storms with new random choices, for so long (60)
-#   scripts/test.sh storms [COUNT]     simulated storms with new seeds: so many, or until one finds something
+#   scripts/test.sh                    builds everything once, runs the unit tests, a few cluster tests and 30 simulation runs
+#   scripts/test.sh all                adds lints, documentation, all cluster tests, conformance suites and 1,000 simulation runs
+#   scripts/test.sh rest               only the steps that `all` adds to `scripts/test.sh` without arguments
+#   scripts/test.sh soak [MINUTES]     repeats the tests and the simulation with new seeds for MINUTES (default 60)
+#   scripts/test.sh storms [COUNT]     simulation runs with new seeds, until one fails or COUNT have passed
 #   scripts/test.sh quick              lints, documentation, unit tests
-#   scripts/test.sh cluster [FILTER]   whole clusters, or only the tests whose names contain FILTER
+#   scripts/test.sh cluster [FILTER]   all cluster tests, or those whose names contain FILTER
 #
-# QUORUMFS_TEST_SCALE=1 runs the heavy tests at the promised sizes (4 GiB, 100,000 entries); the default is a quarter.
-# QUORUMFS_TEST_STORMS=N runs so many storms in `all` and `rest`.
+# QUORUMFS_TEST_SCALE=1 runs the heavy tests at full size (4 GiB, 100,000 entries); the default is a quarter.
+# QUORUMFS_TEST_STORMS=N sets the number of simulation runs in `all` and `rest`.
 # The logs of a failed test are kept in target/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 part=${1:-first}
 case $part in first | all | rest | soak | storms | quick | cluster) ;; *) sed -n '2,14s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
-[[ $part != soak || ${2:-60} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is no number of minutes; try: scripts/test.sh soak 60" >&2; exit 2; }
-[[ $part != storms || ${2:-1} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is no number of storms; try: scripts/test.sh storms 1000" >&2; exit 2; }
+[[ $part != soak || ${2:-60} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of minutes; try: scripts/test.sh soak 60" >&2; exit 2; }
+[[ $part != storms || ${2:-1} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of runs; try: scripts/test.sh storms 1000" >&2; exit 2; }
 new_seed() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
 [ "$part" != storms ] ||
   exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --findings 1
 [ "$(id -u)" = 0 ] || { echo "test.sh: the tests mount, which needs root: sudo scripts/test.sh $*" >&2; exit 1; }
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-# Settings for the programs are not meant for the tests.
+# Keep the user's QuorumFS settings from affecting the tests.
 for name in $(compgen -e QUORUMFS_); do case $name in QUORUMFS_TEST_*) ;; *) unset "$name" ;; esac; done
 export PATH=$PATH:$target/tools/bin
-# The whole clusters of the first command: REST, two mounts, a leader that is killed, all nodes killed, one wiped.
+# The cluster tests that run by default: REST, two mounts, a leader that is killed, all nodes killed, one wiped.
 first_clusters='test(=rest::rest_any_node_takes_what_any_node_serves)
   or test(=p5_coherence::p5_what_one_mount_did_the_other_sees_at_once)
   or test(=p5_creations::p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed)
@@ -50,19 +50,19 @@ install_missing() {
   { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${missing[@]}"; } >/dev/null
 }
 
-# What each run of the tests needs.
+# Installs the tools that every test run needs.
 install_runner() {
   install_missing cc:gcc curl:curl rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 mkfs.btrfs:btrfs-progs tc:iproute2
   cargo nextest --version >/dev/null 2>&1 && return
   step "installing cargo-nextest"
   mkdir -p "$target/tools/bin"
-  # The project's own programs for Linux (https://nexte.st/docs/installation/pre-built-binaries), or else from source.
+  # Use the official binaries (https://nexte.st/docs/installation/pre-built-binaries), or build from source.
   curl -fsSL --max-time 120 "https://get.nexte.st/0.9/linux$([ "$(uname -m)" = x86_64 ] || echo -arm)" 2>/dev/null |
     tar xz -C "$target/tools/bin" 2>/dev/null ||
     cargo install --quiet --locked --debug --root "$target/tools" cargo-nextest
 }
 
-# What only some of the whole clusters need: programs that use a mount, clients, conformance suites.
+# Installs the tools that only some cluster tests need: applications, clients and conformance suites.
 install_tools() {
   install_missing mkfs.ext4:e2fsprogs tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
@@ -70,7 +70,7 @@ install_tools() {
     chromium:chromium chromedriver:chromium-driver
   [ -e /usr/share/zoneinfo/Asia/Kolkata ] || install_missing /usr/share/zoneinfo/Asia/Kolkata:tzdata
   if [ ! -d /usr/lib/postgresql ]; then
-    # Only its programs: no database is made, so no service listens.
+    # Install only the binaries. Without a default database, no service starts.
     mkdir -p /etc/postgresql-common
     [ -e /etc/postgresql-common/createcluster.conf ] ||
       echo "create_main_cluster = false" >/etc/postgresql-common/createcluster.conf
@@ -80,7 +80,7 @@ install_tools() {
   fi
   if ! command -v promtool >/dev/null; then
     step "installing promtool"
-    # Only the program of Debian's package, so that no service is started.
+    # Extract only the binary from Debian's package, so that no service is started.
     (mkdir -p "$target/tools/bin" && cd "$target/tools" &&
       { apt-get download -qq prometheus >/dev/null 2>&1 || { apt-get update -qq && apt-get download -qq prometheus; } >/dev/null; } &&
       dpkg-deb --fsys-tarfile prometheus_*.deb | tar x --strip-components=3 -C bin ./usr/bin/promtool && rm prometheus_*.deb)
@@ -97,7 +97,7 @@ install_tools() {
   for tool in pjdfstest fsx; do
     command -v "$tool" >/dev/null && continue
     step "installing $tool"
-    # No package has them. Not optimized: they wait for the filesystem, and take a fraction of the time to build.
+    # Debian does not package these. They mostly wait for the filesystem, so a quick debug build is enough.
     CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --root "$target/tools" "$tool"
   done
   export QUORUMFS_TEST_TOOLS=required
@@ -112,37 +112,37 @@ lints() {
   scripts/lint.sh
   step "cargo deny"
   if cargo deny --version >/dev/null 2>&1; then
-    # Advisories are not asked for: they need the network, and a new one says nothing about this change.
+    # Advisories are skipped: they need the network, and a new one says nothing about this change.
     cargo deny --log-level error check --hide-inclusion-graph bans licenses sources
   else
-    echo "skipped; \`cargo install --locked cargo-deny\` brings the command"
+    echo "skipped; install it with \`cargo install --locked cargo-deny\`"
   fi
   step "cargo doc"; RUSTDOCFLAGS="-D warnings" cargo doc --quiet --workspace --no-deps --document-private-items
 }
 
-# Builds the programs and the tests, which share everything: both without options that choose packages, because cargo would
-# compile what they depend on again for another choice.
+# Builds the binaries and the tests. Neither command selects packages, because a different selection would make Cargo
+# recompile the shared dependencies.
 build() {
-  step "building the programs"; cargo build --quiet --bins
+  step "building the binaries"; cargo build --quiet --bins
   step "building the tests"; cargo nextest run --cargo-quiet --no-run
   export QUORUMFS_BIN_DIR=$target/debug
 }
 
-# Builds the programs once more, optimized: whole clusters and storms save many times what that takes.
+# Builds optimized binaries. The cluster tests and the simulation save many times the cost of this build.
 optimized_build=(cargo build --quiet --profile sim --bins)
 optimize() {
-  step "building the optimized programs"; "${optimized_build[@]}"
+  step "building the optimized binaries"; "${optimized_build[@]}"
   export QUORUMFS_BIN_DIR=$target/sim
 }
 
-# Begins that build with the processor time that other steps leave. `optimize` waits for it, and tells its errors.
+# Starts the optimized build in the background at low priority. `optimize` waits for it and reports its errors.
 optimize_meanwhile() {
   nice -n 19 "${optimized_build[@]}" >/dev/null 2>&1 &
   optimizing=$!
   trap 'kill "$optimizing" 2>/dev/null || true' EXIT
 }
 
-# Builds the programs of the releases that the tests of upgrades begin with.
+# Builds the earlier releases that the upgrade tests start from.
 releases=(1281b58 383fea2 b44cbbd) left_out='none()'
 build_earlier() {
   step "building earlier releases"
@@ -154,36 +154,36 @@ build_earlier() {
   fi
 }
 
-# Runs the tests that the filter $1 selects. Those of whole clusters limit their number by themselves (tests/src/sandbox.rs).
+# Runs the tests that the filter $1 selects. Cluster tests limit their own concurrency (tests/src/sandbox.rs).
 run() { step "$2"; cargo nextest run --cargo-quiet --test-threads 6 -E "($1) and not $left_out"; }
 
-# Runs storms of the simulation (tests/sim).
-storms() { step "simulated storms: $*"; "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
+# Runs the randomized simulation (tests/sim).
+storms() { step "simulation runs: $*"; "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
 
-# Runs whole clusters with a fixed course in the simulation, optimized.
+# Runs the scripted simulation scenarios in an optimized build.
 scenes() { step "simulated scenes"; cargo nextest run --cargo-quiet --cargo-profile sim --bin quorumfs-sim -E "$scenes"; }
 
 first() {
   build
-  run "$units or ($first_clusters)" "unit tests and a few whole clusters"
+  run "$units or ($first_clusters)" "unit tests and a few cluster tests"
 }
-# $1 is the number of storms that have been run.
+# $1 is the number of simulation seeds that have already been run.
 rest() {
   local count=${QUORUMFS_TEST_STORMS:-$((1000 - $1))}
   optimize
-  # The storms take the processor time that the other steps leave: nothing in them depends on it.
+  # The simulation runs at low priority beside the other steps, because its results do not depend on real time.
   nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --seed $(($1 + 1)) --count "$count" >"$target/storms.log" 2>&1 &
   storming=$!
   trap 'kill "$storming" 2>/dev/null || true; cat "$target/storms.log"' EXIT
   lints
   install_tools
   build_earlier
-  run "binary(cluster) and not ($first_clusters)" "all other whole clusters"
+  run "binary(cluster) and not ($first_clusters)" "all other cluster tests"
   scenes
-  step "the model of the leases, and the imports"
+  step "lease model and import cycles"
   cargo nextest run --cargo-quiet -p quorumfs-leases-model -p quorumfs-structure
   storms --count 5 --twice
-  step "simulated storms: those that are left of $count"
+  step "simulation runs: waiting for the rest of $count"
   local status=0
   wait "$storming" || status=$?
   trap - EXIT
@@ -197,7 +197,7 @@ case $part in
   all) optimize_meanwhile; first; rest 0 ;;
   rest) rest "$first_storms" ;;
   quick) lints; build; run "$units" "unit tests" ;;
-  cluster) install_tools; build; [ $# -gt 1 ] || optimize; build_earlier; run "binary(cluster)${2:+ and test($2)}" "whole clusters" ;;
+  cluster) install_tools; build; [ $# -gt 1 ] || optimize; build_earlier; run "binary(cluster)${2:+ and test($2)}" "cluster tests" ;;
   soak)
     install_tools
     build

@@ -1,4 +1,4 @@
-"""A fresh cluster of three nodes with its mounts, and what its processes have used. It knows nothing about the
+"""A fresh cluster of three nodes with its mounts, and the resource usage of its processes. It knows nothing about the
 benchmark that runs on it."""
 import json, os, re, shutil, socket, subprocess, tempfile, time, urllib.request
 from pathlib import Path

@@ -1,7 +1,7 @@
-//! A person's browser: headless Chromium, driven by WebDriver (<https://www.w3.org/TR/webdriver2/>).
+//! Headless Chromium, driven by WebDriver (<https://www.w3.org/TR/webdriver2/>).
 //!
-//! The few commands that are needed are sent as they stand in the specification: the crate for this, fantoccini, is asynchronous,
-//! and has none for Chromium's own ones, which show a page as on a phone.
+//! The few commands needed are sent directly. The usual crate, fantoccini, is asynchronous and lacks the Chromium-specific commands
+//! for phone emulation.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,7 +15,7 @@ use crate::http::Http;
 use crate::process::ManagedProcess;
 use crate::sandbox::Sandbox;
 
-/// Longest time until a page shows what is expected.
+/// Maximum time to wait for a page to show the expected state.
 const PATIENCE: Duration = crate::environment::HANG;
 /// The key under which WebDriver returns the id of an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -30,7 +30,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser with a window of 1200 by 900 pixels; `None` where there is none and need not be.
+    /// Starts a browser with a 1200 by 900 window. Returns `None` if Chromium is missing and not required.
     pub fn start(sandbox: &Sandbox) -> Option<Browser> {
         let (chromium, chromedriver) = (tool("chromium")?, tool("chromedriver")?);
         let address = sandbox.address();
@@ -97,13 +97,13 @@ impl Browser {
         self.chromium("Emulation.setDeviceMetricsOverride", &screen);
     }
 
-    /// Shows pages to somebody who prefers dark ones.
+    /// Emulates a preference for the dark colour scheme.
     pub fn prefer_dark(&self) {
         let dark = json!({"name": "prefers-color-scheme", "value": "dark"});
         self.chromium("Emulation.setEmulatedMedia", &json!({"features": [dark]}));
     }
 
-    /// Sends at most so many bytes per second; `None` is no limit.
+    /// Limits the upload bandwidth; `None` removes the limit.
     pub fn limit_upload(&self, bytes_per_s: Option<u32>) {
         let upload = bytes_per_s.map_or(-1, i64::from);
         let network =
@@ -167,16 +167,16 @@ impl Browser {
         self.element(&format!("//li[contains(., \"{text}\")]"));
     }
 
-    /// Clicks a button, a link or a box with this text or label, as a person can: fails if something lies over it.
+    /// Clicks the button, link or checkbox with this text or label. Fails if another element covers it.
     #[track_caller]
     pub fn click(&self, name: &str) {
         let is_named = format!("normalize-space()=\"{name}\" or @aria-label=\"{name}\"");
-        // The last one: a dialog comes after what it covers.
+        // Take the last match, because a dialog follows the content that it covers.
         let path = format!("(//*[self::button or self::a or self::input][{is_named}])[last()]");
         self.command(&format!("{}/click", self.element(&path)), &json!({}));
     }
 
-    /// Types into the field with this label or name, instead of what it has. For a field of files: their paths, one a line.
+    /// Replaces the text of the field with this label or name. For a file input, `text` has one path per line.
     #[track_caller]
     pub fn fill(&self, field: &str, text: &str) {
         let path =
@@ -188,7 +188,7 @@ impl Browser {
         self.command(&format!("{element}/value"), &json!({"text": text}));
     }
 
-    /// Waits until nothing is wider than the window, so that nothing must be looked for beside it.
+    /// Waits until the page needs no horizontal scrolling.
     #[track_caller]
     pub fn wait_fits(&self) {
         let width = "const page = document.documentElement; return page.scrollWidth - page.clientWidth";
@@ -197,19 +197,19 @@ impl Browser {
         });
     }
 
-    /// Panics if a script failed, or if the page wanted to load what it must not.
+    /// Panics if a script failed or the content security policy was violated.
     #[track_caller]
     pub fn assert_no_errors(&self) {
         let entries = self.command("se/log", &json!({"type": "browser"}));
         let entries = entries.as_array().expect("a list").iter();
         let errors: Vec<&Value> = entries
-            // A refused request is for the page to explain.
+            // Failed requests are expected; the page reports them itself.
             .filter(|entry| entry["level"] == "SEVERE" && entry["source"] != "network")
             .collect();
         assert!(errors.is_empty(), "{errors:#?}");
     }
 
-    /// Keeps a picture of the whole page as `NAME.png` in the folder that `QUORUMFS_TEST_SCREENSHOTS` names, if it is set.
+    /// Keeps a picture of the whole page as `NAME.png` in the directory that `QUORUMFS_TEST_SCREENSHOTS` names, if it is set.
     pub fn picture(&self, name: &str) {
         let Some(folder) = std::env::var_os("QUORUMFS_TEST_SCREENSHOTS") else {
             return;

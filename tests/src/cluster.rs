@@ -1,4 +1,4 @@
-//! A cluster of nodes on this machine or on simulated ones, and what can be done to it.
+//! A test cluster of real or simulated nodes, with methods to inspect it and inject faults.
 
 mod builder;
 
@@ -22,12 +22,12 @@ use crate::shell::FAILS;
 use crate::simulated::Host;
 use crate::stopwatch::Stopwatch;
 
-/// From a start or a failure to a leader that can commit; generous, for a loaded machine.
+/// Maximum time from a start or a failure until a leader can commit. It is generous, for loaded machines.
 const READY_LIMIT: Duration = HANG;
-/// Until every node holds everything.
+/// Maximum time until every node has all its data.
 const REST_LIMIT: Duration = Duration::from_secs(60);
 
-/// One node: what it is started with, and its process while it runs.
+/// A node's configuration, and its process while it runs.
 #[derive(Debug)]
 struct Node {
     slot: usize,
@@ -44,14 +44,14 @@ struct Node {
 /// Whether the leader may change while a test runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Leadership {
-    /// Nodes stand for election after seconds: a busy machine costs no leader, and nothing may be done to a node.
+    /// The election timeout is several seconds, so that load does not cause elections. The test must not inject node faults.
     Steady,
-    /// Elections take the time that they take for users.
+    /// The default election timeout applies.
     MayFail,
 }
 
 /// A cluster. Nodes are named by their slot, from 1. All methods take `&self`: helper threads kill and start nodes
-/// while the test goes on.
+/// while the test continues.
 #[derive(Debug)]
 pub struct Cluster<'a> {
     sandbox: &'a Sandbox,
@@ -62,17 +62,17 @@ pub struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Three nodes, ready, whose leader stays.
+    /// Starts three nodes with a stable leader, and waits until they are ready.
     pub fn start(sandbox: &'a Sandbox) -> Cluster<'a> {
         Cluster::builder(sandbox).start()
     }
 
-    /// Three nodes, ready, that the test kills, stops or starts again.
+    /// Starts three nodes that the test may kill, stop or restart, and waits until they are ready.
     pub fn start_for_faults(sandbox: &'a Sandbox) -> Cluster<'a> {
         Cluster::builder(sandbox).for_faults().start()
     }
 
-    /// To say how it is to be.
+    /// Returns a builder for a custom cluster.
     pub fn builder(sandbox: &'a Sandbox) -> ClusterBuilder<'a> {
         ClusterBuilder::new(sandbox)
     }
@@ -81,7 +81,7 @@ impl<'a> Cluster<'a> {
         &self.nodes[slot - 1]
     }
 
-    /// What a test does to nodes it does to a cluster that elects leaders as fast as a user's.
+    /// Faults may be injected only into a cluster with the default election timeout.
     #[track_caller]
     fn assert_may_fail(&self) {
         assert_eq!(
@@ -111,17 +111,17 @@ impl<'a> Cluster<'a> {
         &self.node(slot).http
     }
 
-    /// The data folder of one node.
+    /// The data directory of one node.
     pub fn data_directory(&self, slot: usize) -> &Path {
         &self.node(slot).data
     }
 
-    /// All that one node logged.
+    /// The complete log of one node.
     pub fn log(&self, slot: usize) -> String {
         read_log(&self.node(slot).log)
     }
 
-    /// Whether a node has logged that; which one leads may change at any time.
+    /// Whether any node has logged `text`. All logs are searched because the leader can change at any time.
     pub fn any_log_says(&self, text: &str) -> bool {
         self.slots().any(|slot| self.log(slot).contains(text))
     }
@@ -153,7 +153,7 @@ impl<'a> Cluster<'a> {
             .arg(&node.data)
             .args(["--log", &filter])
             .args(&node.arguments)
-            // Weaker than an argument: a test that wants NTP says `--ntp`.
+            // A flag overrides this variable, so a test can enable NTP with `--ntp`.
             .env("QUORUMFS_NTP", "none")
             .envs(node.environment.iter().cloned())
             .env("RUST_BACKTRACE", "1")
@@ -183,7 +183,7 @@ impl<'a> Cluster<'a> {
         self.slots().for_each(|slot| self.start_node(slot));
     }
 
-    /// kill -9.
+    /// Kills a node with SIGKILL.
     #[track_caller]
     pub fn kill(&self, slot: usize) {
         self.assert_may_fail();
@@ -198,7 +198,7 @@ impl<'a> Cluster<'a> {
             .kill();
     }
 
-    /// kill -9 of every node that runs: first all are signalled, then all are waited for.
+    /// Kills all running nodes with SIGKILL. All are signalled before any is waited for.
     pub fn kill_all(&self) {
         for slot in self.running() {
             self.signal(slot, Signal::SIGKILL);
@@ -208,13 +208,13 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// kill -9, then starts it again.
+    /// Kills a node with SIGKILL and starts it again.
     pub fn restart(&self, slot: usize) {
         self.kill(slot);
         self.start_node(slot);
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM to a node and waits for it to exit.
     pub fn terminate(&self, slot: usize) -> ExitStatus {
         self.signal(slot, Signal::SIGTERM);
         self.wait_ended(slot, HANG)
@@ -233,7 +233,7 @@ impl<'a> Cluster<'a> {
         status
     }
 
-    /// How one node ended by itself, if it has.
+    /// Returns the exit status of a node, if it has exited.
     pub fn ended(&self, slot: usize) -> Option<ExitStatus> {
         let mut process = self.node(slot).process.lock().expect("no panic under the lock");
         process.as_mut().and_then(ManagedProcess::ended)
@@ -297,7 +297,7 @@ impl<'a> Cluster<'a> {
         Ok(membership.members)
     }
 
-    /// Who is the member in `slot`, as the leader says.
+    /// Returns the incarnation of the member in `slot`, according to the leader.
     #[track_caller]
     pub fn incarnation(&self, slot: usize) -> Option<String> {
         let members = wait_until("the leader tells the members", HANG, || {
@@ -307,8 +307,8 @@ impl<'a> Cluster<'a> {
         member.map(|member| member.incarnation)
     }
 
-    /// What the running nodes have counted: the rows of `operations` in their `GET /metrics`. The one that leads counts the
-    /// calls of mounts, and another may lead from one moment to the next.
+    /// Returns the `operations` rows from `GET /metrics` of all running nodes. The leader counts the calls of mounts, and it can
+    /// change at any time.
     #[track_caller]
     pub fn operations(&self) -> Vec<serde_json::Value> {
         let rows_of = |slot| -> Vec<serde_json::Value> {
@@ -318,7 +318,7 @@ impl<'a> Cluster<'a> {
         self.running().into_iter().flat_map(rows_of).collect()
     }
 
-    /// Waits until the leader says that exactly these slots vote, each once, and that nobody else belongs to it.
+    /// Waits until the leader reports exactly these slots as voters, each once, and no other members.
     #[track_caller]
     pub fn wait_voters(&self, slots: &[usize], limit: Duration) {
         let start = Stopwatch::start();
@@ -372,7 +372,7 @@ impl<'a> Cluster<'a> {
         (leader, running.filter(|slot| *slot != leader).collect())
     }
 
-    /// Waits until there is a leader that can commit and every running node answers and follows it.
+    /// Waits until there is a leader that can commit and every running node responds and follows it.
     #[track_caller]
     pub fn wait_ready(&self) {
         let leader = self.leader();
@@ -383,7 +383,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Waits until each node of a new cluster has applied its feature level. Before that, locks and more are refused.
+    /// Waits until each node of a new cluster has applied its feature level. Before that, locks and other features are unavailable.
     #[track_caller]
     fn wait_feature_level(&self) {
         wait_for("the cluster has its feature level", READY_LIMIT, || {
@@ -392,7 +392,7 @@ impl<'a> Cluster<'a> {
         self.wait_at_rest();
     }
 
-    /// Waits until the running nodes have applied all that is committed and hold every chunk that it names.
+    /// Waits until the running nodes have applied all committed entries and have every referenced chunk.
     #[track_caller]
     pub fn wait_at_rest(&self) {
         let leader = self.leader();
@@ -421,7 +421,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Waits until a line of a node's log has this text; answers the line.
+    /// Waits for a line that contains `text` in a node's log, and returns the line.
     #[track_caller]
     pub fn wait_log(&self, slot: usize, text: &str, limit: Duration) -> String {
         wait_until(&format!("the log of node {slot} says {text:?}"), limit, || {
@@ -439,8 +439,8 @@ impl<'a> Cluster<'a> {
         command.output().expect("run quorumfs")
     }
 
-    /// Returns `script` for a shell, in `folder` and with the command `quorumfs` for this cluster. In it `fails TEXT COMMAND…` demands that
-    /// a command fails and says so.
+    /// Wraps `script` so that it runs in `folder`, with `quorumfs` pointing at this cluster. The script can use `fails TEXT
+    /// COMMAND…` to assert that a command fails and prints TEXT.
     pub fn script_in(&self, folder: &Path, script: &str) -> String {
         let nodes: Vec<&str> = self.slots().map(|slot| self.http(slot).address()).collect();
         format!(
@@ -471,19 +471,19 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Mounts the cluster in a fresh folder, without any option.
+    /// Mounts the cluster in a fresh directory, without any option.
     #[track_caller]
     pub fn mount_by_default(&self) -> Mount {
         self.mount_with(MountOptions::by_default())
     }
 
-    /// Mounts the cluster in a fresh folder, with `durability=close`.
+    /// Mounts the cluster in a fresh directory, with `durability=close`.
     #[track_caller]
     pub fn mount(&self) -> Mount {
         self.mount_with(MountOptions::default())
     }
 
-    /// Mounts the cluster as told.
+    /// Mounts the cluster with the given options.
     #[track_caller]
     pub fn mount_with(&self, options: MountOptions) -> Mount {
         Mount::start(self.sandbox, &self.members(), options)

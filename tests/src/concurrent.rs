@@ -1,4 +1,4 @@
-//! Work of several programs or mounts on the same files. It knows directories only, not what cluster is behind them.
+//! Concurrent workloads on shared files. They operate on directories and are independent of the cluster behind them.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::random::Random;
 
-/// Makes random changes in the directories of two mounts by turns. The other one must show each at once.
+/// Makes random changes on two mounts in turn, and asserts that the other mount sees each change immediately.
 pub fn change_and_look(mounts: [&Path; 2]) {
     let mut random = Random::announced();
     for round in 0..200 {
         let (here, there) = (mounts[round % 2], mounts[(round + 1) % 2]);
         let name = format!("entry-{}", random.below(20));
         let (own, other) = (here.join(&name), there.join(&name));
-        // Looked at before, so that a stale cache would show.
+        // Fill the other mount's cache first, so that stale entries would be noticed.
         let before = other.symlink_metadata().ok();
         assert_eq!(
             before.is_some(),
@@ -65,7 +65,7 @@ pub fn change_and_look(mounts: [&Path; 2]) {
     }
 }
 
-/// Does `other`, again and again, in `threads` threads for as long as `calls` takes. Each is told how often it was done.
+/// Runs `other` repeatedly in `threads` threads while `calls` runs. Each invocation receives its iteration count.
 pub fn meanwhile(threads: usize, other: impl Fn(usize, usize) + Sync, calls: impl FnOnce()) {
     let stopped = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -79,7 +79,7 @@ pub fn meanwhile(threads: usize, other: impl Fn(usize, usize) + Sync, calls: imp
                 }
             });
         }
-        // The threads end even if it panics.
+        // Stop the threads even if `calls` panics.
         let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(calls));
         stopped.store(true, Ordering::Relaxed);
         if let Err(panic) = done {

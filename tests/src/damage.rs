@@ -1,4 +1,4 @@
-//! Damage to what lies on disk, as a failing disk does it.
+//! Corrupts files on disk, as a failing drive would.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
@@ -52,7 +52,7 @@ pub fn open_metadata(path: &Path) -> redb::Database {
     try_open_metadata(path).expect("open the metadata of a node that is down")
 }
 
-/// As [`open_metadata`], where they may be damaged.
+/// Like [`open_metadata`], for a database that may be corrupt.
 pub fn try_open_metadata(path: &Path) -> Result<redb::Database, redb::DatabaseError> {
     let file = OpenOptions::new().read(true).write(true).open(path);
     let file = file.unwrap_or_else(|e| panic!("open {}: {e}", path.display()));
@@ -107,8 +107,9 @@ fn read_at_full(file: &File, buffer: &mut [u8], offset: u64) -> usize {
     length
 }
 
-/// Preloaded (ld.so(8)), it makes reads of the ranges that the file `QUORUMFS_TEST_BAD_SECTORS` names at the start fail with
-/// EIO, as a disk does whose sectors cannot be read. Each line: path, first offset, offset after the last.
+/// A preload library (ld.so(8)) that simulates bad sectors. At startup it reads byte ranges from the file named by
+/// `QUORUMFS_TEST_BAD_SECTORS`, and makes reads of them fail with EIO. Each line has a path, a start offset and an exclusive end
+/// offset.
 const BAD_SECTORS: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

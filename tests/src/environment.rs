@@ -1,4 +1,4 @@
-//! What the tests are told from outside: where the binaries are, how large the heavy tests are; and waiting.
+//! Test settings from the environment, such as binary locations and test sizes, and functions that wait for conditions.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use crate::stopwatch::Stopwatch;
 
-/// How often [`wait_until`] looks: less often in a long wait, because a look may start a program.
+/// The poll interval of [`wait_until`]. It grows during a long wait, because each poll may start a process.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
-/// The folder that cargo built this test into: `target/debug` or `target/release`.
+/// The directory that cargo built this test into: `target/debug` or `target/release`.
 fn profile_directory() -> PathBuf {
     let exe = std::env::current_exe().expect("path of the test binary");
     let deps = exe.parent().expect("a binary lies in a folder");
@@ -21,7 +21,7 @@ fn profile_directory() -> PathBuf {
     }
 }
 
-/// Cargo's target folder.
+/// Cargo's target directory.
 pub fn target_directory() -> PathBuf {
     let profile = profile_directory();
     profile.parent().map(Path::to_path_buf).unwrap_or(profile)
@@ -33,8 +33,7 @@ pub fn workspace_directory() -> PathBuf {
     here.parent().expect("tests/ lies in the workspace").to_path_buf()
 }
 
-/// The program `name` of this workspace, as new as its sources: it is built (once for each test process) unless
-/// `QUORUMFS_BIN_DIR` says where it is.
+/// Returns the path of the workspace binary `name`. It is built once per test process, unless `QUORUMFS_BIN_DIR` is set.
 pub fn binary(name: &str) -> PathBuf {
     static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
     let folder = DIRECTORY.get_or_init(|| match std::env::var_os("QUORUMFS_BIN_DIR") {
@@ -44,7 +43,8 @@ pub fn binary(name: &str) -> PathBuf {
             let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
             cargo
                 .current_dir(workspace_directory())
-                // The runner sets it. Build scripts that look at it would run again, and all that depends on them.
+                // The test runner sets this variable. Passing it on would rerun the build scripts that read it, and rebuild their
+                // dependents.
                 .env_remove("CARGO_MANIFEST_DIR")
                 .args([
                     "build",
@@ -83,7 +83,7 @@ pub fn earlier_binary(commit: &str, name: &str) -> PathBuf {
     path
 }
 
-/// `full` times `QUORUMFS_TEST_SCALE` (default 0.25): how much of the promised size this run tries.
+/// Scales the size `full` by `QUORUMFS_TEST_SCALE` (default 0.25).
 pub fn scaled(full: u64) -> u64 {
     let scale: f64 = match std::env::var("QUORUMFS_TEST_SCALE") {
         Ok(text) => text.parse().expect("QUORUMFS_TEST_SCALE is a number"),
@@ -93,26 +93,26 @@ pub fn scaled(full: u64) -> u64 {
     ((full as f64) * scale) as u64
 }
 
-/// Only what hangs takes so long, on however busy a machine. Tests print the times that they measure and compare them with this;
-/// no test depends on how fast the machine is.
+/// An operation that takes this long is hung, however busy the machine is. Tests print their timings but compare them only with
+/// this limit, so that they do not depend on the machine's speed.
 pub const HANG: Duration = Duration::from_secs(60);
 
-/// The longest pause that a failover may cause (P6): [`HANG`], or `QUORUMFS_TEST_PAUSE_MAX_MS` on a machine that has nothing else
-/// to do, where 3 s hold.
+/// Maximum pause that a failover may cause (P6): `QUORUMFS_TEST_PAUSE_MAX_MS` if set, otherwise [`HANG`]. An idle machine meets a
+/// limit of 3 s.
 pub fn pause_max() -> Duration {
     std::env::var("QUORUMFS_TEST_PAUSE_MAX_MS").map_or(HANG, |text| {
         Duration::from_millis(text.parse().expect("QUORUMFS_TEST_PAUSE_MAX_MS is a number"))
     })
 }
 
-/// Waits until `look` finds something. Panics, saying `what` did not happen, when `limit` has passed on a
-/// [`Stopwatch`], and [`HANG`] at least.
+/// Polls `look` until it returns a value. Panics with `what` after `limit` or [`HANG`], whichever is longer, measured by a
+/// [`Stopwatch`].
 #[track_caller]
 pub fn wait_until<T>(what: &str, limit: Duration, look: impl FnMut() -> Option<T>) -> T {
     wait_within(what, limit.max(HANG), look)
 }
 
-/// Like [`wait_until`], where the limit is what is tested: later it would happen for another reason.
+/// Like [`wait_until`], but enforces `limit` exactly. Use it when the event would also happen later for another reason.
 #[track_caller]
 pub fn wait_within<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     let start = Stopwatch::start();
@@ -125,14 +125,13 @@ pub fn wait_within<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Opt
     }
 }
 
-/// Like [`wait_until`], for what is a plain yes or no.
+/// Like [`wait_until`], for a boolean condition.
 #[track_caller]
 pub fn wait_for(what: &str, limit: Duration, mut look: impl FnMut() -> bool) {
     wait_until(what, limit, || look().then_some(()));
 }
 
-/// Where `scripts/test.sh` installs a tool, or wherever it is in the PATH. `None` where it is missing and need not be
-/// there.
+/// Finds a tool that `scripts/test.sh` installed or that is in the PATH. Returns `None` if it is missing and not required.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut folders = vec![target_directory().join("tools/bin")];
@@ -149,8 +148,7 @@ pub fn tool(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// Runs its closure when dropped: what must happen in the end, even if a check in between panics (a helper thread that
-/// is never told to stop would keep the test from ever failing).
+/// Runs a closure when dropped, even during a panic. Use it to stop a background thread that would keep a failed test from ending.
 #[derive(Debug)]
 pub struct Finally<F: FnMut()>(pub F);
 

@@ -1,4 +1,4 @@
-//! What the tests of healing share: asking a node how it heals, and content that can be checked without being kept.
+//! Support for the recovery and repair tests: status queries, and seeded files that can be verified without keeping a copy.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -21,7 +21,7 @@ pub fn ask(cluster: &Cluster, slot: usize, path: &str) -> Value {
     cluster.http(slot).get(path).expect(&[200]).json()
 }
 
-/// A number in it.
+/// Returns a numeric field of a JSON object.
 #[track_caller]
 pub fn number(of: &Value, field: &str) -> u64 {
     of[field].as_u64().unwrap_or_else(|| panic!("{field} in {of}"))
@@ -32,7 +32,7 @@ pub fn content_directory(cluster: &Cluster, slot: usize) -> PathBuf {
     cluster.data_directory(slot).join("content")
 }
 
-/// What a folder takes on disk.
+/// Returns the disk usage of a directory.
 pub fn disk_bytes(folder: &Path) -> u64 {
     files_below(folder)
         .iter()
@@ -40,7 +40,7 @@ pub fn disk_bytes(folder: &Path) -> u64 {
         .sum()
 }
 
-/// Files of random content; (path, seed, length).
+/// Uploads files with random data.
 pub fn upload(
     cluster: &Cluster,
     slot: usize,
@@ -61,17 +61,17 @@ pub fn upload(
     files
 }
 
-/// Has all nodes compare their metadata, and waits until each says that all have the same.
+/// Starts an audit, and waits until every node reports that all metadata is equal.
 #[track_caller]
 pub fn assert_same_metadata(cluster: &Cluster) {
     let slots = cluster.running();
     let report = |slot: usize| ask(cluster, slot, "/repair/audit");
     let earlier = report(slots[0])["index"].as_u64().unwrap_or_default();
-    // As long as not all are known to be able to, it is refused; a leader notices that within a second or two.
+    // The audit is rejected until the leader knows that all nodes support it, which takes a second or two.
     wait_for("all can compare", HANG, || {
         cluster.http(slots[0]).post("/repair/audit", "").status == 202
     });
-    // One that the leader makes by itself may fall in between: then they speak of different entries for a moment.
+    // An automatic audit may overlap this one, so the nodes can briefly report different log indexes.
     let digests = wait_until("all nodes know that they have the same metadata", HANG, || {
         let reports: Vec<Value> = slots.iter().map(|slot| report(*slot)).collect();
         let index = &reports[0]["index"];
@@ -89,7 +89,7 @@ pub fn assert_same_metadata(cluster: &Cluster) {
     assert!(digests.windows(2).all(|pair| pair[0] == pair[1]), "{digests:?}");
 }
 
-/// That a node serves these files as they were written.
+/// Asserts that a node serves these files as they were written.
 #[track_caller]
 pub fn assert_served(cluster: &Cluster, slot: usize, files: &[SeededFile]) {
     for (name, seed, length) in files {
@@ -98,7 +98,7 @@ pub fn assert_served(cluster: &Cluster, slot: usize, files: &[SeededFile]) {
     }
 }
 
-/// Damages the copy of a file on one node, `at` so far into it; the bytes there must lie in one block.
+/// Corrupts one node's replica of a file at offset `at`. The bytes there must lie within one block.
 pub fn damage(cluster: &Cluster, slot: usize, (_, seed, length): &SeededFile, at: u64) {
     let mut bytes = Vec::new();
     std::io::copy(&mut Content::new(*seed, *length), &mut bytes).expect("made in memory");
@@ -109,7 +109,7 @@ pub fn damage(cluster: &Cluster, slot: usize, (_, seed, length): &SeededFile, at
     flip(file, place + (at - from as u64).min(63));
 }
 
-/// Waits until the leader counts so many sessions: sooner than a session lapses by itself.
+/// Waits until the leader has `count` sessions. The time limit is shorter than session expiry.
 #[track_caller]
 pub fn wait_for_sessions(cluster: &Cluster, count: u64) {
     wait_within(&format!("{count} sessions live"), Duration::from_secs(30), || {

@@ -1,4 +1,4 @@
-//! What the tests of health and of clocks ask a node.
+//! Status queries shared by the health and clock tests.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A node's REST interface, as a user of curl sees it.
+//! A blocking client for a node's REST API.
 
 use std::io::{Read, Write as _};
 use std::net::TcpStream;
@@ -20,11 +20,11 @@ pub struct Http {
     scheme: &'static str,
     address: String,
     client: Client,
-    /// A file with the token to show.
+    /// The file that contains the token to send.
     token: Option<PathBuf>,
 }
 
-/// What a node answered.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// The status code.
@@ -74,8 +74,7 @@ impl Http {
         Http::with_client("http", address, Client::builder().tls_certs_only([]))
     }
 
-    /// Like [`Http::new`], over HTTPS with a certificate of this authority; `papers` is a file with a certificate and its
-    /// key to show.
+    /// Like [`Http::new`], over HTTPS with `authority` as the CA. `papers` is a file with a client certificate and its key.
     pub fn over_tls(address: &str, authority: &Path, papers: Option<&Path>) -> Http {
         let read = |file: &Path| std::fs::read(file).expect("read a PEM file");
         let authority = Certificate::from_pem(&read(authority)).expect("a certificate");
@@ -96,13 +95,13 @@ impl Http {
         }
     }
 
-    /// Shows the token in `file`, once there is one.
+    /// Sends the token in `file`, once that file exists.
     pub fn with_token_in(mut self, file: PathBuf) -> Http {
         self.token = Some(file);
         self
     }
 
-    /// Shows no token.
+    /// Sends no token.
     pub fn without_token(mut self) -> Http {
         self.token = None;
         self
@@ -167,7 +166,7 @@ impl Http {
         Self::send(request).unwrap_or_else(|e| panic!("{method} {path}: {e}"))
     }
 
-    /// GET, of a node that may not be there.
+    /// Sends a GET request to a node that may be down.
     pub fn try_get(&self, path: &str) -> Result<Reply, String> {
         Self::send(self.request(Method::GET, path))
             .map_err(|e| format!("GET {path} at {}: {e}", self.address))
@@ -179,7 +178,7 @@ impl Http {
         self.try_get(path).unwrap_or_else(|e| panic!("{e}"))
     }
 
-    /// GET with one header more.
+    /// Sends a GET request with an extra header.
     #[track_caller]
     pub fn get_with(&self, path: &str, header: (&str, &str)) -> Reply {
         let request = self.request(Method::GET, path).header(header.0, header.1);
@@ -214,13 +213,13 @@ impl Http {
         Self::send(request).unwrap_or_else(|e| panic!("POST {path}: {e}"))
     }
 
-    /// POST, to a node that may not be there.
+    /// Sends a POST request to a node that may be down.
     pub fn try_post(&self, path: &str, body: impl Into<Vec<u8>>) -> Result<Reply, String> {
         let request = self.request(Method::POST, path).body(body.into());
         Self::send(request).map_err(|e| format!("POST {path} at {}: {e}", self.address))
     }
 
-    /// POST of a body that is made while it is sent; `length` unknown: chunked.
+    /// Sends a POST request with a streamed body, which is chunked if `length` is unknown.
     #[track_caller]
     pub fn post_stream(&self, path: &str, body: impl Read + Send + 'static, length: Option<u64>) -> Reply {
         let body = match length {
@@ -231,7 +230,7 @@ impl Http {
         Self::send(request).unwrap_or_else(|e| panic!("POST {path}: {e}"))
     }
 
-    /// GET of a body that is read while it comes.
+    /// Sends a GET request and streams the response body.
     #[track_caller]
     pub fn get_stream(&self, path: &str) -> impl Read {
         let response = self.request(Method::GET, path).timeout(BULK_TIMEOUT).send();
@@ -240,8 +239,7 @@ impl Http {
         response
     }
 
-    /// A request whose target is sent byte for byte (libraries tidy up `..` before they send). Answers the status
-    /// code and the body.
+    /// Sends a request with `target` verbatim, because HTTP libraries normalize `..`. Returns the status code and the body.
     #[track_caller]
     pub fn raw(&self, method: &str, target: &[u8]) -> (u16, String) {
         let mut stream = TcpStream::connect(&self.address).expect("connect");
@@ -255,7 +253,7 @@ impl Http {
         request.extend_from_slice(rest.as_bytes());
         stream.write_all(&request).expect("send a request");
         let mut answer = Vec::new();
-        // A server that refuses the request early may reset the connection after its answer.
+        // A server that refuses the request early may reset the connection after its response.
         let _ = stream.read_to_end(&mut answer);
         let answer = String::from_utf8_lossy(&answer).into_owned();
         let status = answer

@@ -1,4 +1,4 @@
-//! What the latencies of nodes and mounts have to be, whatever was measured.
+//! Sanity checks for the latency percentiles that nodes and mounts report.
 
 use serde_json::Value;
 

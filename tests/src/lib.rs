@@ -1,7 +1,7 @@
 //! The harness of the whole-cluster tests: real node processes, real FUSE mounts, real disks, real faults.
 //!
-//! A test opens a [`Sandbox`] (private folder, private ports, a share of the machine), starts a [`Cluster`] in it,
-//! mounts it, does what a user would do, breaks what may break, and looks at what is left:
+//! A test opens a [`Sandbox`] (private directory, private ports, a share of the machine), starts a [`Cluster`] in it,
+//! mounts it, does what a user would do, injects faults, and checks the result:
 //!
 //! ```no_run
 //! use quorumfs_tests::{Cluster, Sandbox};
@@ -17,20 +17,20 @@
 //! (see [`sandbox`]) does the same when the test process itself is killed. When a test fails, the logs of all its
 //! processes are printed and kept in `target/test-logs/NAME`.
 //!
-//! The scenes of `tests/sim` use the same harness on [`simulated`] machines.
+//! The scenarios of `tests/sim` use the same harness on [`simulated`] machines.
 //!
-//! What can be set from outside:
+//! Environment variables:
 //!
 //! | variable | meaning |
 //! |---|---|
 //! | `QUORUMFS_BIN_DIR` | where `quorumfs-node` and `quorumfs-mount` are; unset: they are built first |
 //! | `QUORUMFS_TEST_DIR` | where sandboxes are made; default `/tmp` |
-//! | `QUORUMFS_TEST_SCALE` | size of the heavy tests, 1 = as promised (4 GiB, 100,000 entries); default 0.25 |
+//! | `QUORUMFS_TEST_SCALE` | size of the heavy tests, 1 = full size (4 GiB, 100,000 entries); default 0.25 |
 //! | `QUORUMFS_TEST_SEED` | replays the random choices of a run (each run prints its seed) |
 //! | `QUORUMFS_TEST_LOG` | log level of the processes; default `info,openraft=warn` |
 //! | `QUORUMFS_TEST_TOOLS` | `required`: a missing pjdfstest or fsx fails the conformance tests |
-//! | `QUORUMFS_TEST_SCREENSHOTS` | a folder for pictures of the pages, as the tests see them |
-//! | `QUORUMFS_TEST_PAUSE_MAX_MS` | longest pause that a failover may cause; default 60000, which only a hang takes |
+//! | `QUORUMFS_TEST_SCREENSHOTS` | a directory for screenshots from the browser tests |
+//! | `QUORUMFS_TEST_PAUSE_MAX_MS` | maximum pause that a failover may cause; the default of 60000 detects only hangs |
 
 pub mod browser;
 pub mod cluster;

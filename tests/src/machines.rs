@@ -1,7 +1,7 @@
-//! Machines that see each other by their names: each has a network, processes and folders of its own.
+//! Test hosts that reach each other by name. Each has its own network stack, processes and directories.
 //!
-//! They are namespaces (network_namespaces(7), mount_namespaces(7), pid_namespaces(7)) of one process each. When that process ends, and it
-//! does with the test, all that ran on the machine ends too, and nothing of its network and mounts is left.
+//! A host is a set of namespaces (network_namespaces(7), mount_namespaces(7), pid_namespaces(7)) owned by one process. That process
+//! ends with the test, which removes the host's processes, network and mounts.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -11,10 +11,10 @@ use crate::process::ManagedProcess;
 use crate::sandbox::Sandbox;
 use crate::shell::output_of;
 
-/// The folders that are a machine's own.
+/// The directories that are private to each machine.
 const DIRECTORIES: [&str; 4] = ["etc/quorumfs", "home", "mnt", "var/lib"];
 
-/// Makes a machine, and waits for ever. `$1` is its name, `$2` the folder with its own folders.
+/// Sets up a machine and then waits forever. `$1` is its name, and `$2` contains its private directories.
 const BEGIN: &str = r#"
 hostname "$1"
 ip link set lo up
@@ -49,7 +49,7 @@ pub fn machines<const N: usize>(sandbox: &Sandbox, programs: &Path, names: [&str
     let path = std::env::var("PATH").unwrap_or_default();
     let path = format!("{}:{path}", programs.display());
     let machines = names.map(|name| Machine::begin(sandbox, name, path.clone()));
-    // The first one has the switch; each cable is in the namespaces of two machines, so it is made with their ids.
+    // The first machine hosts the bridge. Each veth pair spans two machines' namespaces, so it is created with their process IDs.
     let switch = machines.first().expect("there is a machine at least");
     switch.run_checked(
         "ip link add switch type bridge; ip link set switch up; ip address add 10.99.0.1/24 dev switch",
@@ -103,12 +103,12 @@ impl Machine {
         }
     }
 
-    /// The folder in which its scripts begin.
+    /// The directory in which its scripts begin.
     pub fn home(&self) -> &Path {
         &self.home
     }
 
-    /// Runs a script as somebody who has logged in there.
+    /// Runs a script as a user logged in to the machine.
     pub fn run(&self, script: &str) -> Output {
         let mut command = Command::new("nsenter");
         command
@@ -150,7 +150,7 @@ impl Machine {
         ));
     }
 
-    /// Starts a program that goes on until the machine is switched off. Its output is in the log `name`.
+    /// Starts a program that continues until the machine is switched off. Its output is in the log `name`.
     #[track_caller]
     pub fn start(&self, sandbox: &Sandbox, name: &str, command: &str) {
         let log = sandbox.log_path(&format!("{name}-{}", self.name));

@@ -1,4 +1,4 @@
-//! A real FUSE mount, made by the real program.
+//! A real FUSE mount, served by the `quorumfs-mount` binary.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -13,9 +13,9 @@ use crate::Sandbox;
 use crate::environment::{HANG, binary};
 use crate::process::{ManagedProcess, read_log};
 
-/// From the start of the program to a usable mount.
+/// Maximum time from the start of the process until the mount is usable.
 const READY_LIMIT: Duration = HANG;
-/// Until a mount that was told to end has flushed and gone.
+/// Maximum time for a mount to flush and exit after it is told to stop.
 const UNMOUNT_LIMIT: Duration = Duration::from_secs(60);
 
 /// How a mount is made.
@@ -23,15 +23,16 @@ const UNMOUNT_LIMIT: Duration = Duration::from_secs(60);
 pub struct MountOptions {
     /// The argument of `-o`.
     pub options: Option<String>,
-    /// Otherwise it has `durability=close`, unless `options` say else: most tests judge what a call has made durable.
+    /// If false, the mount has `durability=close` unless `options` override it, because most tests check what a call has made
+    /// durable.
     pub has_default_durability: bool,
-    /// `/below`: only that directory of the cluster.
+    /// The subdirectory of the cluster to mount, such as `/below`.
     pub subdirectory: Option<String>,
-    /// Where; a fresh folder unless given.
+    /// The mount point; a new directory by default.
     pub directory: Option<PathBuf>,
     /// Environment variables of its process.
     pub variables: Vec<(String, String)>,
-    /// The program, if it is not today's.
+    /// The binary to run instead of the current build.
     pub program: Option<PathBuf>,
 }
 
@@ -44,7 +45,7 @@ impl MountOptions {
         }
     }
 
-    /// As a user does who chooses nothing: with the durability of the cluster, which is `fsync` in a new one.
+    /// Uses the cluster's default durability, which is `fsync` in a new cluster.
     pub fn by_default() -> MountOptions {
         MountOptions {
             has_default_durability: true,
@@ -52,7 +53,7 @@ impl MountOptions {
         }
     }
 
-    /// At this place.
+    /// Mounts at `directory`.
     pub fn at(directory: &Path) -> MountOptions {
         MountOptions {
             directory: Some(directory.to_path_buf()),
@@ -61,7 +62,7 @@ impl MountOptions {
     }
 }
 
-/// A mounted cluster. Dropping it is kill -9 and a lazy unmount; see [`Mount::unmount`] for the proper end.
+/// A mounted cluster. Dropping it kills the process and unmounts lazily; [`Mount::unmount`] shuts it down cleanly.
 #[derive(Debug)]
 pub struct Mount {
     directory: PathBuf,
@@ -98,7 +99,7 @@ impl Mount {
         let log = sandbox.log_path(&format!("mount-{number}"));
         let mut process = ManagedProcess::start(&format!("mount {number}"), command, &log);
         let start = Instant::now();
-        // A dead mount may be cleared after the first look, and then it is the bare directory that answers.
+        // A dead mount may be removed after the first check, in which case `metadata` sees the underlying directory.
         while !(is_mounted(&directory) && std::fs::metadata(&directory).is_ok() && is_mounted(&directory)) {
             if let Some(status) = process.ended() {
                 panic!("the mount ended ({status}): {}", read_log(&log));
@@ -133,12 +134,12 @@ impl Mount {
         self.process.signal(signal);
     }
 
-    /// All that the mount program logged.
+    /// The complete log of the mount process.
     pub fn log(&self) -> String {
         self.process.log()
     }
 
-    /// SIGTERM: flushes, unmounts, ends. Panics unless all of that happens.
+    /// Sends SIGTERM, and asserts that the process flushes, unmounts and exits.
     #[track_caller]
     pub fn unmount(mut self) {
         let open = std::fs::read_dir("/proc/self/fd").expect("Linux has /proc");
@@ -184,7 +185,7 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // First, because a program that hangs in the mount can keep a killed process from ending.
+        // Unmount first, because an application blocked in the mount can keep the killed process from exiting.
         unmount_lazily(&self.directory);
         self.process.kill();
     }
@@ -199,7 +200,7 @@ pub fn is_mounted(directory: &Path) -> bool {
     })
 }
 
-/// Takes every mount away from `directory`, used or not. Calls in progress fail.
+/// Removes every mount at `directory`, even if it is busy. Calls in progress fail.
 pub fn unmount_lazily(directory: &Path) {
     while is_mounted(directory) {
         if umount2(directory, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH).is_err() {

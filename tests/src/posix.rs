@@ -143,7 +143,7 @@ pub fn drop_pages(file: &File) {
     posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).expect("posix_fadvise");
 }
 
-/// Opens a file without the pages that the kernel has of it.
+/// Opens a file and drops its cached pages.
 pub fn open_uncached(path: &Path) -> File {
     let file = File::open(path).expect("open");
     drop_pages(&file);

@@ -1,4 +1,4 @@
-//! Measures how long calls wait: the pause that a user would notice, less what the machine stands still.
+//! Measures how long calls block, as a user would notice it. Time during which the whole machine is suspended is excluded.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::stopwatch::Stopwatch;
 
-/// Between two calls: short against the pauses that matter, long enough not to be a load.
+/// The interval between calls. It is short compared with the pauses of interest, but long enough to add no real load.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `mkdir` and `rmdir` in a directory, over and over, until told to stop.
@@ -18,14 +18,14 @@ pub struct Prober {
     thread: JoinHandle<Pauses>,
 }
 
-/// What was measured.
+/// The results of a [`Prober`].
 #[derive(Clone, Debug)]
 pub struct Pauses {
     /// Calls made.
     pub calls: usize,
-    /// The longest ones: (since the start, how long), longest first, at most ten.
+    /// The start time and duration of the ten slowest calls, slowest first.
     pub longest: Vec<(Duration, Duration)>,
-    /// What failed.
+    /// The errors of failed calls.
     pub errors: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ impl Prober {
         Prober { over, thread }
     }
 
-    /// Stops and answers what was measured.
+    /// Stops probing and returns the results.
     pub fn stop(self) -> Pauses {
         self.over.store(true, Ordering::Relaxed);
         self.thread.join().expect("the prober does not panic")

@@ -32,7 +32,7 @@ fn spawn_from_long_lived_thread(command: Command) -> std::io::Result<Child> {
             .name("spawner".into())
             .spawn(move || {
                 for mut request in requests {
-                    // The asker waits for the answer, so it can only be gone if it panicked meanwhile.
+                    // The requester waits for the reply, so it can only be gone if it has panicked.
                     let _ = request.answer.send(request.command.spawn());
                 }
             })
@@ -64,16 +64,16 @@ pub fn spawn_surviving(command: Command) -> std::io::Result<Child> {
 
 /// A real process, or a simulated one.
 pub trait Process: std::fmt::Debug + Send + Sync {
-    /// Its number.
+    /// Returns the process ID.
     fn id(&self) -> i32;
 
     /// Sends a signal. SIGSTOP has taken effect when this returns.
     fn signal(&self, signal: Signal);
 
-    /// kill -9, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     fn kill(&mut self);
 
-    /// How it ended, if it has.
+    /// Returns the exit status, if the process has exited.
     fn ended(&mut self) -> Option<ExitStatus>;
 }
 
@@ -86,7 +86,7 @@ impl Process for Child {
         let id = Process::id(self);
         kill(Pid::from_raw(id), signal).expect("send a signal");
         if signal == Signal::SIGSTOP {
-            // One thread takes the signal and stops the others. Until it gets a processor, they work on.
+            // One thread handles the signal and stops the others, which keep running until that thread is scheduled.
             wait_for("all its threads have stopped", HANG, || is_stopped(id));
         }
     }
@@ -102,7 +102,7 @@ impl Process for Child {
     }
 }
 
-/// Whether no thread of the process runs, or sleeps until it has work.
+/// Whether no thread of the process is running or in an ordinary sleep.
 fn is_stopped(id: i32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{id}/task")).expect("a child is in /proc");
     threads
@@ -110,7 +110,7 @@ fn is_stopped(id: i32) -> bool {
         .all(|state| state != "R" && state != "S")
 }
 
-/// A field of `stat` in the folder that /proc has for a process or thread, by its number in proc(5); from 3 on.
+/// Returns a field of the `stat` file in a /proc directory. `number` follows proc(5) and must be at least 3.
 fn stat_field(folder: &Path, number: usize) -> Option<String> {
     let stat = std::fs::read_to_string(folder.join("stat")).ok()?;
     // The second field is the name in parentheses, which may hold anything.
@@ -167,13 +167,13 @@ impl ManagedProcess {
         self.child.signal(signal);
     }
 
-    /// kill -9, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.note("SIGKILL");
         self.child.kill();
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status, if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.ended()
     }
@@ -192,7 +192,7 @@ impl ManagedProcess {
         }
     }
 
-    /// All it (and those before it with the same log) said.
+    /// Returns the log, including the output of earlier processes that used the same file.
     pub fn log(&self) -> String {
         read_log(&self.log)
     }
@@ -244,13 +244,12 @@ pub fn resident_peak_bytes(id: i32) -> u64 {
     kib << 10
 }
 
-/// What a process has used so far.
+/// The resources that a process has used so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Spent {
-    /// Processor time of all its threads.
+    /// CPU time of all its threads.
     pub cpu: Duration,
-    /// How often one of them has waited for another thread, a message or a disk: its voluntary context switches. The
-    /// others depend on what else runs on the machine.
+    /// Voluntary context switches: waits for another thread, a message or a disk. Involuntary ones depend on the machine's load.
     pub waits: u64,
 }
 
@@ -274,11 +273,11 @@ impl std::iter::Sum for Spent {
     }
 }
 
-/// What the threads of process `id` have used; those that have ended are left out.
+/// Returns the resource usage of the live threads of process `id`.
 pub fn spent(id: i32) -> Spent {
     let threads = std::fs::read_dir(format!("/proc/{id}/task")).expect("the process runs");
     let of_thread = |folder: &Path| {
-        // The first number is the time on a processor, in nanoseconds.
+        // The first number is the time on a CPU, in nanoseconds.
         let times = std::fs::read_to_string(folder.join("schedstat")).ok()?;
         let status = std::fs::read_to_string(folder.join("status")).ok()?;
         let waits = status
@@ -300,8 +299,8 @@ fn started_ticks(id: u32) -> Option<u64> {
     stat_field(Path::new(&format!("/proc/{id}")), 22)?.parse().ok()
 }
 
-/// The processes that name `folder` (or what lies below it) in their arguments, and are not older than this one:
-/// reading the arguments of a process that hangs (in a debugger, in a broken mount) hangs the reader too.
+/// Returns the processes whose arguments mention `folder` or a path in it. Processes older than this one are skipped, because
+/// reading the arguments of a process that is stuck in a debugger or a broken mount blocks the reader too.
 pub fn processes_under(folder: &Path) -> Vec<i32> {
     let mut needle = folder.as_os_str().as_encoded_bytes().to_vec();
     needle.push(b'/');

@@ -1,5 +1,6 @@
-//! Random choices that one printed number replays: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom
-//! number generators", 2014), and content that can be told apart and checked without being kept.
+//! Reproducible random numbers, and seeded file data that can be verified without keeping a copy.
+//!
+//! The generator is SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
 
 use std::io::{self, Read};
 
@@ -8,7 +9,7 @@ use std::io::{self, Read};
 pub struct Random(u64);
 
 impl Random {
-    /// Seeded from `QUORUMFS_TEST_SEED` or, without it, by chance; prints the seed, so that a failure tells it.
+    /// Uses the seed in `QUORUMFS_TEST_SEED`, or a random one, and prints it so that a failure can be reproduced.
     pub fn announced() -> Random {
         let seed = match std::env::var("QUORUMFS_TEST_SEED") {
             Ok(text) => text.parse().expect("QUORUMFS_TEST_SEED is a number"),
@@ -49,8 +50,7 @@ impl Random {
     }
 }
 
-/// A long, incompressible content of known length, made while it is read: writing and checking a file of gigabytes
-/// needs no second copy of it.
+/// Incompressible data that is generated as it is read, so that writing and verifying gigabytes needs no second copy.
 #[derive(Clone, Debug)]
 pub struct Content {
     random: Random,
@@ -60,7 +60,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// `length` bytes that `seed` names.
+    /// Returns `length` bytes determined by `seed`.
     pub fn new(seed: u64, length: u64) -> Content {
         Content {
             random: Random::seeded(seed),
@@ -70,7 +70,7 @@ impl Content {
         }
     }
 
-    /// Panics where `other` does not hold exactly these bytes; says at which offset.
+    /// Asserts that `other` yields exactly these bytes, and reports the offset of a difference.
     #[track_caller]
     pub fn assert_equals(mut self, mut other: impl Read, what: &str) {
         let (mut expected, mut found) = (vec![0; 1 << 20], vec![0; 1 << 20]);
@@ -106,7 +106,7 @@ impl Read for Content {
                 // The last word may be needed in part.
                 let (words, _) = buffer[at..length - 1].as_chunks_mut::<8>();
                 let mut done = 0;
-                // No iterator: a build for tests does not inline it, and this makes gigabytes.
+                // An iterator would not be inlined in a test build, and this loop generates gigabytes.
                 while done < words.len() {
                     words[done] = self.random.number().to_le_bytes();
                     done += 1;

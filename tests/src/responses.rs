@@ -1,4 +1,4 @@
-//! What nodes answer over HTTP, as far as tests read it.
+//! The fields of the nodes' JSON responses that tests read.
 
 use serde::Deserialize;
 
@@ -7,17 +7,17 @@ use serde::Deserialize;
 pub struct Status {
     /// Hexadecimal.
     pub cluster_id: Option<String>,
-    /// Who answers.
+    /// The responding node.
     pub node: StatusNode,
     /// `leader`, `follower`, `learner`, `candidate`, or `starting`.
     pub role: String,
-    /// Whom this node believes to lead.
+    /// The leader, according to this node.
     pub leader: Option<StatusLeader>,
     /// Whether this node can commit now.
     pub writable: bool,
-    /// Why not.
+    /// The reason why the node is not writable.
     pub reason: Option<String>,
-    /// Of the consensus; a node that is still starting has none, nor what follows.
+    /// The Raft term. This field and the following ones are absent while the node is starting.
     pub term: Option<u64>,
     /// The last log entry that took effect here.
     pub applied_index: Option<u64>,
@@ -36,37 +36,37 @@ where
     Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// Who a node is.
+/// The identity of a node.
 #[derive(Clone, Debug, Deserialize)]
 pub struct StatusNode {
-    /// Its number.
+    /// The node ID.
     pub slot: usize,
-    /// Its data folder's random number, as the node writes it.
+    /// The random ID of the node's data directory.
     pub incarnation: serde_json::Value,
 }
 
-/// Who leads.
+/// The identity of the leader.
 #[derive(Clone, Debug, Deserialize)]
 pub struct StatusLeader {
-    /// Its number.
+    /// The node ID.
     pub slot: usize,
 }
 
 /// Counts of the write-ahead log.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub struct StatusWal {
-    /// What its files take.
+    /// The size of the log files.
     pub bytes: u64,
-    /// Times it was flushed.
+    /// Number of flushes.
     pub flushes: u64,
-    /// Entries that became durable by it.
+    /// Number of entries that the flushes made durable.
     pub entries_flushed: u64,
 }
 
 /// One member in `GET /membership`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MemberView {
-    /// Its number.
+    /// The node ID.
     pub slot: usize,
     /// Its incarnation.
     pub incarnation: String,
@@ -79,18 +79,18 @@ pub struct MemberView {
 /// `GET /recovery/status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct RecoveryStatus {
-    /// Chunks that the metadata names and this node lacks.
+    /// Referenced chunks that this node lacks.
     pub missing_chunks: u64,
     /// Chunks here.
     pub held_chunks: u64,
     /// Bytes of these chunks.
     pub held_bytes: u64,
-    /// Chunks that the metadata names.
+    /// Chunks that the metadata references.
     pub named_chunks: u64,
     /// Chunks fetched from others since the node started.
     pub fetched_chunks: u64,
-    /// Chunks here that are for others to hold.
+    /// Excess replicas on this node.
     pub surplus_chunks: u64,
-    /// On how many nodes each chunk is kept.
+    /// Number of replicas per chunk.
     pub copies: u64,
 }

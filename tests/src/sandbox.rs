@@ -1,13 +1,13 @@
-//! What belongs to one test: a private folder, ports, a share of the machine; and a clean end.
+//! Isolates a test with a private directory, private ports and a share of the machine, and cleans up after it.
 //!
-//! - Ports lie below the ephemeral range, in blocks; a block belongs to who holds the lock of its file. Asking the
-//!   kernel for port 0 would hand out numbers that another test's outgoing connection may take a moment later.
-//! - At most five light tests run at a time on this machine (a heavy one counts as two), or one that measures pauses,
-//!   which must not be another test's load. Whichever test runner is used, and however many of them.
-//! - A guard process ends, unmounts and removes everything below the folder when the sandbox is dropped, and just so
-//!   when the test process is killed: it waits for the end of a pipe that only this process holds open.
-//! - A watchdog kills the test's own processes when it takes too long: a call that hangs in a mount then fails, and
-//!   the test with it, with its logs.
+//! - Ports are allocated in blocks below the ephemeral range, each guarded by a lock file. Binding to port 0 would yield ports that
+//!   another test's outgoing connection could take a moment later.
+//! - At most five light tests run on a machine at a time, across all test runners. A heavy test counts as two, and a test that
+//!   measures pauses runs alone.
+//! - A guard process kills, unmounts and removes everything under the directory when the sandbox is dropped or the test process is
+//!   killed. It waits for end-of-file on a pipe that only the test process holds open.
+//! - A watchdog kills the test's child processes if the test takes too long. A call that is blocked in a mount then fails, so the
+//!   test fails and prints its logs.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -36,17 +36,17 @@ const PORT_BLOCKS: u16 = 250;
 const SHARES: usize = 5;
 const LIGHT_SHARES: usize = 1;
 const HEAVY_SHARES: usize = 2;
-/// Between two attempts to take a share.
+/// The interval between attempts to take a share.
 const SHARES_POLL: Duration = Duration::from_millis(50);
 /// A light test that has not ended by then never will.
 const LIGHT_LIMIT: Duration = Duration::from_secs(900);
 const HEAVY_LIMIT: Duration = Duration::from_secs(1200);
-/// How a panic is told before a program has a log, and afterwards.
+/// The texts that mark a panic, before and after logging is set up.
 const PANICS: [&str; 2] = ["panicked at", "a task panicked"];
 /// Lines of each log that are printed when a test fails; the whole logs are kept.
 const LOG_LINES_PRINTED: usize = 80;
 
-/// Ends what still runs for the sandbox, unmounts (innermost first) and removes its folder. `$1` is the folder.
+/// Kills the sandbox's processes, unmounts (innermost first) and removes its directory, which is `$1`.
 const GUARD: &str = r#"
 trap '' INT TERM HUP
 started() {
@@ -74,8 +74,8 @@ for attempt in 1 2 3 4 5; do
 done
 "#;
 
-/// A test's private corner of the machine. Keep it alive as long as anything in it runs: declare it
-/// first. One for each test: it holds a share of the machine, and whoever waited for a second could wait for ever.
+/// The private resources of one test. Declare it first, so that it outlives everything that runs in it. A test must have only one:
+/// each holds a share of the machine, so waiting for a second could deadlock.
 #[derive(Debug)]
 pub struct Sandbox {
     name: String,
@@ -123,7 +123,7 @@ impl Sandbox {
             .tempdir_in(base)
             .expect("make a folder for the test")
             .keep();
-        // Programs under other users (pjdfstest's) must get through it to the mount.
+        // Other users, such as those of pjdfstest, must be able to traverse the directory to reach the mount.
         std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o755)).expect("chmod");
         std::fs::create_dir(folder.join("logs")).expect("make the folder for logs");
         std::fs::write(folder.join(".guard"), format!("{}/\n", folder.display()))
@@ -175,7 +175,7 @@ impl Sandbox {
         }
     }
 
-    /// The private folder.
+    /// The private directory.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
@@ -185,14 +185,14 @@ impl Sandbox {
         self.folder.join(below)
     }
 
-    /// Makes a folder below it.
+    /// Makes a directory below it.
     pub fn make_directory(&self, below: impl AsRef<Path>) -> PathBuf {
         let path = self.path(below);
         std::fs::create_dir_all(&path).expect("make a folder in the sandbox");
         path
     }
 
-    /// Makes a folder on a disk of its own with so much room.
+    /// Creates a directory on a separate filesystem of the given size.
     pub fn small_disk(&self, name: &str, mebibytes: u64) -> PathBuf {
         let folder = self.make_directory(name);
         let disk = folder.display();
@@ -322,7 +322,7 @@ fn try_lock(name: &str) -> Option<Flock<File>> {
     Flock::lock(file, FlockArg::LockExclusiveNonblock).ok()
 }
 
-/// Takes `count` shares. Only one test at a time takes any: whoever needs more of them is not overtaken for ever.
+/// Takes `count` shares. Tests acquire shares one test at a time, so that a test that needs many is not starved.
 fn take_shares(count: usize) -> Vec<Flock<File>> {
     let _turn = loop {
         match try_lock("turn") {

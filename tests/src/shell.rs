@@ -10,7 +10,7 @@ const LIMIT_SECONDS: &str = "900";
 /// Defines `fails TEXT COMMAND…`, which ends a script unless the command fails and says the text.
 pub const FAILS: &str = r#"fails() { text=$1; shift; ! said=$("$@" 2>&1) && echo "$said" | grep -q -e "$text" || { echo "$*: $said" >&2; exit 1; }; }"#;
 
-/// Runs `script` with `sh -e` and answers how it ended.
+/// Runs `script` with `sh -e` and returns its status and output.
 pub fn run(script: &str) -> Output {
     let mut command = Command::new("timeout");
     command.args(["-k", "5", LIMIT_SECONDS, "sh", "-ec", script]);
@@ -28,7 +28,7 @@ pub(crate) fn output_of(mut command: Command) -> Output {
     child.wait_with_output().expect("wait for a shell")
 }
 
-/// Runs `script` with `sh -e`; panics unless it succeeds *and* says nothing on its error output. Answers its output.
+/// Runs `script` with `sh -e` and returns its output. Panics if it fails or writes to standard error.
 #[track_caller]
 pub fn shell(script: &str) -> String {
     let output = run(script);
@@ -42,7 +42,7 @@ pub fn shell(script: &str) -> String {
     text
 }
 
-/// Runs `script`; panics if it succeeds. Answers what it said on its error output.
+/// Runs `script` and returns its standard error. Panics if it succeeds.
 #[track_caller]
 pub fn shell_fails(script: &str) -> String {
     let output = run(script);

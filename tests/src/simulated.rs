@@ -1,5 +1,4 @@
-//! What the harness needs of a simulation, which has machines in place of processes. This crate must not link one: it replaces
-//! functions of the C library.
+//! The interface between the harness and a simulator. This crate must not link the simulator, which replaces libc functions.
 
 use std::fmt::Debug;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! The project's own sources, for tests that look at them.
+//! Reads the project's source files for the style checks.
 
 use std::fs;
 use std::path::{Path, PathBuf};

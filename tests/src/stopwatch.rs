@@ -1,12 +1,12 @@
-//! Time that passes only while the machine runs. A hypervisor stops it for seconds now and then, and a limit that counts
-//! them says nothing about what is tested.
+//! A clock that advances only while the machine runs. A hypervisor can suspend the machine for seconds, and that time must not
+//! count against a test's limits.
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const TICK: Duration = Duration::from_millis(10);
-/// Most time that one tick counts for: a busy machine wakes a thread sooner than that.
+/// Maximum time counted for one tick. Even a busy machine wakes a thread sooner than this.
 const TICK_MAX: Duration = Duration::from_millis(200);
 
 /// Microseconds that the machine has run since [`running_time`] was first asked.
@@ -14,7 +14,7 @@ static RUNNING_US: AtomicU64 = AtomicU64::new(0);
 
 static TRUSTS_CLOCK: AtomicBool = AtomicBool::new(false);
 
-/// For a process whose tests run on simulated machines, which nobody stops.
+/// Uses the system clock directly. Simulated machines are never suspended by a hypervisor.
 pub(crate) fn trust_the_clock() {
     TRUSTS_CLOCK.store(true, Ordering::Relaxed);
 }

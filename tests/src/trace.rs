@@ -19,7 +19,7 @@ use crate::process::spawn;
 
 /// The calls that bring data to stable storage.
 const FLUSHES: &str = "trace=fsync,fdatasync,sync_file_range,syncfs,msync,io_getevents";
-/// The name for the file of an asynchronous write, which strace does not show. Only the log is written so.
+/// A placeholder for the file of an asynchronous write, which strace does not show. Only the log is written this way.
 pub const DIRECT: &str = "(written directly)";
 
 /// A running strace of one process.
@@ -29,13 +29,13 @@ pub struct Trace {
     prefix: PathBuf,
 }
 
-/// strace may wait for ever for a process that forks or ends at the moment when it is told to stop. Its lines are written already.
+/// strace may wait forever for a process that forks or ends at the moment when it is told to stop. Its lines are written already.
 const DETACHING_MAX: Duration = Duration::from_secs(5);
 
 /// One successful flush.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Flush {
-    /// When it was done, since 1970.
+    /// The Unix time at which the flush completed.
     pub done: Duration,
     /// The file.
     pub file: String,
@@ -83,7 +83,7 @@ impl Trace {
         Trace { strace, prefix }
     }
 
-    /// Stops watching; answers every successful flush, in the order in which they were done.
+    /// Stops tracing, and returns the successful flushes in order of completion.
     pub fn stop(mut self) -> Vec<Flush> {
         kill(Pid::from_raw(self.strace.id() as i32), Signal::SIGTERM).expect("end strace");
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! A tree of files as users have them, with everything in it that a copy can get wrong; and the comparison.
+//! Generates and compares realistic file trees, including every feature that a copy can get wrong.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use crate::environment::scaled;
 use crate::posix;
 use crate::shell::shell;
 
-/// How large a tree is to be at least.
+/// The minimum size of a tree.
 #[derive(Clone, Copy, Debug)]
 pub struct TreeSize {
     /// Regular files.
@@ -32,7 +32,7 @@ impl TreeSize {
         bytes: 20 << 20,
     };
 
-    /// As promised at scale 1: 5,000 files and 200 MiB.
+    /// The standard size: 5,000 files and 200 MiB at scale 1.
     pub fn promised() -> TreeSize {
         TreeSize {
             files: scaled(5_000),
@@ -41,8 +41,8 @@ impl TreeSize {
     }
 }
 
-/// Makes `folder` with a tree of at least this size in it: real sources from cargo's registry where there are enough
-/// of them, else made up; then the oddities. Answers (regular files, bytes).
+/// Creates a tree of at least `size` in `folder`, from sources in Cargo's registry if there are enough and from generated files
+/// otherwise, and adds the special cases. Returns the number of regular files and their total size.
 pub fn make(folder: &Path, size: TreeSize, random: &mut Random) -> (u64, u64) {
     fs::create_dir(folder).expect("make the folder of the tree");
     match chosen_crates(size) {
@@ -80,8 +80,8 @@ fn measure(folder: &Path) -> (u64, u64) {
     (files, bytes)
 }
 
-/// Folders of cargo's registry that together are large enough, few and large ones first (so that a small tree stays
-/// small: the largest that fits what is still wanted).
+/// Chooses directories from Cargo's registry that add up to `size`. It prefers the largest one that fits the remainder, so that few
+/// are needed and a small tree stays small.
 fn chosen_crates(size: TreeSize) -> Option<Vec<PathBuf>> {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")))?;
@@ -192,7 +192,7 @@ fn add_oddities(folder: &Path, random: &mut Random) {
         posix::set_xattr(&at("length-4"), name, value, 0).expect("set an extended attribute");
     }
     posix::set_xattr(&at("empty"), "user.directory", b"too", 0).expect("set an extended attribute");
-    // Last, because making the others touches the directory. Within what every filesystem of Linux can keep.
+    // Set the times last, because creating entries changes the directory. Every Linux filesystem can store these values.
     for (name, seconds, nanoseconds) in [
         ("length-0", 0, 1),
         ("length-1", 86_400, 999_999_999),
@@ -211,7 +211,7 @@ fn add_oddities(folder: &Path, random: &mut Random) {
     }
 }
 
-/// What a copy must keep of one file.
+/// The attributes that a copy must preserve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Type and permissions.
@@ -220,15 +220,15 @@ pub struct Entry {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Of what is not a directory.
+    /// The link count, except for directories.
     pub links: u64,
-    /// Of a regular file.
+    /// The size of a regular file.
     pub size: u64,
     /// Seconds and nanoseconds.
     pub modified: (i64, i64),
-    /// Of device files.
+    /// The device number of a device file.
     pub device: u64,
-    /// Of a symbolic link.
+    /// The target of a symbolic link.
     pub target: Option<PathBuf>,
     /// `user.*`.
     pub xattrs: Vec<(String, Vec<u8>)>,
@@ -285,8 +285,8 @@ pub fn entries(root: &Path) -> BTreeMap<PathBuf, Entry> {
     found
 }
 
-/// Panics where `copy` is not just what `original` is: by names, content, modes, owners, times, links, attributes; in
-/// our own eyes, in those of `diff -r` and of `rsync -anci`.
+/// Asserts that `copy` equals `original` in names, data, modes, owners, times, links and extended attributes. The trees are
+/// compared directly, with `diff -r` and with `rsync -anci`.
 #[track_caller]
 pub fn assert_equal(original: &Path, copy: &Path) {
     let (left, right) = (entries(original), entries(copy));

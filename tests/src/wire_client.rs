@@ -1,5 +1,4 @@
-//! Speaks to nodes in the words of the wire, without the client crate: so that a test decides itself what is sent
-//! twice, to whom, under which request id.
+//! A raw wire protocol client. It bypasses the client crate, so that a test controls retries, target nodes and request IDs.
 
 use std::time::Duration;
 
@@ -18,12 +17,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// One call at one node; short enough to try another then.
+/// The timeout of one call to one node. It leaves time to try another node.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
-/// Until somebody decides.
+/// Maximum time to get a result from any node.
 const DECIDE_LIMIT: Duration = crate::environment::HANG;
 
-/// A session that its test steers.
+/// A session that the test controls directly.
 #[derive(Debug)]
 pub struct WireClient {
     runtime: Runtime,
@@ -59,7 +58,7 @@ impl WireClient {
         }
     }
 
-    /// The same client, as far as somebody knows it who knows the session's id alone.
+    /// Returns a client that knows this session's ID but not its secret.
     pub fn impostor(&self) -> WireClient {
         WireClient {
             runtime: Runtime::new().expect("start a runtime"),
@@ -69,7 +68,7 @@ impl WireClient {
         }
     }
 
-    /// Asks whoever leads, until it is decided.
+    /// Sends `call` to the leader, retrying until there is a result.
     #[track_caller]
     pub fn call(&self, call: &ClientRequest) -> ClientResponse {
         self.decided(call)
@@ -98,13 +97,13 @@ impl WireClient {
         self.mutation(lane, sequence, Command::single(operation))
     }
 
-    /// Sends `mutation`, to whoever leads, until it is decided.
+    /// Sends `mutation` to the leader, retrying until there is a result.
     #[track_caller]
     pub fn mutate(&self, mutation: &Mutation) -> ClientResponse {
         self.decided(&ClientRequest::Mutate(mutation.clone()))
     }
 
-    /// Asks whoever leads.
+    /// Sends `query` to the leader.
     #[track_caller]
     pub fn query(&self, query: Query) -> Reply {
         match self.decided(&ClientRequest::Query(query)) {
@@ -113,7 +112,7 @@ impl WireClient {
         }
     }
 
-    /// Puts a chunk of this session and names it nowhere.
+    /// Stores a chunk for this session without referencing it.
     #[track_caller]
     pub fn put_chunk(&self, counter: u64, payload: &[u8]) -> NewChunk {
         let id = ChunkId {
@@ -171,7 +170,7 @@ impl WireClient {
         }
     }
 
-    /// Ends the session: what it put and did not name, nobody names any more.
+    /// Closes the session. Its unreferenced chunks can no longer be referenced.
     #[track_caller]
     pub fn close(&self) {
         let session = self.session;
@@ -182,13 +181,13 @@ impl WireClient {
         );
     }
 
-    /// Sends `call` to one node, once; an error where no answer came back.
+    /// Sends `call` to one node without retrying. Fails if there is no reply.
     pub fn send_once(&self, address: &str, call: &ClientRequest) -> Result<ClientResponse, String> {
         let exchange = async {
             let mut client = FileSystemClient::connect(format!("http://{address}"))
                 .await
                 .map_err(|e| e.to_string())?;
-            // The sender is kept until the answer is here: an ended request stream may end the answers too.
+            // Keep the sender until the reply arrives, because closing the request stream may close the reply stream too.
             let (sender, requests) = mpsc::channel(1);
             let request = wire::CallRequest {
                 call_id: 1,

@@ -1,4 +1,4 @@
-//! Style that matters: the layers, the length of files, nothing left undone, every promise tested.
+//! Style checks: module layering, file length, unfinished code, documentation links, and a test for every guarantee.
 
 #[path = "tidy/links.rs"]
 mod links;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use quorumfs_tests::sources::sources;
 
-/// The modules of `node`, top to bottom: one may use only what comes after it.
+/// The modules of `node`, top to bottom. A module may use only the modules after it.
 const NODE_LAYERS: &[&str] = &["server", "api"];
 
 /// The modules of `node/gateway`, top to bottom.
@@ -36,13 +36,13 @@ const CORE_LAYERS: &[&str] = &[
 /// The modules of `mount`, top to bottom.
 const MOUNT_LAYERS: &[&str] = &["serve", "fuse", "mountpoint"];
 
-/// The modules of `mount` (and what lies below them) that may know fuser.
+/// The modules of `mount` that may use fuser, including their submodules.
 const KNOW_FUSER: &[&str] = &["fuse", "errno", "mountpoint", "serve", "main"];
 
-/// Lines of a file above which it is two.
+/// Maximum number of lines in a source file.
 const FILE_LINES_MAX: usize = 600;
 
-/// Each has tests whose names begin with it (`p1_…`).
+/// Each guarantee must have a test whose name starts with its number (`p1_…`).
 const PROMISES: &[&str] = &["p1", "p2", "p3", "p4", "p5", "p6", "p7", "p8", "p9"];
 
 fn all_sources() -> Vec<(PathBuf, String)> {
@@ -110,11 +110,11 @@ fn first_word(text: &str) -> Option<String> {
         .chars()
         .take_while(|c| c.is_alphanumeric() || *c == '_')
         .collect();
-    // Modules are lower case; what is not is an item of the crate's root.
+    // Module names are lower case. Any other name is an item in the crate root.
     word.starts_with(|c: char| c.is_lowercase()).then_some(word)
 }
 
-/// What points up in the layers.
+/// Returns the imports that point to a higher layer.
 fn wrong_uses(crate_directory: &str, layers: &[&str]) -> Vec<String> {
     let rank = |module: &str| layers.iter().position(|layer| *layer == module);
     let mut wrong = Vec::new();
@@ -197,7 +197,7 @@ fn files_stay_short() {
 
 #[test]
 fn nothing_is_left_undone() {
-    // In two parts, so that this file does not name them itself.
+    // The markers are split so that this file does not match them.
     let marks = [
         ("to", "do!("),
         ("unimpl", "emented!("),

@@ -1,4 +1,4 @@
-//! The pace of `apply` and of a view: `cargo bench -p quorumfs-bench --bench apply`.
+//! Throughput of `apply` and of metadata reads: `cargo bench -p quorumfs-bench --bench apply`.
 
 use std::hint::black_box;
 

@@ -1,7 +1,7 @@
-//! What the allocator of a node keeps when threads have read content that others freed: it grows with the threads, not with the content.
-//! `node/core/src/disk_reads.rs` bounds the threads for that reason.
+//! Measures the memory that a node's allocator retains when one thread allocates read buffers and another frees them. It grows with
+//! the number of threads, not with the amount of data, which is why `node/core/src/disk_reads.rs` limits the threads.
 //!
-//! One process for each number of threads, because memory that was kept once would be used by the next.
+//! Each thread count runs in its own process, because a later measurement would reuse the retained memory.
 
 use std::collections::VecDeque;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The pace at which entries become the bytes of the log, without the disk: `cargo bench -p quorumfs-bench --bench wal`.
+//! Throughput of encoding log entries, without disk I/O: `cargo bench -p quorumfs-bench --bench wal`.
 
 use std::hint::black_box;
 

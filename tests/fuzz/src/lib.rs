@@ -1,4 +1,4 @@
-//! What must hold for any input of the parsers that we wrote.
+//! Fuzz targets: properties that the project's own parsers must satisfy for any input.
 //!
 //! Each public module has `check`, which panics if a property is violated, and `seeds`, valid inputs from which mutations start.
 //! `tests/properties.rs` runs them briefly with a fixed seed, and `scripts/fuzz.sh` runs them under libFuzzer.
@@ -29,7 +29,7 @@ mod admin {
         pub mod unpack;
     }
 }
-// The files of the command expect these at the root of their crate.
+// The source files of `quorumfs` expect these modules at the crate root.
 use admin::{local_time, output, tar_members};
 const FAILED: u8 = 2;
 

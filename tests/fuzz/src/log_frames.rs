@@ -1,4 +1,4 @@
-//! Frames of the log: a scan returns only records that were written, and never takes corrupt flushed data for a torn end.
+//! Log frames: a scan returns only records that were written, and never mistakes corrupt flushed data for a torn tail.
 
 #[allow(dead_code, reason = "only the parser is used")]
 #[path = "../../../node/consensus/src/wal/frame.rs"]

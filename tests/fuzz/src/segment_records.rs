@@ -1,4 +1,4 @@
-//! Records and footers of segments: what is accepted is within its bounds, and stands for exactly the bytes that were read.
+//! Segment records and footers: an accepted record is within its bounds and represents exactly the bytes that were read.
 
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, SessionId, Sha256};

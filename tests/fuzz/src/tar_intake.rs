@@ -16,7 +16,8 @@ use crate::admin::files::unpack::unpack;
 const NOBODY: Uid = Uid::from_raw(65_534);
 const ABOUT: &[u8] = br#"0|snapshot.json||{"format":2,"snapshot":{"name":"a","time":""}}"#;
 
-/// Checks one input. A process of root permanently becomes `nobody`, so that a stream that does escape cannot harm the machine.
+/// Checks one input. A process running as root permanently becomes `nobody`, so that a stream that does escape cannot harm the
+/// machine.
 pub fn check(input: &[u8]) {
     if geteuid().is_root() {
         setuid(NOBODY).expect("drop the privileges");
@@ -48,7 +49,7 @@ pub fn check(input: &[u8]) {
         Removal::Last,
     );
     assert_eq!(outside(), before, "receive");
-    // The second time it meets the links of an earlier copy.
+    // The second pass encounters the links that the first one created.
     for _ in 0..2 {
         let _ = unpack(&stream[..], &place("copy"));
     }

@@ -66,7 +66,7 @@ pub fn check(input: &[u8]) {
     }
 }
 
-/// Decodes `input`, and asserts that the value survives another journey.
+/// Decodes `input`, and asserts that the value survives an encoding round trip.
 fn decoded<T: Serialize + DeserializeOwned + PartialEq + Debug>(input: &[u8]) -> Option<T> {
     let value = codec::decode(input).ok()?;
     assert_eq!(codec::decode(&codec::encode(&value)).as_ref(), Ok(&value));

@@ -1,4 +1,4 @@
-//! Tells each call of a program in the story, judges how long it waits (P6), and lets faults strike when it returns.
+//! Wraps each call of a workload: traces it, checks how long it blocks (P6), and lets faults strike when it returns.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use quorumfs_machines::{Machine, elapsed};
 
 use crate::trace::{tell, tell_fault};
 
-/// From when on no call may wait longer than how long.
+/// The time from which pauses are limited, and the limit.
 static LIMIT: Mutex<Option<(Duration, Duration)>> = Mutex::new(None);
 
 /// Machines that lose power at the moment at which a program is told that its bytes are durable.
@@ -21,7 +21,7 @@ pub async fn cut_power_at_next_commit(machines: &[Machine]) {
     note_commit();
 }
 
-/// Notes that a call has just made bytes durable.
+/// Records that a call has just made bytes durable.
 pub fn note_commit() {
     for machine in std::mem::take(&mut *DOOMED.lock()) {
         tell_fault(format_args!("{} loses power", machine.name()));

@@ -1,4 +1,4 @@
-//! What must become true of the nodes by itself, once a storm is over (P7, P8).
+//! Checks the state that the nodes must reach without intervention once the faults have ended (P7, P8).
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ fn number(of: &Value, pointer: &str) -> anyhow::Result<u64> {
         .with_context(|| format!("no {pointer} in {of}"))
 }
 
-/// Every member votes, follows one leader and can be written through.
+/// Every member votes, follows the same leader and accepts writes.
 pub async fn all_take_part(nodes: &Nodes) {
     wait_until("all members take part (P7)", async || {
         let all = nodes.get_all("/status").await?;
@@ -32,7 +32,7 @@ pub async fn all_take_part(nodes: &Nodes) {
     .await;
 }
 
-/// Each chunk that a file names is on as many nodes as it should be, and no other is anywhere.
+/// Every referenced chunk has the right number of replicas, and no unreferenced chunk remains.
 pub async fn chunks_are_in_place(nodes: &Nodes) {
     wait_until("the nodes hold what is named and nothing else (P7)", async || {
         let (all, mut held) = (nodes.get_all("/recovery/status").await?, 0);

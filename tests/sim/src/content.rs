@@ -1,11 +1,11 @@
-//! Content that says which it is, so that every byte that is read can be checked.
+//! Self-identifying file data, so that every byte that is read can be checked.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 
 const HEADER_BYTES: usize = 8;
-/// No multiple of it is a likely offset of a misplaced block.
+/// The period of the pattern. A misplaced block is unlikely to be off by a multiple of it.
 const PERIOD_BYTES: u32 = 251;
 
 /// Returns a value that no other call returns, above 0.
@@ -14,7 +14,7 @@ pub fn unique() -> u32 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Returns a length whose content rides in a command, or is put as a chunk.
+/// Returns a random length; the data may be inlined in a command or stored as a chunk.
 pub fn some_length() -> usize {
     rand::random_range(if rand::random_bool(0.6) {
         HEADER_BYTES..5_000

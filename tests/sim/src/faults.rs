@@ -1,4 +1,5 @@
-//! What each kind of fault does, and how it ends. Faults overlap, so one may end another early; when all have ended, everything runs.
+//! Injects and heals each kind of fault. Faults overlap, so one may end another early. Once all have ended, every machine is
+//! running.
 
 use std::path::Path;
 use std::time::Duration;
@@ -156,7 +157,7 @@ impl Faults<'_> {
                         members.iter().for_each(|machine| machine.set_stalling(None));
                     }
                 }
-                // Who comes back first decides what is kept.
+                // The order of the restarts decides which entries are kept.
                 futures::future::join_all(
                     self.nodes
                         .members()
@@ -220,7 +221,7 @@ impl Faults<'_> {
             }
             Fault::MountCrash => {
                 self.mounts.risk_of(victim).note_crash();
-                // A silent end costs a minute, until the session lapses.
+                // A silent crash costs a minute, until the session expires.
                 if random_bool(0.1) {
                     victim.cut_power()
                 } else {
@@ -295,8 +296,8 @@ impl Faults<'_> {
         }
     }
 
-    /// A node that forgets its vote does harm only if it is asked again in the same term, which a storm hardly ever meets. So this looks at
-    /// the votes themselves: who was elected, a majority remembers.
+    /// A lost vote does harm only if the node is asked again in the same term, which random runs hardly ever produce. This fault
+    /// therefore checks the votes directly: a majority must remember the elected leader.
     async fn blackout_at_election(&self) {
         let Some((old, old_term)) = self.nodes.leader().await else {
             return;

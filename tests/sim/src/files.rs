@@ -1,4 +1,4 @@
-//! Calls by path on the real filesystem of a mount. This stands where the kernel and the FUSE edge do, and caches nothing.
+//! Path-based calls on a mount's real filesystem code. This module replaces the kernel and the FUSE adapter, and caches nothing.
 
 use std::fmt::Display;
 use std::sync::{Arc, Weak};
@@ -23,12 +23,12 @@ use crate::risk::{Risk, next_sequence};
 pub type Outcome<T = ()> = Result<T, FsError>;
 type Mounted = Filesystem<Client>;
 
-/// The longest request of the kernel.
+/// Maximum size of a kernel request.
 const REQUEST_BYTES: usize = 1 << 20;
 
 /// One mount, from its start to its end.
 pub struct Mount {
-    /// No other mount of the storm has it.
+    /// Unique among the mounts of a run.
     pub number: u32,
     pub durability: Durability,
     pub fs: Arc<Mounted>,
@@ -88,7 +88,7 @@ impl Mount {
         }
     }
 
-    /// Whether what has returned is durable.
+    /// Whether an operation is durable when it returns.
     pub fn is_strict(&self) -> bool {
         self.durability == Durability::Close
     }
@@ -154,7 +154,7 @@ impl Mount {
         .await
     }
 
-    /// The kernel looks a name up before it makes it, and a mount holds back only what it knows to be free.
+    /// The kernel looks up a name before creating it, and a mount defers a creation only if it knows that the name is free.
     async fn require_free(&self, parent: InodeNumber, name: &[u8]) -> Outcome {
         match self.fs.lookup(parent, name).await {
             Err(FsError::NotFound) => Ok(()),
@@ -289,7 +289,7 @@ impl Mount {
                         .open(self.fs.lookup(parent, name).await?.inode, flags.into())
                         .await
                     {
-                        // The name was replaced long after the look-up.
+                        // The name was replaced long after the lookup.
                         Err(FsError::Stale) => crate::time::sleep_ms(1).await,
                         opened => return Ok(opened?.handle),
                     }
@@ -338,7 +338,7 @@ impl File<'_> {
         self.write_bytes(&value, content::of(value, length)).await
     }
 
-    /// Writes at the start; the story calls the bytes `what`.
+    /// Writes at the start; the trace calls the bytes `what`.
     pub async fn write_bytes(&self, what: &dyn Display, bytes: Bytes) -> Outcome {
         for at in (0..bytes.len()).step_by(REQUEST_BYTES) {
             self.send(

@@ -1,17 +1,17 @@
 //! Decides whether the history of a register is linearizable, if no value is written twice.
 //!
-//! The test is that of Gibbons and Korach ("Testing shared memories", 1997), in quadratic time. stateright's tries orders, which ends only
-//! for short histories.
+//! The test is that of Gibbons and Korach ("Testing shared memories", 1997), in quadratic time. The checker in stateright
+//! enumerates orderings, which is feasible only for short histories.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What is known of the calls that wrote or read one value.
+/// The time bounds of the calls that wrote or read one value.
 #[derive(Debug)]
 struct Zone {
-    /// The register had got the value by then.
+    /// The register received the value no later than this.
     first_return: Duration,
-    /// It lost the value only after that.
+    /// The register kept the value at least until this time.
     last_begin: Duration,
 }
 
@@ -20,7 +20,7 @@ struct Zone {
 pub struct History(BTreeMap<u32, Zone>);
 
 impl History {
-    /// Notes a write that may take effect at any time from now on.
+    /// Records a write that may take effect at any time from now on.
     pub fn begin_write(&mut self, value: u32, now: Duration) {
         self.0.insert(
             value,
@@ -31,7 +31,7 @@ impl History {
         );
     }
 
-    /// Notes that a call has written or read `value`. Fails if no order of all calls explains that.
+    /// Records that a call has written or read `value`. Fails if no order of all calls explains that.
     pub fn returned(&mut self, value: u32, began: Duration, now: Duration) -> Result<(), String> {
         let zone = self
             .0

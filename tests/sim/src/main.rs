@@ -1,7 +1,8 @@
-//! Runs whole clusters on simulated machines, through storms that a seed decides and repeats; `README.md` says how to use it.
+//! Deterministic fault injection for whole clusters on simulated machines. See `node/docs/simulation.md` for usage.
 //!
-//! One [`random_run`]: the seed gives a [`plan`]; [`nodes`] and [`mounts`] start; [`programs`] work while [`faults`] strike; then the programs and
-//! the [`checkers`] look at what is left. A finding is a panic. Each storm has a process of its own ([`seeds`]), whose output is its [`trace`].
+//! In a [`random_run`], the seed determines a [`plan`], the [`nodes`] and [`mounts`] start, and the workloads in [`programs`] run
+//! while [`faults`] are injected. The workloads and the [`checkers`] then verify the final state, and panic on a violation. Each
+//! run has its own process ([`seeds`]), whose output is its [`trace`].
 
 mod bursts;
 mod calls;
@@ -27,13 +28,13 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Runs whole clusters on simulated machines, through storms that a seed decides and repeats.
+/// Runs whole clusters on simulated machines with random faults. A seed reproduces its run exactly.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How many seeds, skipped ones included
+    /// Number of seeds, including skipped ones
     #[arg(long, default_value = "1")]
     count: NonZero<u64>,
     /// Skip seeds whose plan lacks one of these words: `Wipe,/counter,Fsync`
@@ -42,22 +43,22 @@ struct Arguments {
     /// Give every mount durability=close: a failure that remains is not caused by deferring
     #[arg(long)]
     no_deferring: bool,
-    /// Print the faults, and each line of the story with this text: a path, a chunk, `node-2`, or '' for all
+    /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all lines
     #[arg(long, value_name = "TEXT")]
     trace: Option<String>,
-    /// What nodes and mounts log into the story, as a node's --log
+    /// Log filter for nodes and mounts, in the syntax of a node's --log
     #[arg(long, value_name = "FILTER", default_value = "info,chunks=debug,openraft=off")]
     log: tracing_subscriber::filter::Targets,
-    /// Run each seed twice, and compare the stories and the disks
+    /// Run each seed twice, and compare the traces and the disks
     #[arg(long)]
     twice: bool,
-    /// Begin no seed after so many findings
+    /// Start no more runs after N failures
     #[arg(long, value_name = "N", default_value = "5")]
     findings: NonZero<u64>,
-    /// Seeds at a time (default: one for each core)
+    /// Number of concurrent runs (default: one per core)
     #[arg(long, value_name = "N")]
     jobs: Option<NonZero<usize>>,
-    /// Run the seed in this process, as a debugger needs it (unset QUORUMFS_… first), and print the whole story
+    /// Run the seed in this process, for a debugger, and print the whole trace (unset all QUORUMFS_* variables first)
     #[arg(long, conflicts_with_all = ["count", "trace", "twice"])]
     here: bool,
 }

@@ -1,4 +1,4 @@
-//! The mounting machines of a storm. Each runs all programs of the storm at the same time.
+//! The client machines of a run. Each has one mount and runs all workloads concurrently.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -132,12 +132,12 @@ impl Mounts {
         addresses.shuffle(&mut rand::rng());
         let mount = &Mount::at_risk(addresses, durability, risk).await;
         join_all(self.programs.iter().map(async |program| {
-            // What changes often is not leased, so both paces are needed.
+            // Frequently changed inodes are not leased, so both fast and slow workloads are needed.
             let pause_ms_max = one_of(&[300, 1_000, 3_000]);
             while !self.is_over.load(Relaxed) {
                 self.require_excuse(mount, program.as_ref(), program.step(mount).await);
                 sleep_up_to(pause_ms_max).await;
-                // Steps cost real time, and show little while a storm waits for its last fault to end.
+                // Steps cost real time, and show little while a run waits for its last fault to end.
                 if elapsed() > 2 * self.plan.length && !crate::bursts::is_awaited() {
                     sleep_ms(2_000).await;
                 }
@@ -162,7 +162,7 @@ impl Mounts {
         );
     }
 
-    /// Calls wait, and do not fail, but where `node/docs/semantics.md` says so.
+    /// Calls must block rather than fail, except where `node/docs/semantics.md` allows an error.
     fn require_excuse(&self, mount: &Mount, program: &dyn Program, outcome: Outcome) {
         let risk = mount.risk;
         let is_excused = match outcome {
@@ -179,7 +179,7 @@ impl Mounts {
     }
 }
 
-/// Whether a mount is stopped, or cut off from a node that could be a leader with a quorum.
+/// Whether a mount is stopped, or partitioned from a node that could be a leader with a quorum.
 fn is_away(mount: Machine, members: &[Machine], quorum: usize) -> bool {
     let loss = |one: Machine, other: Machine| one.link_to(other).loss.max(other.link_to(one).loss);
     let reaches_quorum = |node: Machine| {

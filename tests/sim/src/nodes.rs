@@ -1,4 +1,4 @@
-//! The nodes of a storm: whole daemons, which are started with flags and asked by REST, as an administrator does it.
+//! The nodes of a run. They are complete daemons, configured with flags and queried over REST as an administrator would.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::trace::tell;
 
 pub const DATA_DIRECTORY: &str = "/data";
 const SLOTS: usize = 5;
-/// A node that has not answered a question by then is taken to be away.
+/// A node that has not responded within this time is considered unreachable.
 const REPLY_TIME: Duration = Duration::from_millis(200);
 const ORDER_TIME: Duration = Duration::from_secs(15);
 
@@ -31,7 +31,7 @@ pub struct Node {
     flags: String,
     /// SIGTERM for its present process.
     terminate: Mutex<Arc<Notify>>,
-    /// Why its last process ended, if nobody asked for that.
+    /// The error with which its last process exited unexpectedly.
     failure: Mutex<Option<anyhow::Error>>,
 }
 
@@ -79,13 +79,13 @@ impl Node {
 
 pub struct Nodes {
     pub all: &'static [Node],
-    /// Those that are meant to run.
+    /// The nodes that should be running.
     members: RefCell<Vec<&'static Node>>,
     http: reqwest::Client,
 }
 
 impl Nodes {
-    /// Starts the founders.
+    /// Starts the initial members.
     pub fn start(plan: &Plan) -> Nodes {
         let machines = Vec::from_iter(
             (1..=SLOTS).map(|slot| Machine::new(&format!("node-{slot}"), plan.some_hardware())),
@@ -148,7 +148,7 @@ impl Nodes {
         self.all.iter().for_each(|node| self.revive(node));
     }
 
-    /// Starts nodes again that have ended, as they do themselves or systemd does. Only a bad disk excuses a failure.
+    /// Restarts nodes that have exited, as the node itself or systemd would. Only a disk fault excuses an error exit.
     pub async fn supervise(&self, plan: &Plan) {
         loop {
             sleep_ms(200).await;
@@ -178,7 +178,7 @@ impl Nodes {
         answer_to(self.http.post(node.url(path)).json(body).timeout(ORDER_TIME)).await
     }
 
-    /// Returns the answers of all members.
+    /// Returns the responses of all members.
     pub async fn get_all(&self, path: &str) -> anyhow::Result<Vec<Value>> {
         join_all(self.members().into_iter().map(|node| self.get(node, path)))
             .await

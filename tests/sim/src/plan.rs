@@ -1,7 +1,7 @@
-//! What a seed decides before its storm begins.
+//! The parameters of a run, drawn from its seed before it starts.
 //!
-//! Each storm has only some kinds of faults: a rare order needs several faults of few kinds (swarm testing). No plan breaks more than the
-//! promises allow.
+//! Each run enables only some kinds of faults, because rare interleavings need many faults of a few kinds (swarm testing). No plan
+//! exceeds the failures that the guarantees tolerate.
 
 use std::time::Duration;
 
@@ -31,13 +31,13 @@ pub enum Fault {
     BlackoutAtElection,
     /// Nodes and mounts fall into two groups.
     Partition,
-    /// A machine can only send, or only receive: answers are lost.
+    /// A machine can only send, or only receive: replies are lost.
     OneWay,
     /// Two machines do not reach each other.
     CutPair,
     /// The links of a machine delay and lose packets.
     BadLinks,
-    /// The threads of a machine wait for a processor.
+    /// The threads of a machine wait for a CPU.
     Busy,
     SlowDisks,
     FullDisks,
@@ -45,7 +45,7 @@ pub enum Fault {
     NearlyFullDisks,
     /// A mount is killed, or loses power.
     MountCrash,
-    /// A mount is stopped or cut off, for 3 s or another time of up to 6 s: its read leases expire, but it is not evicted.
+    /// A mount is stopped or partitioned, for 3 s or another time of up to 6 s: its read leases expire, but it is not evicted.
     MountAway,
     /// The same for 20 s, so that it is evicted.
     MountEvicted,
@@ -69,7 +69,7 @@ pub enum Fault {
     Members,
 }
 
-/// With one of these at a time, calls pause no longer than P6 says.
+/// With only one of these faults at a time, the pause limit of P6 applies.
 const GENTLE: [Fault; 6] = [
     Fault::Kill,
     Fault::Terminate,
@@ -92,8 +92,8 @@ const ROUGH: [Fault; 12] = [
     Fault::MountAway,
     Fault::MountAway,
 ];
-/// A storm has at most one of these: together they would destroy a majority, or blind a judge.
-/// The numbers are weights.
+/// A run has at most one of these faults: together they would destroy a majority or hide violations from a checker. The numbers are
+/// weights.
 const GRAVE: [(Fault, u32); 11] = [
     (Fault::BlackoutAtElection, 4),
     (Fault::MountEvicted, 12),
@@ -117,11 +117,11 @@ pub struct Plan {
     /// The bandwidth of each mount's uplink, if it is limited.
     pub uplinks_mbit: Vec<Option<u64>>,
     pub has_slow_disks: bool,
-    /// One node fails at a time, and the pauses of calls are judged.
+    /// One node fails at a time, and the pauses of calls are checked.
     pub is_gentle: bool,
-    /// They strike again and again.
+    /// The faults that are injected repeatedly.
     pub faults: Vec<Fault>,
-    /// It strikes once, beside the others.
+    /// A severe fault that is injected once, alongside the others.
     pub grave: Option<Fault>,
     pub length: Duration,
 }
@@ -173,7 +173,7 @@ impl Plan {
         Hardware {
             flush_time: self.some_flush_time(),
             writes_directly: random_bool(0.7),
-            // Leases allow for a twentieth between two machines.
+            // Leases tolerate a 5% difference in clock rate between two machines.
             clock_rate: random_range(0.98..1.02),
             ..Hardware::default()
         }

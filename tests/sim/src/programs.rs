@@ -1,4 +1,5 @@
-//! Programs that work on all mounts at once. Each notes what its calls returned, outside of the machines, and judges that.
+//! Workloads that run on all mounts concurrently. Each records the results of its calls outside the simulated machines, and checks
+//! them.
 
 mod appends;
 mod counter;
@@ -23,7 +24,7 @@ pub type Work<'a> = LocalBoxFuture<'a, Outcome>;
 pub trait Program: Send + Sync {
     /// The file or directory that it works on.
     fn path(&self) -> &'static str;
-    /// Whether it uses what ends with a session: locks, and files that have no name any more.
+    /// Whether the workload uses state that ends with a session: locks and unlinked open files.
     fn needs_session(&self) -> bool {
         false
     }
@@ -31,19 +32,19 @@ pub trait Program: Send + Sync {
     fn may_be_rejected(&self) -> bool {
         true
     }
-    /// Makes its files, before the storm.
+    /// Creates the workload's files before any fault is injected.
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
-    /// Does a little. It may end at any wait, with its mount.
+    /// Runs one step. The mount may crash at any await point.
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
-    /// Compares what is there after the storm with what was returned in it.
+    /// Checks the final state against the results recorded during the run.
     fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
 }
 
-/// Chooses the programs of a storm.
+/// Chooses the programs of a run.
 pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
     let count = rand::random_range(1..=4);
     let has_flood = {
-        // It costs as much as several runs.
+        // The flood workload costs as much as several runs.
         let has_new_node = plan.has(Fault::Wipe) || plan.has(Fault::Members);
         !plan.has_slow_uplink() && rand::random_bool(if has_new_node { 0.15 } else { 0.02 })
     };

@@ -1,4 +1,4 @@
-//! The course of one storm.
+//! One randomized run: starts the cluster, injects faults while the workloads run, and checks the result.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ use crate::time::{sleep_ms, sleep_up_to};
 use crate::trace::{tell, tell_fault};
 use crate::{checkers, programs};
 
-/// The longest pause of a call while one node fails (P6).
+/// Maximum pause of a call while one node fails (P6).
 pub const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
-/// The longest pause after a storm: TCP and time-outs take some seconds to notice its end.
+/// Maximum pause after the last fault. TCP retransmissions and timeouts delay recovery by a few seconds.
 const LAST_PAUSE: Duration = Duration::from_secs(10);
-/// Only a hang takes so long.
+/// A run that takes this long is hung.
 const STORM_MS_MAX: u64 = 900_000;
 
-/// Runs the storm if its plan has all these words; else its story is empty.
+/// Executes the run if its plan contains all `words`. Otherwise the trace stays empty.
 pub async fn run(words: Vec<String>, no_deferring: bool) {
     let plan = &*Box::leak(Box::new(Plan::draw(no_deferring)));
     let programs = &*programs::draw(plan).leak();
@@ -73,7 +73,7 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
     }
     checkers::chunks_are_in_place(nodes).await;
     checkers::states_are_equal(nodes).await;
-    // Sessions of machines that lost power lapse after a minute, which is longer than most storms.
+    // Sessions of machines that lost power expire after a minute, which is longer than most runs.
     if rand::random_bool(0.85) {
         return Ok(());
     }
@@ -106,7 +106,7 @@ async fn strike_and_recover(faults: Faults<'_>) {
     faults.mounts.end().await;
 }
 
-/// One fault after the other, each in a cluster that has come to rest.
+/// Injects one fault at a time, letting the cluster settle in between.
 async fn blow_gently(plan: &Plan, faults: &Faults<'_>) {
     limit_pauses(FAILOVER_PAUSE);
     let end = elapsed() + plan.length;
@@ -118,7 +118,7 @@ async fn blow_gently(plan: &Plan, faults: &Faults<'_>) {
     }
 }
 
-/// Two faults at a time, and the grave one beside them.
+/// Injects two faults at a time, plus the severe one.
 async fn blow(plan: &Plan, faults: &Faults<'_>) {
     let end = elapsed() + plan.length;
     let again_and_again = async || {
@@ -135,7 +135,7 @@ async fn blow(plan: &Plan, faults: &Faults<'_>) {
     };
     tokio::join!(again_and_again(), again_and_again(), once);
     if plan.has(Fault::RottenMajority) {
-        // It leaves no node to spare.
+        // The severe fault leaves no node to spare.
         checkers::all_take_part(faults.nodes).await;
         faults.strike(Fault::RottenMajority).await;
     }

@@ -50,7 +50,7 @@ impl Risk {
         Box::leak(Box::new(Risk { defers, state }))
     }
 
-    /// Records whether the mount is stopped or cut off at `now`. Outages with too little time between them to recover count as one.
+    /// Records whether the mount is stopped or partitioned at `now`. Outages with too little time between them to recover count as one.
     pub fn observe(&self, is_away: bool, now: Duration) {
         let was_evictable = self.may_be_evicted();
         let mut state = self.state.lock();
@@ -91,7 +91,7 @@ impl Risk {
         self.defers
     }
 
-    /// Whether the mount is stopped, cut off or dead right now.
+    /// Whether the mount is stopped, partitioned or dead right now.
     pub fn is_away(&self) -> bool {
         let state = self.state.lock();
         state.is_away || state.has_crashed

@@ -1,5 +1,5 @@
-//! Scenes: tests of whole clusters with a fixed course, on simulated machines. They look at what a storm does not judge: what nodes say,
-//! count and log. They use the harness of the tests with real processes, but their waits take no time and nothing depends on the machine.
+//! Scripted cluster tests on simulated machines. They check what randomized runs do not: the status, metrics and logs of nodes.
+//! They share the harness of the real-process tests, but waiting takes no real time and results do not depend on the host.
 
 mod audit;
 mod chains;

@@ -1,4 +1,4 @@
-//! Runs many seeds, each in a process of its own, and reports their findings.
+//! Runs many seeds, each in a process of its own, and reports their failures.
 
 use std::io::Write as _;
 use std::num::NonZero;
@@ -12,9 +12,9 @@ use nix::sys::resource::{Resource, setrlimit};
 use crate::Arguments;
 use crate::trace::{FAULT, FINDING};
 
-/// A storm that computes for so long is in a loop. Not time on a clock, which a busy machine could pass.
+/// A run that uses this much CPU time is stuck in a loop. A wall-clock limit could be exceeded on a busy machine.
 const CPU_S_MAX: u64 = 600;
-/// One thread runs at a time, memory that is given back to the kernel is wanted again at once, and huge pages spare page faults.
+/// Allocator tuning: only one thread runs at a time, freed memory is needed again immediately, and huge pages save page faults.
 const ALLOCATOR: &str = "glibc.malloc.arena_max=1:glibc.malloc.top_pad=67108864:glibc.malloc.mmap_threshold=33554432:\
     glibc.malloc.hugetlb=1:glibc.malloc.tcache_count=1000:glibc.malloc.mxfast=0";
 
@@ -59,7 +59,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Returns whether the seed was run, or its finding.
+/// Returns whether the seed was run, or its failure.
 fn judge(seed: u64, arguments: &Arguments) -> Result<bool, String> {
     let (story, verdict) = run_one(seed, arguments)?;
     if story.is_empty() {
@@ -94,9 +94,9 @@ fn mentions(line: &str, text: &str) -> bool {
         .any(|(at, _)| !(text.ends_with(is_digit) && line[at + text.len()..].starts_with(is_digit)))
 }
 
-/// Returns the story of a seed, and its finding.
+/// Returns the trace of a seed, and its failure.
 fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), String>), String> {
-    // Also if the file has been built anew meanwhile.
+    // This path works even if the binary has been rebuilt in the meantime.
     let mut command = Command::new("/proc/self/exe");
     command.args([
         "--here",
@@ -126,7 +126,7 @@ fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), Strin
     Ok((story, verdict))
 }
 
-/// Prints lines; ends the program if nobody reads them any more.
+/// Prints lines, and exits if standard output is closed.
 fn say(lines: &str) {
     if writeln!(std::io::stdout(), "{lines}").is_err() {
         std::process::exit(1);

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use quorumfs_machines::elapsed;
 
-/// What is to happen in a whole cluster has happened by then: a session lapses within 75 s, and what it held goes after that.
+/// Maximum time for a cluster to converge. A session expires within 75 s, and its resources are freed after that.
 const PATIENCE: Duration = Duration::from_secs(150);
 
 /// Runs `work` on this thread, as a mount on two cores does.
 pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    // Its end is that of the process.
+    // The runtime lives until the process ends.
     Box::leak(Box::new(runtime.expect("start a runtime"))).block_on(work)
 }
 
@@ -35,7 +35,7 @@ pub async fn sleep_up_to(ms_max: u64) {
     tokio::time::sleep(some_time(ms_max)).await;
 }
 
-/// Looks until `look` has no objection.
+/// Polls `look` until it succeeds.
 pub async fn wait_until<T>(what: &str, mut look: impl AsyncFnMut() -> anyhow::Result<T>) -> T {
     let start = elapsed();
     loop {

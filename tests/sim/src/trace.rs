@@ -1,4 +1,4 @@
-//! The story of a storm: faults, calls and the logs of all machines on standard output, in the one order in which they happened.
+//! The trace of a run: faults, calls and the logs of all machines, written to standard output in the order in which they happened.
 
 use std::fmt::{self, Display};
 use std::io::Write as _;
@@ -8,12 +8,12 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
-/// Marks a line that tells what the storm does.
+/// Marks a line that describes an injected fault.
 pub const FAULT: &str = " STORM ";
-/// Marks the last lines of a story that ends badly.
+/// Marks the failure message at the end of a trace.
 pub const FINDING: &str = " FINDING ";
 
-/// From now on logs are part of the story, and a panic of any thread ends it.
+/// Sends logs to the trace, and makes a panic in any thread end the run.
 pub fn begin(log: Targets) {
     let time: fn(&mut Writer<'_>) -> fmt::Result = |line| line.write_str(&when_and_where());
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(time);
@@ -24,13 +24,13 @@ pub fn begin(log: Targets) {
             "{FINDING}{} ({place})",
             panic.payload_as_str().unwrap_or("a panic")
         ));
-        // SAFETY: it ends the process. `exit` would run this thread's destructors, which let the storm go on.
+        // SAFETY: it ends the process. `exit` would run this thread's destructors, which let the simulation continue.
         unsafe { libc::_exit(1) }
     }));
 }
 
 pub fn tell(what: impl Display) {
-    // Nobody may be reading.
+    // Standard output may be closed.
     let _ = writeln!(std::io::stdout(), "{} {what}", when_and_where());
 }
 

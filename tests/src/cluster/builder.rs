@@ -1,4 +1,4 @@
-//! How a cluster of a test is to be, before its first node runs.
+//! Configures a test cluster before its nodes start.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use super::{Cluster, Leadership, Node};
 use crate::Sandbox;
 use crate::http::Http;
 
-/// Least time without a heartbeat after which nodes with a steady leader stand for election.
+/// Minimum election timeout of a cluster with a stable leader.
 const STEADY_ELECTION_MS: &str = "5000";
 
-/// How a cluster is to be; see [`Cluster::start`] for the usual one.
+/// The configuration of a cluster. [`Cluster::start`] uses the defaults.
 #[derive(Debug)]
 pub struct ClusterBuilder<'a> {
     sandbox: &'a Sandbox,
@@ -25,12 +25,12 @@ pub struct ClusterBuilder<'a> {
     guard: Option<Guard>,
 }
 
-/// How the REST interface of a cluster is guarded.
+/// The authentication of a cluster's REST API.
 #[derive(Clone, Debug)]
 enum Guard {
     /// By tokens, over HTTP.
     Tokens,
-    /// By tokens, over HTTPS with certificates of this authority.
+    /// Tokens over HTTPS, with certificates from this CA.
     Tls(PathBuf),
 }
 
@@ -42,7 +42,7 @@ impl<'a> ClusterBuilder<'a> {
             nodes: 3,
             founders: None,
             leadership: match sandbox.world() {
-                // No other program makes its machines busy.
+                // Simulated machines have no outside load that could cause an election.
                 Some(_) => Leadership::MayFail,
                 None => Leadership::Steady,
             },
@@ -53,25 +53,25 @@ impl<'a> ClusterBuilder<'a> {
         }
     }
 
-    /// 1, 3, 5 or 7; 3 unless said.
+    /// Sets the number of nodes: 1, 3 (the default), 5 or 7.
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = nodes;
         self
     }
 
-    /// How many of them make the cluster; the others are started by the test, and join it. All, unless said.
+    /// Sets the number of initial members (default: all). The test starts the other nodes, which then join.
     pub fn founders(mut self, founders: usize) -> Self {
         self.founders = Some(founders);
         self
     }
 
-    /// A prefix for the data folders, where a test has several clusters.
+    /// A prefix for the data directories, where a test has several clusters.
     pub fn name(mut self, name: &str) -> Self {
         self.name = format!("{name}-");
         self
     }
 
-    /// Nodes are killed, stopped or started again: elections take the time that they take for users.
+    /// Allows the test to kill, stop and restart nodes, and uses the default election timeout.
     pub fn for_faults(mut self) -> Self {
         self.leadership = Leadership::MayFail;
         self
@@ -89,7 +89,7 @@ impl<'a> ClusterBuilder<'a> {
         self
     }
 
-    /// The REST interface requires tokens; [`Cluster::http`] shows those of the nodes themselves.
+    /// Makes the REST API require tokens. [`Cluster::http`] sends each node's admin token.
     pub fn guarded(mut self) -> Self {
         self.guard = Some(Guard::Tokens);
         self
@@ -151,7 +151,7 @@ impl<'a> ClusterBuilder<'a> {
                     .iter()
                     .filter(|(of, _, _)| *of == slot)
                     .map(|(_, name, value)| (name.clone(), value.clone()))
-                    // What a snapshot keeps would depend on the second in which a test begins. The flag overrides this.
+                    // Scheduled snapshots would make results depend on when a test starts. The flag overrides this variable.
                     .chain([("QUORUMFS_USUAL_SCHEDULE".into(), "false".into())])
                     .chain(
                         self.guard

@@ -1,4 +1,4 @@
-//! The administrator's command against a real cluster.
+//! Tests the `quorumfs` command against a real cluster.
 
 use nix::sys::signal::Signal;
 use quorumfs_tests::environment::binary;

@@ -1,4 +1,4 @@
-//! Who may do what over REST: by tokens, by certificates, and without either.
+//! REST authorization with tokens, with certificates and without credentials.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

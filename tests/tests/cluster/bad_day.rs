@@ -1,4 +1,4 @@
-//! What an administrator is told, and is kept from, when nodes are lost or removed, or a disk is small.
+//! The messages and safeguards that an administrator meets when nodes are lost or removed, or a disk is too small.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;

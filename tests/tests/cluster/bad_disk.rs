@@ -1,4 +1,4 @@
-//! Disks that are damaged or full.
+//! Behaviour with corrupt or full disks.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;

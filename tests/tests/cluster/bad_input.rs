@@ -1,5 +1,5 @@
-//! What goes wrong in operation is answered with a clear message; nothing is lost, nothing panics (every sandbox
-//! looks for panics in the logs of its processes).
+//! Operator mistakes and bad input produce a clear message, and cause no data loss or panic. Every sandbox checks the logs of its
+//! processes for panics.
 
 use std::fs::{self, File};
 use std::io::Write as _;

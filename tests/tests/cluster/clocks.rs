@@ -1,4 +1,4 @@
-//! Clocks that are right and wrong, with real NTP servers and real mounts.
+//! Correct and skewed clocks, with real NTP servers and real mounts.
 
 use std::fs;
 use std::io::Write as _;

@@ -1,4 +1,4 @@
-//! What others say that a filesystem must do: pjdfstest and fsx, both from crates.io.
+//! The third-party conformance suites pjdfstest and fsx, both from crates.io.
 
 use std::collections::BTreeMap;
 use std::fs;

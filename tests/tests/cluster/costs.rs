@@ -1,7 +1,7 @@
-//! What one strict command costs all processes together: messages, log entries, waits.
+//! The total cost of one synchronously committed command, in messages, log entries and context switches.
 //!
-//! Counts, not durations: they are nearly the same in development and release builds, and on a busy machine. Processor time is
-//! not, so it is printed and has no bound.
+//! These counts are nearly the same in debug and release builds and on a busy machine. CPU time is not, so it is printed but has no
+//! limit.
 
 use std::fs;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! `durability=fsync`: calls return before the cluster knows of them, and an `fsync` vouches for all of them.
+//! `durability=fsync`: calls return before they are committed, and an `fsync` commits all of them.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -1,4 +1,4 @@
-//! Where a mount has no write lease, so that it blocks nobody there when it vanishes.
+//! Cases in which a mount must hold no write lease, so that it blocks no other mount if it disappears.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Deferred changes when a disk or a quota is full: programs get an error, and nothing that succeeded is lost.
+//! Deferred changes when a disk or a quota is full: applications get an error, and nothing that succeeded is lost.
 
 use std::fs::{self, File};
 use std::io::Write as _;

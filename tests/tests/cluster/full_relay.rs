@@ -1,6 +1,6 @@
 //! P6: a follower whose disk fills up in the middle of a chain costs no data and no long pause.
 //!
-//! The other faults of a relay are scenes of the simulation, whose nodes share one disk.
+//! The other faults of a relay are scenarios of the simulation, whose nodes share one disk.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Random calls on two mounts and on a local filesystem: programs must not be able to tell them apart.
+//! Runs the same random calls on two mounts and on a local filesystem, and requires identical results.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;

@@ -1,6 +1,6 @@
-//! Whole clusters: real processes, mounts, sockets and faults. One binary, so that it is linked once.
+//! Cluster tests with real processes, mounts, sockets and faults. They share one binary to save link time.
 //!
-//! Each test has a sandbox of its own; tests of a promise begin with its number.
+//! Each test has its own sandbox. The name of a test for a guarantee starts with the guarantee's number.
 
 mod admin;
 mod authorization;

@@ -1,4 +1,4 @@
-//! The metrics as Prometheus reads them, and what a real mount tells of itself.
+//! The Prometheus metrics of nodes, and the statistics that a real mount reports.
 
 use std::fs;
 use std::io::Write as _;

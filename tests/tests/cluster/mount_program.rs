@@ -1,4 +1,5 @@
-//! The mount program: ready when it returns, gone when unmounted, whichever way it is called or ended.
+//! The life cycle of `quorumfs-mount`: however it is started or stopped, the mount is ready when the command returns, and the
+//! process exits on unmount.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -1,5 +1,4 @@
-//! Requests made up from the OpenAPI document: no endpoint answers that the server is at fault, nor with anything that the
-//! document does not say.
+//! Sends requests generated from the OpenAPI document. No endpoint may return a server error or an undocumented response.
 
 use std::fs;
 use std::process::Command;

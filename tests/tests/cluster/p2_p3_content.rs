@@ -1,4 +1,4 @@
-//! P2: content before metadata. P3: never a wrong byte.
+//! P2: data is durable before metadata references it. P3: corrupt data is never served.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! P5 for new files: the mount tells the cluster their names later, and nobody can tell.
+//! P5 for new files: a mount commits their names later, but applications cannot observe the delay.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

@@ -1,4 +1,4 @@
-//! P5 for locks while leaders and mounts die: they still exclude, and what was written under one is seen under the next.
+//! P5 for locks while leaders and mounts crash: locks stay exclusive, and each holder sees the writes of the previous one.
 
 use std::fs::{self, File};
 use std::time::Duration;

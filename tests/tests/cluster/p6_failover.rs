@@ -1,4 +1,4 @@
-//! P6: while no leader is there, calls wait; they do not fail.
+//! P6: without a leader, calls block instead of failing.
 
 use std::fs;
 use std::io::Write as _;

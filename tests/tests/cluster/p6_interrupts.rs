@@ -1,4 +1,4 @@
-//! P6: a program that waits for a quorum can be killed, and a mount that waits for one can be taken away.
+//! P6: while there is no quorum, a blocked application can be killed and the filesystem can be unmounted.
 
 use std::fs;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};

@@ -1,4 +1,4 @@
-//! P7: nodes are wiped, damaged, added and taken away, and the cluster goes on by itself.
+//! P7: the cluster keeps working without intervention while nodes are wiped, corrupted, added and removed.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! P9: a mount that works where no other mount works is as fast as if it were alone, and what nobody changes is read
-//! without a message. And P5 where mounts meet: what one knows is taken back before another one's change is acknowledged.
+//! P9: mounts in separate directories do not slow each other down, and unchanged files are read from the cache. P5: where mounts
+//! overlap, cached state is recalled before another mount's change is acknowledged.
 //!
-//! Times are not compared, because the machine is busy; calls of the mounts to the cluster are counted.
+//! The tests count calls to the cluster instead of measuring time, because the machine may be busy.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};

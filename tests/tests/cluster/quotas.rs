@@ -1,4 +1,4 @@
-//! Limits on space: quotas of directories, and space that is set aside.
+//! Directory quotas and reserved space.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -1,5 +1,5 @@
-//! Recovery and the sweeper as an administrator sees them: lost content comes back without a command, and what was
-//! deleted gives its room back.
+//! Recovery and the sweeper as an administrator sees them: missing chunks are restored automatically, and deleting files frees
+//! space.
 
 use std::fs;
 use std::time::{Duration, Instant};

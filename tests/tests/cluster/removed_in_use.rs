@@ -1,4 +1,5 @@
-//! An inode whose last name another mount or REST removes stays while the kernel of this mount uses it, and no longer.
+//! When another mount or a REST request removes an inode's last name, the inode lives exactly as long as this mount's kernel uses
+//! it.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};

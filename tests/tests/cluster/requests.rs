@@ -1,4 +1,4 @@
-//! A command can be followed from its mount to the disks of all nodes, by one id in their logs.
+//! One request ID in the logs traces a command from its mount to the disks of all nodes.
 
 use std::fs;
 

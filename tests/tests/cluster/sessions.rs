@@ -1,4 +1,4 @@
-//! Sessions: whom the cluster waits for before it frees what was unlinked, and who speaks for whom.
+//! Sessions: which ones the cluster waits for before it frees unlinked files.
 
 use std::fs::{self, File};
 use std::io::Read as _;

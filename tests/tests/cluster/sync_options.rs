@@ -1,4 +1,4 @@
-//! The mount options `dirsync` and `sync`: what a call has returned for survives kill -9 of the mount.
+//! The mount options `dirsync` and `sync`: the effect of a completed call survives SIGKILL of the mount process.
 
 use std::fs::{self, File};
 use std::io::{IoSlice, Write as _};

@@ -1,5 +1,5 @@
-//! Mutual TLS between nodes and mounts: everything works over it, and whoever has no certificate of the cluster's
-//! authority gets nowhere. A mount's certificate does not open what is for nodes alone.
+//! Mutual TLS between nodes and mounts. Clients without a certificate from the cluster's CA are rejected, and a mount's certificate
+//! gives no access to node-only services.
 
 use std::path::{Path, PathBuf};
 

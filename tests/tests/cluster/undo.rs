@@ -1,4 +1,4 @@
-//! What people do with snapshots: look for versions, restore, make backups.
+//! Snapshot workflows: finding earlier versions, restoring them and making backups.
 
 use std::fs;
 

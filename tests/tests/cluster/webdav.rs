@@ -1,4 +1,4 @@
-//! The files by WebDAV, as file managers see them.
+//! WebDAV access, as file managers use it.
 
 use std::fs;
 use std::process::Command;

@@ -1,11 +1,11 @@
-//! The protocol of leases as a model that is checked exhaustively (<https://www.stateright.rs>).
+//! An exhaustively checked model of the read lease protocol (<https://www.stateright.rs>).
 //!
-//! Two clients read and change two inodes, the leader changes once, and messages are lost or arrive late. Every decision
-//! is made by the code of `quorumfs-leases`: [`LeaseTable`] for the nodes, [`SessionLease`] and [`RecentChanges`] for the clients.
-//! A call may never show an older state of an inode than a call that had ended before it began. With any one of the
-//! [`Rule`]s left out, the checker finds a sequence of steps in which one does.
+//! Two clients read and change two inodes, the leader changes once, and messages are lost or delayed. The code of `quorumfs-leases`
+//! makes every decision: [`LeaseTable`] for the nodes, [`SessionLease`] and [`RecentChanges`] for the clients. A call must never
+//! see an older state of an inode than a call that finished before it started. If any one [`Rule`] is left out, the checker finds a
+//! violation.
 //!
-//! A client that is stopped, or cut off, is one whose next step comes late.
+//! A stopped or partitioned client is modelled by delaying its next step.
 
 use std::collections::VecDeque;
 

@@ -1,10 +1,10 @@
-//! The functions of the C library that this crate replaces: those that a node and a client use to wait, to read a clock, to draw random
-//! bytes, and to reach the network and the disk. `nm -Du quorumfs-node` lists what is used.
+//! Replacements for the libc functions that nodes and clients use for waiting, clocks, random bytes, the network and the disk. `nm
+//! -Du quorumfs-node` lists the functions in use.
 //!
-//! They take pointers apart and put them together; the world decides. A simulated descriptor means nothing to the kernel, so a function that
-//! is missing here fails with EBADF.
+//! The replacements only decode arguments and encode results; the simulated world does the work. The kernel does not know simulated
+//! descriptors, so a function that is missing here fails with EBADF.
 //!
-//! Safety: each function trusts its arguments as far as the one that it replaces does.
+//! Safety: each replacement has the same requirements on its arguments as the libc function.
 
 use std::ffi::{c_int, c_void};
 
@@ -14,7 +14,7 @@ use crate::world::{DESCRIPTOR_FIRST, Reply};
 macro_rules! real {
     ($name:ident($($argument:ident: $type:ty),*) -> $returned:ty) => {{
         use std::sync::atomic::{AtomicPtr, Ordering::Relaxed};
-        // Not a `OnceLock`, which may wait by one of these functions.
+        // A `OnceLock` cannot be used, because it may block in one of the replaced functions.
         static FOUND: AtomicPtr<std::ffi::c_void> = AtomicPtr::new(std::ptr::null_mut());
         if FOUND.load(Relaxed).is_null() {
             FOUND.store(libc::dlsym(libc::RTLD_NEXT, concat!(stringify!($name), "\0").as_ptr().cast()), Relaxed);
@@ -24,9 +24,9 @@ macro_rules! real {
     }};
 }
 
-/// Defines functions of the C library. The closure answers for a simulated thread, if the condition holds.
+/// Defines replacements for libc functions. The closure handles calls from simulated threads for which the condition holds.
 ///
-/// Variadic ones are given their longest list of arguments: Linux passes integers alike in both cases.
+/// A variadic function is declared with its longest argument list, because Linux passes integers the same way in both cases.
 macro_rules! replace {
     ($(fn $name:ident($($argument:ident: $type:ty),*) -> $returned:ty $(where $condition:expr)? => $answer:expr;)*) => {$(
         #[unsafe(no_mangle)]
@@ -47,7 +47,7 @@ mod files;
 mod sockets;
 mod threads;
 
-/// What a function of the C library returns.
+/// The return type of a libc function.
 trait Returned {
     const FAILED: Self;
     fn of(value: usize) -> Self;

@@ -1,7 +1,8 @@
-//! A filesystem in memory that keeps no more through a loss of power than it must.
+//! An in-memory filesystem that models the loss of unflushed data in a power failure.
 //!
-//! Of what was written to a file since its last flush, each sector is old or new, and so is the length. Of the changes of names since the
-//! last flush of a directory a prefix stays, as with a journal. There are no links, owners or times.
+//! Each sector written since a file's last flush ends up either old or new, and so does the file's length. A prefix of the
+//! namespace changes since the last directory flush survives, as in a journaling filesystem. There are no links, owners or
+//! timestamps.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsString, c_int};
@@ -24,7 +25,7 @@ type Names = BTreeMap<PathBuf, u64>;
 
 #[derive(Default)]
 pub struct Inode {
-    /// With the bits of the kind.
+    /// Includes the file type bits.
     pub mode: u32,
     pub length: u64,
     pub has_name: bool,
@@ -35,11 +36,11 @@ pub struct Inode {
     is_allocated: Vec<bool>,
     pages: BTreeMap<u64, Arc<[u8; PAGE_BYTES]>>,
     flushed_length: u64,
-    /// What is on the medium, for the pages where that differs.
+    /// The durable contents of the pages that have unflushed changes.
     flushed: BTreeMap<u64, Page>,
 }
 
-/// What a flush in progress makes durable.
+/// The data that a flush in progress makes durable.
 pub enum Flush {
     Names {
         changes: u64,
@@ -53,17 +54,17 @@ pub enum Flush {
 
 pub struct Disk {
     pub capacity_bytes: u64,
-    /// What other programs use.
+    /// Space used by other applications.
     pub foreign_bytes: u64,
     pub writes_directly: bool,
     pub flush_time: Duration,
     /// Each flush at or below this path stalls.
     pub stalling: Option<PathBuf>,
-    /// Losses of power so far. A flush that meets one never ends.
+    /// Number of power failures so far. A flush that is interrupted by one never completes.
     pub outages: u64,
     inodes: Vec<Inode>,
     names: Names,
-    /// The names before each change that is not flushed, by the number of the change.
+    /// The namespace as it was before each unflushed change, keyed by the number of the change.
     queue: BTreeMap<u64, Names>,
     changes: u64,
 }
@@ -72,7 +73,7 @@ fn pages_of(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / PAGE..bytes.end.div_ceil(PAGE)
 }
 
-/// Returns the part of `bytes` that lies in a page: counted from the start of the page, and from that of `bytes`.
+/// Returns the part of `bytes` within a page twice: relative to the start of the page, and relative to the start of `bytes`.
 fn overlap(page: u64, bytes: &Range<u64>) -> (Range<usize>, Range<usize>) {
     let (start, end) = (bytes.start.max(page * PAGE), bytes.end.min((page + 1) * PAGE));
     let from = |origin| (start - origin) as usize..(end - origin) as usize;
@@ -95,13 +96,13 @@ impl Inode {
         length
     }
 
-    /// As SEEK_DATA.
+    /// Implements SEEK_DATA.
     pub fn next_data(&self, offset: u64) -> Option<u64> {
         let (number, _) = self.pages.range(offset / PAGE..).next()?;
         Some(offset.max(number * PAGE)).filter(|found| *found < self.length)
     }
 
-    /// As SEEK_HOLE.
+    /// Implements SEEK_HOLE.
     pub fn next_hole(&self, offset: u64) -> Option<u64> {
         let number = (offset / PAGE..).find(|number| !self.pages.contains_key(number))?;
         (offset < self.length).then(|| offset.max(number * PAGE).min(self.length))
@@ -285,7 +286,7 @@ impl Disk {
             .for_each(|inode| self.inodes[*inode as usize].has_name = true);
     }
 
-    /// Sets space aside for `bytes`, all or nothing, and makes the file so long.
+    /// Reserves space for `bytes` atomically, and extends the file to cover them.
     pub fn allocate(&mut self, inode: u64, bytes: &Range<u64>) -> Result<(), c_int> {
         let (free_bytes, inode, pages) = (self.free_bytes(), self.inode(inode), pages_of(bytes));
         inode
@@ -312,7 +313,7 @@ impl Disk {
         Ok(data.len())
     }
 
-    /// Begins to flush these bytes of a file, or the names. What is changed from now on is not part of it.
+    /// Starts flushing a range of a file, or the namespace. The flush does not cover later changes.
     pub fn begin_flush(&self, inode: u64, bytes: &Range<u64>) -> Flush {
         let file = &self.inodes[inode as usize];
         if file.is_directory() {

@@ -1,13 +1,14 @@
-//! Machines in one process: their threads, clocks, network and disks follow from a seed, and time passes only while all threads wait.
+//! Deterministic simulation of several machines in one process. A seed determines the behaviour of their threads, clocks, network
+//! and disks, and simulated time skips ahead whenever all threads are blocked.
 //!
-//! A program that links this crate gets its own versions of some functions of the C library ([`calls`]). For threads of a simulation
-//! they are answered from a [`world`]; for all others they are the C library's. The threads are real, but only one runs at a time,
-//! until it waits ([`scheduler`]). So the code under test needs no seam, and may block, sleep and flush as it does in a release.
+//! Linking this crate replaces some libc functions ([`calls`]). Calls from simulated threads go to a [`world`], and all other calls
+//! go to libc. The threads are real, but only one runs at a time, until it blocks ([`scheduler`]). The code under test therefore
+//! needs no hooks, and can block, sleep and flush as it does in production.
 //!
-//! turmoil and madsim simulate async code that is written against their types. They have no threads, so a flush could take no time,
-//! and all hosts share one clock. Shadow runs real programs in this way, but its disks lose nothing.
+//! turmoil and madsim simulate async code that is written against their types. They have no threads, so a flush could not take any
+//! time, and all their hosts share one clock. Shadow runs real programs as this crate does, but its disks never lose data.
 //!
-//! This crate must not know QuorumFS.
+//! This crate must not depend on QuorumFS.
 
 mod calls;
 mod disk;

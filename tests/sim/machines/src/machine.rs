@@ -1,4 +1,4 @@
-//! What a test does with machines: starts programs on them, and breaks them.
+//! The interface for tests: creates machines, starts processes on them and injects faults.
 
 use std::net::Ipv4Addr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -11,21 +11,21 @@ use crate::network::address_of;
 use crate::scheduler::{self, Call, Caller};
 use crate::world::{Activity, Host, Link, Wire, World};
 
-/// The wall clocks when a world begins, since 1970.
+/// The Unix time at which a simulation starts.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);
-/// As the main thread of a process has.
+/// The stack size of a process's main thread.
 const STACK_BYTES: usize = 8 << 20;
 
-/// What a machine is made of.
+/// The hardware parameters of a machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Hardware {
     /// The size of its disk.
     pub disk_bytes: u64,
-    /// A flush takes from half of this to all of it, and now and then longer.
+    /// A flush takes between 50% and 100% of this time, and occasionally longer.
     pub flush_time: Duration,
-    /// Whether its filesystem knows O_DIRECT.
+    /// Whether the filesystem supports O_DIRECT.
     pub writes_directly: bool,
-    /// Seconds of its clocks in one true second.
+    /// The speed of the machine's clocks relative to simulated time.
     pub clock_rate: f64,
 }
 
@@ -44,8 +44,8 @@ impl Default for Hardware {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Machine(usize);
 
-/// Runs `test` on the first machine of a new world, which stands still for ever afterwards. Libraries keep state for the whole
-/// process, so a seed repeats a run only if each has a process of its own.
+/// Runs `test` on the first machine of a new world, and then freezes the world. Libraries keep process-wide state, so a seed
+/// reproduces a run only if each run has its own process.
 pub fn simulate<T: Send + 'static>(seed: u64, test: impl FnOnce() -> T + Send + 'static) -> T {
     // A new thread has drawn no random number yet.
     spawn(move || simulate_here(seed, test))
@@ -58,7 +58,7 @@ pub(crate) fn simulate_here<T>(seed: u64, test: impl FnOnce() -> T) -> T {
     test()
 }
 
-/// While it lives, the thread that made it runs on the first machine of a new world.
+/// A guard that keeps the thread that created it on the first machine of a new world.
 #[derive(Debug)]
 pub struct Simulation(());
 
@@ -95,7 +95,7 @@ pub fn seed_of_test() -> u64 {
     seed
 }
 
-/// Returns the true time since the world began.
+/// Returns the simulated time since the world started.
 pub fn elapsed() -> Duration {
     call().now
 }
@@ -140,7 +140,7 @@ impl Machine {
         Machine(call().add_host(name, hardware))
     }
 
-    /// Adds a machine that has the disk of the caller's machine, so that a test can look at its files and damage them.
+    /// Adds a machine that shares the caller's disk, so that a test can inspect and corrupt its files.
     pub fn on_this_disk(name: &str) -> Machine {
         let mut call = call();
         let host = call.add_host(name, Hardware::default());
@@ -179,15 +179,15 @@ impl Machine {
         let mut call = call();
         call.hosts[self.0].activity = Activity::Running;
         let caller = call.add_caller(self.0);
-        // A thread begins with locks of std that simulated threads take too. A real wait would miss a simulated wake-up, so the
-        // world stands still until it is through.
+        // A starting thread takes locks in std that simulated threads also use. A real wait would miss a simulated wake-up, so the
+        // world pauses until the thread has started.
         let begun = Arc::new(Barrier::new(2));
         let has_begun = begun.clone();
         spawn(move || {
             has_begun.wait();
             drop(has_begun);
             scheduler::enter(caller);
-            // The hook has told of a panic.
+            // The panic hook has already reported any panic.
             let _ = catch_unwind(AssertUnwindSafe(main));
             let is_replaced = !self::call().threads.contains_key(&caller.thread);
             if !is_replaced {
@@ -205,7 +205,7 @@ impl Machine {
         )
     }
 
-    /// As SIGKILL: connections are closed, and what was written stays in the page cache.
+    /// Simulates SIGKILL: connections are closed, and written data stays in the page cache.
     pub fn kill(self) {
         let world = &mut *call();
         world.threads.retain(|_, thread| thread.host != self.0);
@@ -219,7 +219,7 @@ impl Machine {
         world.hosts[self.0].activity = Activity::Idle;
     }
 
-    /// Nobody is told, and what was not flushed is lost or torn. The next process brings the power back.
+    /// Simulates a power failure: peers are not notified, and unflushed data is lost or torn. Starting a process restores power.
     pub fn cut_power(self) {
         self.kill();
         let world = &mut *call();
@@ -228,7 +228,7 @@ impl Machine {
         world.disks[world.hosts[self.0].disk].lose_power(&mut world.random);
     }
 
-    /// As SIGSTOP and SIGCONT.
+    /// Simulates SIGSTOP or SIGCONT.
     pub fn set_paused(self, is_paused: bool) {
         if self.has_process() {
             call().hosts[self.0].activity = if is_paused {
@@ -249,22 +249,22 @@ impl Machine {
         call().hosts[self.0].skipped += time;
     }
 
-    /// From now on some of its threads wait up to so long for a processor when they are woken.
+    /// Delays some of the machine's thread wake-ups by up to `lag`, as on a busy CPU.
     pub fn set_lag(self, lag: Duration) {
         call().hosts[self.0].lag = lag;
     }
 
-    /// Sets its wall clock so far ahead of where it would be, or behind.
+    /// Offsets the wall clock by `error_s` seconds.
     pub fn set_clock_error(self, error_s: i64) {
         call().hosts[self.0].epoch = Duration::from_secs(EPOCH.as_secs().saturating_add_signed(error_s));
     }
 
-    /// Changes the way from this machine to another, not the way back.
+    /// Sets the link from this machine to `to`. The reverse direction is unaffected.
     pub fn set_link(self, to: Machine, link: Link) {
         call().links.insert((self.0, to.0), link);
     }
 
-    /// Returns the way from this machine to another.
+    /// Returns the link from this machine to `to`.
     pub fn link_to(self, to: Machine) -> Link {
         call().links.get(&(self.0, to.0)).copied().unwrap_or_default()
     }
@@ -295,7 +295,7 @@ impl Machine {
         call().disk(self.0).stalling = below.map(Path::to_owned);
     }
 
-    /// Lets another program fill the disk until so much is free; `None` removes its files.
+    /// Fills the disk until `free_bytes` remain, as another application would. `None` releases that space.
     pub fn fill_disk(self, free_bytes: Option<u64>) {
         let mut call = call();
         let disk = call.disk(self.0);

@@ -1,12 +1,12 @@
-//! TCP as programs see it: the bytes of one connection arrive in order or not at all, and connections overtake each other.
+//! TCP as applications see it: the bytes of one connection arrive in order or not at all, and connections overtake each other.
 //!
-//! A lost packet is sent again after a growing pause. Acknowledgements are not simulated, so over a link that is cut in one direction
-//! requests arrive and their answers do not.
+//! A lost packet is retransmitted with exponential backoff. Acknowledgements are not simulated, so over a link that is cut in one
+//! direction requests arrive and their replies do not.
 //!
-//! A machine's uplink and downlink may have a limited bandwidth. The queue of each then holds one segment of each connection, so connections share the
-//! bandwidth fairly, and a small message waits behind the earlier bytes of its own connection. Small packets that wait together share
-//! a segment; otherwise a connection would get one of them through for each full segment of the others. On such a link a socket honours
-//! `TCP_NOTSENT_LOWAT`, by which a sender sees its progress.
+//! A machine's uplink and downlink may have a limited bandwidth. The queue of each then holds one segment of each connection, so
+//! connections share the bandwidth fairly, and a small message waits behind the earlier bytes of its own connection. Small packets
+//! that wait together share a segment; otherwise a connection would get one of them through for each full segment of the others. On
+//! such a link a socket honours `TCP_NOTSENT_LOWAT`, by which a sender sees its progress.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -19,10 +19,10 @@ use rand::RngExt as _;
 
 use crate::world::{Activity, Flight, Link, Object, Packet, Reply, Socket, Wire, World};
 
-/// The first pause before a lost packet is sent again, as in Linux; it doubles so many times.
+/// The initial retransmission timeout, as in Linux. It doubles a limited number of times.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
 const RESEND_DOUBLINGS_MAX: u32 = 4;
-/// Most bytes that are sent and not read.
+/// Maximum number of bytes that are sent but not yet read.
 const WINDOW_BYTES: usize = 2 << 20;
 /// The maximum size of a packet on an uplink with limited bandwidth.
 const SEGMENT_BYTES: usize = 8 << 10;
@@ -30,7 +30,7 @@ const SEGMENT_BYTES: usize = 8 << 10;
 const HEADER_BYTES: usize = 66;
 const PORT_FIRST: u16 = 32_768;
 
-/// Returns the address of a machine, in a range that is set aside for documentation.
+/// Returns the address of a machine, in a range that is reserved for documentation.
 pub fn address_of(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, host as u8)
 }
@@ -52,7 +52,7 @@ impl Socket {
         }
     }
 
-    /// Returns what epoll(7) says of it.
+    /// Returns the socket's epoll(7) events.
     pub fn events(&self) -> c_int {
         let is_called = self.backlog.as_ref().is_some_and(|backlog| !backlog.is_empty());
         let cases = [
@@ -84,7 +84,8 @@ impl Wire {
 }
 
 impl Flight {
-    /// Appends to the first packet the data that follows it, fits into its segment and can arrive by `time`. Returns how many packets that were.
+    /// Merges into the first packet the following data that fits into its segment and can arrive by `time`. Returns the number of
+    /// packets merged.
     fn join_waiting(&mut self, time: Duration) -> usize {
         let mut joined = 0;
         while let Some((arrival, _, Packet::Data(next))) = self.packets.get(1)
@@ -154,7 +155,7 @@ impl World {
         Ok(length)
     }
 
-    /// Returns the bytes that the way from one socket to another carries in a round trip; `None` if its bandwidth has no limit.
+    /// Returns the bandwidth-delay product between two sockets in bytes, or `None` if the bandwidth is unlimited.
     fn bytes_in_transit_max(&self, from: c_int, to: c_int) -> Option<usize> {
         let sender = self.descriptors[&from].host;
         let receiver = self.descriptors.get(&to).map(|peer| peer.host);
@@ -254,7 +255,7 @@ impl World {
             let wires = [self.hosts[sender].uplink, self.hosts[receiver].downlink];
             let limited = wires.iter().filter(|wire| wire.bits_per_s.is_some());
             let turn = limited.map(|wire| wire.free_at.max(time)).max();
-            // Each keeps its headers, so that joining saves no bytes.
+            // Each packet keeps its headers, so that merging saves no bytes.
             let joined = turn.map_or(0, |turn| flight.join_waiting(turn));
             let bytes = (1 + joined) * HEADER_BYTES
                 + match &flight.packets[0].2 {
@@ -296,7 +297,7 @@ impl World {
         }
     }
 
-    /// Returns nothing if nobody takes the packet.
+    /// Returns `None` if no socket accepts the packet.
     fn deliver(&mut self, host: usize, from: c_int, to: Option<c_int>, packet: Packet) -> Option<()> {
         let to = match packet {
             Packet::Connect(address) => self.listener_at(host, address.port())?,

@@ -1,5 +1,5 @@
-//! What `#[tokio::test(crate = "quorumfs_machines")]` calls in place of tokio: the test runs on one simulated machine, with sockets on
-//! loopback and a folder for temporary files. So no time-out in it depends on how busy the real machine is.
+//! The runtime behind `#[tokio::test(crate = "quorumfs_machines")]`. The test runs on one simulated machine with loopback sockets
+//! and a temporary directory, so its timeouts do not depend on the load of the real machine.
 
 use std::convert::Infallible;
 
@@ -12,12 +12,12 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// For one thread.
+    /// Selects a single-threaded runtime.
     pub fn new_current_thread() -> Builder {
         Builder { workers: None }
     }
 
-    /// For two workers, however many cores there are.
+    /// Selects two worker threads, regardless of the number of cores.
     pub fn new_multi_thread() -> Builder {
         Builder { workers: Some(2) }
     }
@@ -43,7 +43,7 @@ impl Builder {
                     .enable_all()
                     .build(),
             };
-            // Its threads stand still with the world.
+            // The runtime is leaked because its threads freeze with the world.
             Box::leak(Box::new(runtime.expect("start a runtime"))).block_on(test)
         })
     }

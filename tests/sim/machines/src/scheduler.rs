@@ -1,5 +1,4 @@
-//! Lets one thread of a world run at a time. A thread that must wait chooses the next one by the seed, and moves the time on if none can
-//! run.
+//! Lets one thread of a world run at a time. When a thread blocks, the seed picks the next one; if none is runnable, time advances.
 //!
 //! A thread that was killed is never chosen again. It runs no destructor, and what it has allocated stays until the process ends.
 
@@ -13,11 +12,11 @@ use rand::RngExt as _;
 use crate::turns::Turn;
 use crate::world::{Activity, Host, Thread, World};
 
-/// Time of each turn, so that a loop that never sleeps does not stop the clocks.
+/// The simulated time that each turn costs, so that a busy loop does not stop the clocks.
 const TURN: Duration = Duration::from_micros(5);
-/// The share of wake-ups that wait for a processor on a busy machine.
+/// The share of wake-ups that wait for a CPU on a busy machine.
 const LAGGING_SHARE: f64 = 0.05;
-/// The monotonic clocks when the world begins; programs subtract from them.
+/// The initial value of the monotonic clocks. It is large because applications subtract durations from it.
 const UPTIME_FIRST: Duration = Duration::from_secs(100_000);
 
 /// A thread of a world.
@@ -30,7 +29,7 @@ pub struct Caller {
 }
 
 thread_local! {
-    /// Empty in other threads, and during a call: what the simulation itself asks of the C library is real.
+    /// `None` in threads that are not simulated, and during a call, so that the simulator's own libc calls are real.
     static CALLER: Cell<Option<Caller>> = const { Cell::new(None) };
     static EXIT: Exit = const { Exit };
 }
@@ -51,7 +50,7 @@ impl Call {
         })
     }
 
-    /// Notes a thread that is about to begin on a machine.
+    /// Registers a thread that is about to start on a machine.
     pub fn add_caller(&mut self, host: usize) -> Caller {
         let (thread, turn) = self.add_thread(host);
         Caller {
@@ -83,7 +82,7 @@ impl Call {
         self.lag();
     }
 
-    /// Lets others run now and then, if the machine is busy.
+    /// Lets others run occasionally, if the machine is busy.
     pub fn lag(&mut self) {
         let lag = self.host().lag;
         if !lag.is_zero() && self.random.random_bool(LAGGING_SHARE) {
@@ -92,7 +91,7 @@ impl Call {
         }
     }
 
-    /// Like [`Call::wait`], but never late.
+    /// Like [`Call::wait`], but without scheduling lag.
     pub fn switch(&mut self, limit: Option<Duration>) {
         let id = self.caller.thread;
         let rate = self.host().clock_rate;
@@ -101,7 +100,7 @@ impl Call {
                 .checked_add(Duration::try_from_secs_f64(limit.as_secs_f64() / rate).ok()?)
         });
         let timeout = end.map(|end| self.at(end, move |world| world.wake(id)));
-        // It is gone if it has ended its own process.
+        // The thread is gone if it has ended its own process.
         if let Some(thread) = self.threads.get_mut(&id) {
             (thread.waits, thread.timeout) = (true, timeout);
         }
@@ -150,7 +149,7 @@ impl Drop for Call {
 }
 
 impl World {
-    /// Notes a thread that is about to begin. Returns its number, and where it waits for its turn.
+    /// Registers a thread that is about to start. Returns its number and the [`Turn`] that it waits on.
     pub fn add_thread(&mut self, host: usize) -> (usize, &'static Turn) {
         let (id, turn) = (self.number() as usize, &*Box::leak(Box::default()));
         let thread = Thread {
@@ -166,7 +165,7 @@ impl World {
         (id, turn)
     }
 
-    /// Chooses who runs next.
+    /// Chooses the next thread to run.
     pub fn next_turn(&mut self) -> &'static Turn {
         self.now += TURN;
         loop {
@@ -207,7 +206,7 @@ pub fn adopt(caller: Caller) {
     CALLER.set(Some(caller));
 }
 
-/// Leaves the world without handing on the turn: nothing happens there any more.
+/// Leaves the world without scheduling another thread, which stops it permanently.
 pub fn freeze() {
     CALLER.set(None);
 }

@@ -1,4 +1,4 @@
-//! The machines break as real ones do: a simulation on them proves no more than that.
+//! Tests that simulated machines fail like real ones. A simulation is only as good as its fault model.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};

@@ -1,11 +1,12 @@
-//! Passes the processor from one thread of a world to the next. It must not know who is next, or why.
+//! Context switches between the threads of a world. Scheduling decisions are made elsewhere.
 //!
-//! The plain way is that one thread wakes the other and goes to sleep; that costs a storm a fifth of its time. Where the processor
-//! allows it, each thread instead lends its stack and its thread-local values to the first thread of its world, and sleeps until it
-//! ends. The first one then changes between them without the kernel. Crates for coroutines do not change thread-local values, which
-//! tokio and std rest on.
+//! In the portable method, one thread wakes the next and goes to sleep, which takes a fifth of a run's time. Where the CPU allows
+//! it, each thread instead lends its stack and thread-local storage to the first thread of its world, and sleeps until its work
+//! ends. The first thread then switches between the stacks in user space. Coroutine crates cannot be used, because they do not
+//! switch thread-local storage, which tokio and std rely on.
 //!
-//! Both ways give the same run. With lending, a debugger shows the stack of the running thread only, and no signal may have a handler.
+//! Both methods produce the same run. With lending, a debugger shows only the running thread's stack, and signal handlers are not
+//! allowed.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
@@ -13,7 +14,7 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 #[derive(Default)]
 #[repr(C)]
 pub struct Turn {
-    /// Not zero when it may run; with lending, when its stack is lent.
+    /// Nonzero when the thread may run or, with lending, when its stack is lent.
     signal: AtomicU32,
     /// With lending: the top of its stack, where its registers are.
     stack: AtomicUsize,
@@ -52,7 +53,7 @@ impl Turn {
         self.wait();
     }
 
-    /// Lets `next` run; the caller goes on outside of the world.
+    /// Lets `next` run; the caller continues outside of the world.
     pub fn leave_to(&'static self, next: &'static Turn) {
         #[cfg(target_arch = "x86_64")]
         if lending::is_possible() {
@@ -63,7 +64,7 @@ impl Turn {
         next.wake();
     }
 
-    /// Not by `Thread::unpark`, which the code under test uses for itself.
+    /// Avoids `Thread::unpark`, which the code under test uses.
     fn wake(&self) {
         self.signal.store(1, Ordering::Release);
         self.futex(libc::FUTEX_WAKE, 1);
@@ -82,7 +83,7 @@ impl Turn {
     }
 }
 
-/// Makes the plain way cheaper: no other core is woken, and who hands on the turn may go to sleep first.
+/// Speeds up the portable method: no other core is woken, and the yielding thread can go to sleep first.
 fn stay_on_one_core() {
     // SAFETY: both are plain data for which zeros are valid, and live longer than the calls. A refusal costs only time.
     unsafe {
@@ -108,8 +109,8 @@ mod lending {
         unsafe { libc::getauxval(libc::AT_HWCAP2) & HWCAP2_FSGSBASE != 0 }
     }
 
-    /// Leaves the registers that a call must keep on the stack, and its top in the turn at `rdi`. Then runs the given lines, which
-    /// must not touch that stack, and returns on the stack that they have left in `rsp`.
+    /// Pushes the callee-saved registers and stores the stack pointer in the turn at `rdi`. Then runs the given instructions, which
+    /// must not touch that stack, and returns on the stack that they leave in `rsp`.
     macro_rules! with_registers_saved {
         ($($line:literal,)* ; $($operand:tt)*) => {
             std::arch::naked_asm!(
@@ -123,8 +124,8 @@ mod lending {
         };
     }
 
-    /// Returns on the first thread of the world, when that changes to `own`. The calling thread sleeps until [`give_back`], and
-    /// returns from that.
+    /// Returns on the world's first thread when that thread switches to `own`. The calling thread sleeps until [`give_back`] is
+    /// called, and resumes by returning from that call.
     #[unsafe(naked)]
     pub unsafe extern "C" fn lend(own: &'static Turn) {
         with_registers_saved!(
@@ -141,7 +142,7 @@ mod lending {
         )
     }
 
-    /// Goes on where `next` has stopped.
+    /// Resumes `next` where it stopped.
     #[unsafe(naked)]
     pub unsafe extern "C" fn change(own: &'static Turn, next: &'static Turn) {
         with_registers_saved!("mov rsp, [rsi + {stack}]",;)

@@ -1,6 +1,6 @@
-//! The state of one simulation: machines, threads, descriptors, and what is to happen when.
+//! The state of one simulation: machines, threads, descriptors and scheduled events.
 //!
-//! Nothing here waits, and nothing depends on an address or on the real time.
+//! This module never blocks, and its behaviour does not depend on memory addresses or real time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::{OsString, c_int};
@@ -20,16 +20,16 @@ pub type Reply<T = usize> = Result<T, c_int>;
 /// Simulated descriptors begin here, above all real ones. None is used twice.
 pub const DESCRIPTOR_FIRST: c_int = 1 << 30;
 
-/// The time of an event, and its place among those of that time.
+/// The time of an event, and a sequence number that orders simultaneous events.
 pub type EventId = (Duration, u64);
 type Event = Box<dyn FnOnce(&mut World) + Send>;
 
-/// One direction of the way between two machines.
+/// One direction of the network path between two machines.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Link {
-    /// A packet takes from half of this to all of it.
+    /// A packet takes between 50% and 100% of this time.
     pub delay: Duration,
-    /// The share of packets that are lost, and sent again by TCP; 1 is a cut.
+    /// The fraction of packets that are lost and retransmitted; 1 is a partition.
     pub loss: f64,
     /// A firewall resets the connections that are made in this direction; those of the other direction work.
     pub refuses: bool,
@@ -56,10 +56,10 @@ pub struct Wire {
     pub carried_bytes: u64,
 }
 
-/// What the one process of a machine does.
+/// The state of a machine's only process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
-    /// The machine answers no packet.
+    /// The machine drops all packets.
     WithoutPower,
     /// There is no process; connections are refused.
     Idle,
@@ -71,18 +71,18 @@ pub enum Activity {
 pub struct Host {
     pub name: String,
     pub activity: Activity,
-    /// Seconds of its clocks in one second of the world.
+    /// The speed of the machine's clocks relative to simulated time.
     pub clock_rate: f64,
-    /// Its wall clock when the world began, since 1970.
+    /// The Unix time of its wall clock when the world started.
     pub epoch: Duration,
     /// The time by which both of its clocks were advanced.
     pub skipped: Duration,
-    /// What all of its outgoing connections share, and all of its incoming ones.
+    /// All outgoing connections share the uplink, and all incoming ones the downlink.
     pub uplink: Wire,
     pub downlink: Wire,
-    /// Longest time that one of its threads waits for a processor.
+    /// Maximum time that one of its threads waits for a CPU.
     pub lag: Duration,
-    /// Its place in [`World::disks`].
+    /// The index into [`World::disks`].
     pub disk: usize,
     pub port_last: u16,
 }
@@ -104,7 +104,7 @@ pub struct Descriptor {
 }
 
 pub enum Object {
-    /// epoll(7), edge-triggered: the events since the last look, with their tokens.
+    /// epoll(7), edge-triggered: the events since the last poll, with their tokens.
     Poller {
         ready: BTreeMap<c_int, (u64, c_int)>,
         waiter: Option<usize>,
@@ -129,7 +129,7 @@ pub struct OpenFile {
 pub struct Listing {
     pub path: PathBuf,
     pub left: Vec<(OsString, u64)>,
-    /// What readdir(3) has returned last.
+    /// The entry that readdir(3) returned last.
     pub entry: Box<libc::dirent64>,
 }
 
@@ -166,7 +166,7 @@ pub enum Packet {
 pub struct Flight {
     pub hosts: (usize, usize),
     pub packets: VecDeque<(Duration, Option<c_int>, Packet)>,
-    /// How often the first one was lost.
+    /// How many times the first packet was lost.
     pub losses: u32,
 }
 
@@ -175,11 +175,11 @@ pub struct World {
     pub random: Xoshiro256PlusPlus,
     pub hosts: Vec<Host>,
     pub disks: Vec<Disk>,
-    /// Those that differ from the default.
+    /// The links that differ from the default.
     pub links: BTreeMap<(usize, usize), Link>,
     pub threads: BTreeMap<usize, Thread>,
     pub runnable: Vec<usize>,
-    /// Addresses with the threads that wait there, the first to come first.
+    /// Futex addresses and their waiting threads, in FIFO order.
     pub futexes: Vec<(usize, usize)>,
     pub descriptors: BTreeMap<c_int, Descriptor>,
     pub flights: BTreeMap<c_int, Flight>,
@@ -215,7 +215,7 @@ impl World {
         self.numbers
     }
 
-    /// Returns a time from half of `longest` to all of it.
+    /// Returns a random time between 50% and 100% of `longest`.
     pub fn about(&mut self, longest: Duration) -> Duration {
         self.random.random_range(longest / 2..=longest)
     }

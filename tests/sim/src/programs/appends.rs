@@ -120,7 +120,7 @@ impl Appends {
         Ok(())
     }
 
-    /// Chooses the log of a mount that is away, and now and then any log.
+    /// Chooses the log of a mount that is away, and occasionally any log.
     fn log_to_disturb(&self) -> Option<String> {
         let logs = self.logs.lock();
         let (path, _) = logs

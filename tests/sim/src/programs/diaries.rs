@@ -1,5 +1,6 @@
-//! Each mount changes a directory of its own, where it may hold changes back, while others look in and quotas come and go. Everybody sees
-//! exactly what it did; a crash leaves a prefix with all that was synced, and an eviction loses no file (P1, P5).
+//! Each mount changes its own directory (its *diary*), where it can defer changes, while other mounts read it and quotas are set
+//! and removed. Every mount sees exactly the owner's changes. A crash leaves a prefix that includes everything synced, and an
+//! eviction loses no file (P1, P5).
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ struct Diary {
 }
 
 impl Diary {
-    /// Returns the states from the last change on whose receipt `counts`.
+    /// Returns the states starting at the last change whose receipt satisfies `counts`.
     fn states_since(&self, counts: impl Fn(Receipt) -> bool) -> &[Files] {
         let last = self.returned.iter().rfind(|(_, receipt)| counts(*receipt));
         &self.states[last.map_or(0, |(index, _)| *index)..]

@@ -1,4 +1,4 @@
-//! So much content rides in commands that the log changes files and is purged: a node that is new or was away needs a snapshot (P7, P8).
+//! Writes enough inline data to rotate and purge the log, so that a new or lagging node needs a Raft snapshot (P7, P8).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI32, Ordering::Relaxed};
@@ -18,7 +18,7 @@ use crate::linearizable::History;
 const PATH: &str = "/flood";
 const FILES: usize = 8;
 const LENGTH_BYTES: usize = INLINE_BYTES_MAX as usize;
-/// Six files of the log, as they are on the disks of the simulation.
+/// Enough to fill six log files on the simulated disks.
 const WRITES: i32 = 1_500;
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Notes that `write` writes `value`.
+    /// Records that `write` writes `value`.
     async fn noted(&self, path: &str, value: u32, write: impl Future<Output = Outcome>) -> Outcome {
         let began = elapsed();
         self.files

@@ -240,7 +240,7 @@ impl Moves {
         Ok(())
     }
 
-    /// Takes the latest jobs of mounts that are away, or now and then one of any other mount.
+    /// Takes the latest jobs of mounts that are away, or occasionally one of any other mount.
     fn take_jobs_of_others(&self, mount: &Mount) -> Vec<(Job, Receipt)> {
         let mut finished = self.finished.lock();
         let mut take_latest = |must_be_away: bool| {
@@ -383,7 +383,7 @@ impl Program for Moves {
         if jobs.is_empty() {
             return Box::pin(self.own_jobs(mount, 1));
         }
-        // All at once, because each may wait until the eviction, and the owner returns soon after that.
+        // Concurrently, because each may wait until the eviction, and the owner returns soon after that.
         let rivals = jobs
             .into_iter()
             .map(|(job, burst)| self.be_rival(mount, job, burst));

@@ -1,4 +1,4 @@
-//! Mounts make the same name at the same moment, by `mkdir` or O_EXCL: one of them wins, is told so, and keeps it (P4, P5).
+//! Mounts race to create the same name with `mkdir` or O_EXCL. One of them wins, sees success and keeps the name (P4, P5).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! One value that all mounts write and read: attributes, content and names are linearizable, and so is the moment of a snapshot (P1, P5).
+//! A register that all mounts write and read. It checks that attributes, data, names and snapshot creation are linearizable (P1,
+//! P5).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::linearizable::History;
 use crate::risk::Receipt;
 use crate::time::sleep_up_to;
 
-/// Of a file with two chunks that are large enough for a chain or a stand-in.
+/// The size of a file with two chunks that are large enough for a chain or a stand-in.
 const LARGE_BYTES: usize = 1_320_000;
 
 /// How the value is kept.
@@ -112,7 +113,7 @@ impl Register {
         }
     }
 
-    /// Notes and judges a call that writes or reads the value that it returns.
+    /// Records and checks a call that returns the value that it wrote or read.
     async fn judged(&self, mount: &Mount, call: impl Future<Output = Outcome<u32>>) -> Outcome {
         let began = elapsed();
         let call = Call {

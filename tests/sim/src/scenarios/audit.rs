@@ -1,4 +1,4 @@
-//! P7: a node whose metadata is not what the log makes of it is found out by the others, and makes it anew.
+//! P7: an audit detects a node whose metadata has diverged from the log, and the node rebuilds its metadata.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::stage::stage;
 const LIMIT: Duration = Duration::from_secs(60);
 const DIRENTS: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new("dirents");
 
-/// Takes a row out of a node's names, as no apply would. False: it is not on disk yet.
+/// Deletes a directory entry directly from a node's database. Returns false if the row is not on disk yet.
 fn forget_name(database: &Path, name: &str) -> bool {
     let database = open_metadata(database);
     let is_it = |key: &[u8]| key.ends_with(name.as_bytes());
@@ -80,7 +80,7 @@ fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
     assert_same_metadata(&cluster);
     let recovery = cluster.recovery_status(wrong).expect("recovery status");
     assert_eq!(recovery.fetched_chunks, 0, "it kept its content: {recovery:?}");
-    // It counts again: with it and one other everything is there.
+    // The rebuilt node counts toward the quorum again: together with one other node it serves everything.
     cluster.kill(other);
     assert_eq!(mount.read("file-to-forget").expect("read"), vec![7; 100_000]);
     mount.unmount();
@@ -88,7 +88,7 @@ fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
 
 #[test]
 fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_anew() {
-    // An audit follows a change of leader by half a minute, for all that a busy machine adds.
+    // An audit starts half a minute after a leader change. The rest is a margin.
     const FOUND_LIMIT: Duration = Duration::from_secs(120);
     let sandbox = stage("audit-leader");
     let cluster = Cluster::start(&sandbox);
@@ -97,12 +97,12 @@ fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_a
     let wrong = cluster.followers()[0];
     make_wrong(&cluster, wrong, "file-to-forget");
     let before = cluster.incarnation(wrong);
-    // Nobody asks for an audit. The node that is wrong has to lead when the first one comes.
+    // No audit is requested. The diverged node must be the leader when the first automatic audit starts.
     wait_for("it is found", FOUND_LIMIT, || {
         let is_found = || cluster.log(wrong).contains("differs from that of a majority");
         let leader = cluster.leader();
         if leader != wrong && !is_found() {
-            // Another one leads before this one is back: a leader that starts again at once may go on leading.
+            // Wait for another leader, because a leader that restarts immediately may keep its role.
             cluster.kill(leader);
             cluster.leader();
             cluster.start_node(leader);
@@ -127,7 +127,7 @@ fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_a
     mount.unmount();
 }
 
-/// As a node notes what an audit has found, before it does anything else about it.
+/// Records a failed audit on disk, as a node does before it reacts to one.
 fn note_contradicted(cluster: &Cluster, slot: usize) {
     let path = cluster.data_directory(slot).join("identity.toml");
     let text = std::fs::read_to_string(&path).expect("read the identity");
@@ -148,7 +148,7 @@ fn p3_what_a_majority_contradicted_is_not_served_after_a_restart() {
     cluster.wait_at_rest();
     let before = cluster.incarnation(wrong);
 
-    // With one other it is a majority, and nobody can let it go.
+    // With one node down, the diverged node is needed for the majority and cannot discard its state.
     let absent = cluster.slots().find(|slot| *slot != wrong).expect("another");
     let other = 6 - wrong - absent;
     cluster.kill_all();

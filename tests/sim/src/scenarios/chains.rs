@@ -1,4 +1,4 @@
-//! P6: a node that dies, stalls, slows down or is cut off in the middle of a chain, or as a stand-in, costs no data and no long pause.
+//! P6: a node that dies, stalls, slows down or is partitioned in the middle of a chain, or as a stand-in, costs no data and no long pause.
 
 use std::process::Command;
 use std::sync::Arc;

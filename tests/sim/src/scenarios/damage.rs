@@ -1,5 +1,5 @@
-//! P3, P7: metadata and logs that are damaged on the disk. Nobody sees a wrong answer, a node that is damaged is made
-//! anew as soon as the others can do without it, and it gives nothing up before.
+//! P3, P7: corrupt metadata and logs on disk. No client sees a wrong result. A corrupt node is rebuilt as soon as the others can do
+//! without it, and discards nothing before then.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -93,7 +93,7 @@ fn reads_all(transaction: &redb::ReadTransaction, table: &str) -> bool {
     table.is_ok_and(|table| table.iter().is_ok_and(|mut rows| rows.all(|row| row.is_ok())))
 }
 
-/// Whether each row of the metadata in `file` can be read: what was hit otherwise must be found and healed.
+/// Whether every metadata row in `file` is readable. If not, the node must detect and repair the corruption.
 fn is_readable(file: &Path) -> bool {
     let read = || {
         let database = try_open_metadata(file).ok()?;
@@ -101,7 +101,7 @@ fn is_readable(file: &Path) -> bool {
         let mut tables = transaction.list_tables().ok()?;
         Some(tables.all(|table| reads_all(&transaction, table.name())))
     };
-    // Some damage makes redb panic.
+    // Some corruption makes redb panic.
     std::panic::catch_unwind(read).is_ok_and(|read| read == Some(true))
 }
 
@@ -119,7 +119,7 @@ fn flip_bits(sandbox: &Sandbox, rounds: u64) {
         let leads = cluster.leader() == slot;
         let all = random.below(2) == 0;
         let before = incarnation(&cluster, slot).expect("all nodes answer");
-        // One that does not answer yet may still be who it was.
+        // A node that does not respond yet may still have its old incarnation.
         let is_anew = || incarnation(&cluster, slot).is_some_and(|now| now != before);
         match all {
             true => cluster.kill_all(),
@@ -191,7 +191,7 @@ fn p7_a_hundred_flipped_bits_in_the_metadata_are_healed_and_never_seen() {
     flip_bits(&stage("hundred-flips"), 100);
 }
 
-/// Damages a block of a node's metadata that holds names, and that is not needed to open it.
+/// Corrupts a block of a node's metadata that holds names, and that is not needed to open it.
 fn damage_names(sandbox: &Sandbox, cluster: &Cluster, slot: usize) {
     const DIRENTS: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new("dirents");
     let file = cluster.data_directory(slot).join("metadata.redb");
@@ -220,7 +220,8 @@ fn damage_names(sandbox: &Sandbox, cluster: &Cluster, slot: usize) {
     flip(&file, at);
 }
 
-/// Starts all, of which nodes 1 and 3 were damaged: both are made anew without a wrong answer, and node 2 is who it was.
+/// Starts all nodes, of which 1 and 3 are corrupt. Both must be rebuilt without a wrong result, and node 2 must keep its
+/// incarnation.
 fn assert_both_are_made_anew(cluster: &Cluster, mount: &Mount, before: &[Option<String>]) {
     let began = Instant::now();
     cluster.start_all();

@@ -16,7 +16,7 @@ use crate::files::{self, File, Outcome};
 use crate::random_run::FAILOVER_PAUSE;
 use crate::time::sleep_ms;
 
-/// Small content rides in its command, large content is put first.
+/// Small writes are inlined in their command; large ones are stored as chunks first.
 const LENGTHS: [usize; 2] = [100, 40_000];
 
 /// Appends to one open file and syncs it while `fail` breaks things; returns the longest pause. Each piece must be there once, in order.
@@ -86,7 +86,7 @@ fn use_names(mount: &Mount, round: usize) {
     step("rmdir", &|| mount.at(&moved[1..], files::Mount::remove));
 }
 
-/// Neither who appends nor who works with names sees more of `fail` than a pause.
+/// Asserts that `fail` causes nothing worse than a pause for appends and namespace operations.
 fn assert_unnoticed(cluster: &Cluster, fail: impl FnOnce()) {
     let (mount, is_over) = (Mount::new(cluster), AtomicBool::new(false));
     mount.mkdir("names").expect("mkdir");
@@ -141,7 +141,7 @@ fn p6_a_restart_of_one_node_after_the_other_goes_unnoticed() {
     });
 }
 
-/// The cluster ended the session meanwhile, and says that it never decided the write that was on its way.
+/// The session expires during the partition, and the cluster reports that the write in flight was never applied.
 #[test]
 fn p6_a_write_waits_out_a_cut_that_is_longer_than_its_session_lives() {
     let sandbox = stage("long-cut");
@@ -152,7 +152,7 @@ fn p6_a_write_waits_out_a_cut_that_is_longer_than_its_session_lives() {
             .slots()
             .for_each(|slot| set_cut(here, machine_of(&cluster, slot), is_cut))
     };
-    // Small pieces only: what is on its way must be a command, not a put.
+    // Use small writes, so that the request in flight is a command and not a chunk upload.
     let pause = longest_pause_while(&cluster, &LENGTHS[..1], || {
         let leader = cluster.leader();
         set_cut_off(true);

@@ -1,4 +1,4 @@
-//! Who answers, whose clock is right, and whether a node can serve: as an administrator and a load balancer see it.
+//! Reachability, clock skew and readiness, as an administrator or a load balancer sees them.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,10 +11,10 @@ use serde_json::Value;
 use super::mount::Mount;
 use super::stage::{machine_of, set_cut, stage};
 
-/// Probes this often, tests of what is found need not wait long.
+/// Frequent probes keep the detection time short.
 const QUICK: [&str; 2] = ["--probe-interval-ms", "300"];
 
-/// What `report` says of the node `slot`, in one of its lists (`peers` or `nodes`).
+/// Returns the entry for node `slot` in one of the lists of `report` (`peers` or `nodes`).
 fn entry(report: &Value, list: &str, slot: usize) -> Value {
     let entries = report[list].as_array().expect("a list");
     let found = entries.iter().find(|entry| entry["slot"] == slot);
@@ -24,7 +24,7 @@ fn entry(report: &Value, list: &str, slot: usize) -> Value {
 #[test]
 fn a_dead_node_is_named_and_healthy_again_when_it_is_back() {
     let sandbox = stage("health-dead");
-    // With the interval that everybody has.
+    // Use the default probe interval.
     let cluster = Cluster::start(&sandbox);
     wait_healthy(&cluster, HANG);
     let report = wait_until("the views of all have come", HANG, || {
@@ -203,7 +203,7 @@ fn partitions_are_named_with_their_direction_by_every_node() {
             }
         }
     };
-    // What a calls of b does not arrive.
+    // Calls from a to b do not arrive.
     let cuts = |from: usize, to: usize| {
         let link = Link {
             refuses: true,
@@ -268,7 +268,7 @@ fn a_leader_whose_clock_leaps_ahead_does_not_stamp_with_it() {
     let ahead = stamped_ahead("later");
     assert!(ahead.abs() <= 60, "stamped {ahead} s ahead");
 
-    // Mended: as before. And backwards, stamps go on from the last.
+    // A corrected clock gives normal timestamps. If the clock goes backwards, timestamps continue from the latest one.
     set_shift(0);
     wait_healthy(cluster, HANG);
     assert!(stamped_ahead("mended").abs() <= 60);
@@ -276,7 +276,7 @@ fn a_leader_whose_clock_leaps_ahead_does_not_stamp_with_it() {
     set_shift(-3600);
     let after = stamp("backwards");
     assert!(after > before, "time runs on: {before:?} {after:?}");
-    // Slowly, but it does not stand still.
+    // Timestamps still advance, although slowly.
     std::thread::sleep(Duration::from_secs(1));
     assert!(
         stamp("onwards") > after.plus_nanoseconds(100_000_000),

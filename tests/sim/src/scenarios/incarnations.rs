@@ -1,5 +1,5 @@
-//! P7: a node whose metadata is damaged on its disk, a row or the file, makes it anew, by itself, as a new incarnation and
-//! with the content that it has; and nobody takes one incarnation for another.
+//! P7: a node with a corrupt metadata row or file rebuilds its metadata automatically, as a new incarnation that keeps its chunks.
+//! Incarnations are never confused with each other.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::stage::stage;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Changes a bit of the row's checksum. False: it is not on disk yet.
+/// Flips a bit in the row's checksum. Returns false if the row is not on disk yet.
 fn damage_row(database: &Path, table: &str, is_it: impl Fn(&[u8]) -> bool) -> bool {
     let database = open_metadata(database);
     let definition: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new(table);
@@ -38,7 +38,7 @@ fn damage_row(database: &Path, table: &str, is_it: impl Fn(&[u8]) -> bool) -> bo
     damaged.is_some()
 }
 
-/// The node in `slot` finds out while `meanwhile` goes on, and is a voter again under a new incarnation.
+/// Asserts that the node in `slot` detects the corruption and becomes a voter again under a new incarnation.
 fn assert_made_anew(cluster: &Cluster, slot: usize, before: Option<String>) {
     cluster.wait_log(
         slot,
@@ -68,7 +68,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
     let followers = cluster.followers();
     let database = |slot: usize| cluster.data_directory(slot).join("metadata.redb");
 
-    // A row that is needed to open it.
+    // A row that is needed to open the database.
     let slot = followers[0];
     let before = cluster.incarnation(slot);
     cluster.terminate(slot);
@@ -76,7 +76,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
     cluster.start_node(slot);
     assert_made_anew(&cluster, slot, before);
 
-    // One that is needed when a command that names it is applied.
+    // A row that is read only when a command refers to it.
     let slot = followers[1];
     let before = cluster.incarnation(slot);
     wait_for("the inode is on disk", LIMIT, || {
@@ -130,7 +130,7 @@ fn p7_a_question_for_another_incarnation_is_refused() {
             }
             request
         };
-        // Nodes of an earlier version do not say whom they mean.
+        // Older nodes do not specify the incarnation that they address.
         for meant in [None, Some(name(own.incarnation))] {
             peer.held_chunks(asked(meant)).await.expect("an answer");
         }

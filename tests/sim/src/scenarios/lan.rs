@@ -13,7 +13,7 @@ use crate::files::Mount;
 use crate::time::block_on;
 
 pub const MIB: usize = 1 << 20;
-/// No work of these scenes takes this long unless it is stuck.
+/// No work of these scenarios takes this long unless it is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(1_000);
 
 /// A cluster and some machines for mounts.
@@ -93,14 +93,14 @@ impl<'a> Lan<'a> {
         Job(job)
     }
 
-    /// Writes `streams` files of `bytes` each at once; the result is the time that it took.
+    /// Writes `streams` files of `bytes` each concurrently. The result is the elapsed time.
     pub fn write(&self, client: usize, name: &str, streams: usize, bytes: usize) -> Job<Duration> {
         self.for_each_file(client, name, streams, async move |mount, path, value| {
             mount.create(path, value, bytes).await.expect("write");
         })
     }
 
-    /// Reads and checks the files of [`Lan::write`] at once.
+    /// Reads and checks the files of [`Lan::write`] concurrently.
     pub fn read(&self, client: usize, name: &str, streams: usize) -> Job<Duration> {
         self.for_each_file(client, name, streams, async |mount, path, value| {
             assert_eq!(mount.read(path).await, Ok(vec![value]), "{path}");

@@ -1,4 +1,4 @@
-//! Which node leads: distance, priority, and transfers on request.
+//! Leader placement by network distance and priority, and leadership transfers on request.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Transfers use what their links can carry, at any speed, and send each byte once for each replica.
+//! Transfers saturate their links at any bandwidth, and send each byte once per replica.
 
 use std::time::Duration;
 

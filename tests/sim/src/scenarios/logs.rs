@@ -1,4 +1,4 @@
-//! P7: logs that are damaged on the disk.
+//! P7: recovery from corrupt logs on disk.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,8 +47,7 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
     let member = cluster.incarnation(damaged);
     cluster.kill(damaged);
     let logs = log_files(&cluster, damaged);
-    // Not the last ones: those that later flushes are known to have followed. More than one, should a part of the
-    // log be done with already.
+    // Corrupt records that later flushes are known to have followed. Pick several, in case part of the log is no longer needed.
     let mut places = Vec::new();
     for n in [200, 300, 350, 380] {
         let needle = format!("wal-marker-{n:04}");
@@ -62,7 +61,7 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
     places.iter().for_each(|(file, at)| flip(file, *at + 3));
     cluster.start_node(damaged);
     let line = cluster.wait_log(damaged, "is damaged at byte", Duration::from_secs(20));
-    // It names the file, and where the first damaged record begins.
+    // It names the file, and where the first corrupt record begins.
     let (file, first) = places.iter().min().expect("not empty");
     let byte: Option<u64> = line
         .split_once(&format!("log file {} is damaged at byte ", file.display()))
@@ -73,7 +72,7 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
         "{} at {first}: {line}",
         file.display()
     );
-    // Whoever votes for this slot again is another one, which has promised nothing yet.
+    // The slot's next voter is a new incarnation, which has not cast any vote yet.
     wait_for("it takes part again", Duration::from_secs(60), || {
         let Ok(status) = cluster.status(damaged) else {
             return false;
@@ -87,7 +86,7 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
     });
     cluster.wait_voters(&[1, 2, 3], Duration::from_secs(60));
     assert_ne!(cluster.incarnation(damaged), member);
-    // The cluster goes on and has everything.
+    // The cluster continues and has everything.
     assert_eq!(mount.list("").len(), 401);
     cluster.wait_at_rest();
     let recovery = cluster.recovery_status(damaged).expect("recovery status");

@@ -1,4 +1,4 @@
-//! P7: nodes are wiped, added and taken away, and the cluster goes on by itself.
+//! P7: the cluster keeps working without intervention while nodes are wiped, added and removed.
 
 use std::fs;
 use std::process::Command;
@@ -60,7 +60,7 @@ fn p7_one_three_five_three_nodes_under_load() {
         change("3 to 5", &[1, 2, 3, 4, 5], &|| {
             [4, 5].into_iter().for_each(|slot| cluster.start_node(slot))
         });
-        // Those that leave were there first, the leader mostly among them.
+        // The oldest members leave, which usually includes the leader.
         change("5 to 3", &[3, 4, 5], &|| {
             let reply = cluster.http(2).post("/membership/remove", r#"{"slots": [1, 2]}"#);
             reply.expect(&[200, 202]);
@@ -137,7 +137,7 @@ fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
     let sandbox = stage("mistyped-slot");
     let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).start();
     let members = cluster.membership(cluster.leader());
-    // The fourth machine, with its own addresses and folder, but as slot 3.
+    // The fourth machine, with its own addresses and directory, but as slot 3.
     let start_new = |more: &[&str]| {
         let meant = cluster.command(4);
         let mut command = Command::new(meant.get_program());
@@ -202,7 +202,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     let says = |view: &Value, what: &str| view["removal"].as_str().is_some_and(|text| text.contains(what));
     assert!(says(&view, "must") && says(&view, "repeat the request"), "{view}");
     assert!(says(&ask(&cluster, leader, "/membership"), "must"));
-    // What cannot be does not take its place.
+    // An invalid request does not replace the pending removal.
     let refused = cluster
         .http(leader)
         .post("/membership/remove", format!(r#"{{"slots": [{}]}}"#, leaving[0]))
@@ -216,7 +216,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     remain.sort_unstable();
     let mut leads = leader;
     wait_for("the others are out", CHANGE_LIMIT, || {
-        // A removal ends with the leader that pursues it; who asked was told to ask again.
+        // A pending removal is lost when the leader changes, and the caller has been told to retry.
         if std::mem::replace(&mut leads, cluster.leader()) != leads {
             remove();
         }
@@ -300,7 +300,7 @@ fn changes_that_cannot_be_are_refused_in_words() {
         422,
         "no node is reachable",
     );
-    // A member that lives is no news.
+    // Adding a live member changes nothing.
     let own = cluster.grpc_address(2).to_string();
     cluster
         .http(3)
@@ -322,7 +322,7 @@ fn p7_a_wiped_node_never_votes_while_the_majority_is_lost_and_says_so() {
     fs::remove_dir_all(cluster.data_directory(wiped)).expect("wipe the data folder");
     cluster.start_node(wiped);
     wait_for("it answers", HANG, || cluster.status(wiped).is_ok());
-    // The wiped node and the one that is left are no quorum: what the third acknowledged could be forgotten.
+    // The wiped node and the survivor must not form a quorum, or writes acknowledged with the third node could be lost.
     let why = "it must rejoin before it votes";
     cluster.wait_log(wiped, why, Duration::from_secs(30));
     let status = |slot| cluster.status(slot).expect("a node that runs answers");

@@ -1,4 +1,4 @@
-//! What a node counts, and what it says of its costs and of its interface.
+//! A node's metrics, its trade-off report and its API description.
 
 use quorumfs_proto::SymlinkTarget;
 use quorumfs_proto::command::{NewInode, NewKind};
@@ -39,7 +39,7 @@ fn status_count(row: &Value, class: &str) -> u64 {
         .expect("a number")
 }
 
-/// Times of what has happened: where nothing was measured, all are 0, and in order.
+/// Asserts that latencies were recorded. Checking their order is not enough, because all zeros are in order too.
 #[track_caller]
 fn assert_measured(latency: &Value, what: &str) {
     assert!(latency["max_us"].as_u64() > Some(0), "{what}: {latency}");
@@ -223,7 +223,7 @@ fn metrics_tradeoffs_tell_measured_from_estimated() {
         let setting = setting.unwrap_or_else(|| panic!("no {wanted} nodes"));
         assert_eq!(setting["small_write"]["source"], "estimated");
         assert!(micros(setting, "small_write") > 0);
-        // Three copies, but a majority of the nodes at the least.
+        // Three replicas, or a majority of the nodes if that is more.
         let copies = f64::from((wanted / 2 + 1).max(3));
         assert_eq!(setting["space_factor"]["value"].as_f64(), Some(copies));
         assert_eq!(setting["tolerates"]["down_for_writes"], wanted / 2);

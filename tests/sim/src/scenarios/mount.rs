@@ -1,4 +1,4 @@
-//! A mount on the test's machine, with calls that block. Paths begin below its root.
+//! A mount on the test's machine, with a blocking interface. Paths are relative to its root.
 
 use std::fmt::Display;
 

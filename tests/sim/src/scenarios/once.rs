@@ -1,4 +1,4 @@
-//! P4: a call that is retried takes effect once and is answered as it was the first time.
+//! P4: a retried call takes effect once and gets the same reply as the first attempt.
 
 use bytes::Bytes;
 use quorumfs_proto::call::{ClientResponse, Mutation};
@@ -70,7 +70,7 @@ fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart
     let sandbox = stage("p4-wire");
     let cluster = Cluster::start(&sandbox);
     let client = WireClient::connect(&cluster.members());
-    // Each in a lane of its own: a lane remembers its last answer.
+    // Each call uses its own lane, because a lane remembers only its last reply.
     let mut done: Vec<(&str, Mutation, ClientResponse)> = Vec::new();
     let mut send = |what: &'static str, make: &dyn Fn(u16) -> Mutation| {
         let mutation = make(u16::try_from(done.len()).expect("lanes enough"));
@@ -110,7 +110,7 @@ fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart
         client.operation(lane, 1, unlink("later"))
     });
     assert_eq!(refused, ClientResponse::Outcome(Err(FsError::NotFound)));
-    // Now both refused ones would succeed: the verdicts must stay what they were.
+    // Both rejected calls would now succeed, but their results must not change.
     let removal = Operation::RemoveDirectory {
         parent: ROOT,
         name: name("directory"),

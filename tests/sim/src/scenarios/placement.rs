@@ -1,5 +1,5 @@
-//! P7: in a cluster of more than three nodes each chunk lies on three of them; it stays so when nodes fail, come back and
-//! leave, and everything can be read through every node all the while.
+//! P7: in a five-node cluster each chunk has three replicas. This holds while nodes fail, return and leave, and all data stays
+//! readable through every node.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use super::stage::stage;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Half of them ride inside commands.
+/// Half of the files are inlined in commands.
 fn lengths() -> impl Iterator<Item = u64> {
     (0..60).map(|n| if n % 2 == 0 { 300_000 } else { 9_000 })
 }
 
-/// Waits until each chunk lies on exactly `copies` of the running nodes; answers how many each of them holds.
+/// Waits until each chunk is on exactly `copies` running nodes. Returns the number of chunks on each node.
 #[track_caller]
 fn wait_replicas(cluster: &Cluster, copies: u64) -> Vec<u64> {
     let start = Instant::now();
@@ -65,7 +65,7 @@ fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
         .slots()
         .for_each(|slot| assert_served(&cluster, slot, &files));
 
-    // Any two may go: everything is served, and what is written meanwhile has its three copies.
+    // Any two nodes may fail: all data is served, and new data still gets three replicas.
     let (leader, followers) = cluster.roles();
     let gone = [leader, followers[1]];
     gone.iter().for_each(|slot| cluster.kill(*slot));
@@ -93,7 +93,7 @@ fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
         .for_each(|slot| assert_served(&cluster, slot, &files));
     mount_and_verify(&cluster, &files);
 
-    // The number of copies is a setting.
+    // The number of replicas is a setting.
     let disks = || -> u64 {
         cluster
             .slots()
@@ -127,7 +127,7 @@ fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
         .for_each(|slot| assert_served(&cluster, slot, &files));
 }
 
-/// What a mount reads, and that every copy that should be there is good.
+/// Checks the files through a mount, and verifies every replica.
 fn mount_and_verify(cluster: &Cluster, files: &[SeededFile]) {
     let mount = Mount::new(cluster);
     for (name, seed, length) in files {

@@ -1,4 +1,4 @@
-//! Recovery as an administrator sees it: lost content comes back without a command.
+//! Recovery as an administrator sees it: missing chunks are restored automatically.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -76,7 +76,7 @@ fn p7_a_node_that_was_away_while_much_was_written_is_whole_again() {
     cluster.start_node(away);
     cluster.wait_ready();
     cluster.wait_at_rest();
-    // It would also serve what it lacks, from another node.
+    // Reading is not proof enough, because a node serves missing chunks from its peers.
     let written: u64 = files.iter().map(|(_, _, length)| length).sum();
     wait_for("it holds all itself", Duration::from_secs(60), || {
         number(&ask(&cluster, away, "/recovery/status"), "held_bytes") == written
@@ -126,7 +126,7 @@ fn p7_a_pass_can_be_asked_for_and_costs_nothing_when_nothing_changed() {
         cluster.http(1).post_with(path, &shown, "").expect(&[403]);
         cluster.http(1).post(path, "").expect(&[403]);
     }
-    // What changes is followed without a walk.
+    // Changes are tracked without a full scan.
     cluster
         .http(1)
         .delete(&format!("/upload/{}", files[0].0))
@@ -141,7 +141,7 @@ fn p7_a_pass_can_be_asked_for_and_costs_nothing_when_nothing_changed() {
     }
 }
 
-/// Makes files that name so many chunks of a byte each, so far apart that they are not put together in the background.
+/// Creates files that reference `chunks` one-byte chunks, spaced too widely to be merged in the background.
 fn name_many_chunks(cluster: &Cluster, chunks: u64) {
     let client = WireClient::connect(&cluster.members());
     let counters: Vec<u64> = (1..=chunks).collect();

@@ -1,4 +1,4 @@
-//! Repair as an administrator sees it: damaged copies are found, counted, told and made anew, and never served.
+//! Repair as an administrator sees it: corrupt replicas are detected, counted, reported and replaced, and never served.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::stage::stage;
 
-/// Reads all that is held within a second or two, again and again.
+/// Scrubs all stored data every second or two.
 const BUSY_SCRUB: [&str; 4] = ["--scrub-mib-per-s", "2000", "--scrub-interval-s", "1"];
 /// Reads nearly nothing.
 const IDLE_SCRUB: [&str; 4] = ["--scrub-mib-per-s", "1", "--scrub-interval-s", "3600"];
@@ -28,7 +28,7 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
     let hurt = 1 + random.below(3) as usize;
     let before = ask(&cluster, hurt, "/repair/status");
     assert_eq!(number(&before, "found_corrupt"), 0, "{before}");
-    // One in a hundred, each chunk (a file has one) at one place.
+    // Corrupt one chunk in a hundred, each in one place. Every file has one chunk.
     let mut chosen = BTreeSet::new();
     while (chosen.len() as u64) < (count / 100).max(3) {
         chosen.insert(random.below(count) as usize);
@@ -41,11 +41,11 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
     eprintln!("damaged {} of {count} in {:?}", chosen.len(), began.elapsed());
     let completed = number(&ask(&cluster, hurt, "/repair/status"), "coverages_completed");
     let began = Instant::now();
-    // While it heals, no wrong byte. Those that are not read only the scrub can find.
+    // Reads must be correct during repair. Only the scrub can find the corrupt chunks that are not read.
     for n in chosen.iter().step_by(2) {
         assert_served(&cluster, hurt, &files[*n..=*n]);
     }
-    // The one under way may have passed some of them; the next sees all.
+    // The scrub pass in progress may be past some of the chunks; the next pass sees them all.
     wait_for("two coverages end", Duration::from_secs(60), || {
         number(&ask(&cluster, hurt, "/repair/status"), "coverages_completed") >= completed + 2
     });
@@ -63,7 +63,7 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
         assert_eq!(number(&other, "found_corrupt"), 0, "node {slot}: {other}");
     }
     cluster.wait_log(hurt, "failed its check", HANG);
-    // The copies are really good: it serves them when another one is gone, and so it does after a restart.
+    // The repaired replicas are intact: the node serves them while another node is down, and after a restart.
     let gone = hurt % 3 + 1;
     cluster.kill(gone);
     cluster.leader();
@@ -86,7 +86,7 @@ fn the_scrub_takes_its_time_for_small_files_too_and_says_how_long() {
     let cluster = Cluster::builder(&sandbox).arguments(&slow).start();
     upload(&cluster, 1, "f", (0..300).map(|_| 100), &mut Random::announced());
     cluster.wait_at_rest();
-    // The coverage under way may have begun before most of them were there.
+    // The scrub pass in progress may have started before most of the chunks existed.
     let completed = number(&ask(&cluster, 2, "/repair/status"), "coverages_completed");
     let status = wait_until("a whole coverage", HANG, || {
         let status = ask(&cluster, 2, "/repair/status");
@@ -105,7 +105,7 @@ fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
     let files = upload(&cluster, 1, "f", (0..12).map(|_| 300 << 10), &mut random);
     cluster.wait_at_rest();
-    // All nodes but one have every copy of the file damaged, so that whichever is asked, some read meets one.
+    // Corrupt the file on all nodes but one, so that some read hits a corrupt replica whichever node serves it.
     let hurt: Vec<usize> = cluster.followers();
     for slot in &hurt {
         files
@@ -121,7 +121,7 @@ fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
         let repaired = |slot: &usize| number(&ask(&cluster, *slot, "/repair/status"), "repaired");
         hurt.iter().map(repaired).sum::<u64>() > 0
     });
-    // Of the copies that nobody has read, one file's verification finds the one in it.
+    // Verifying a file finds its corrupt replicas even if they were never read.
     for (name, _, _) in &files {
         let verdict: Value = cluster
             .http(1)
@@ -151,7 +151,7 @@ fn p7_verifying_a_file_tells_and_repairs() {
     let sandbox = stage("repair-verify");
     let mut random = Random::announced();
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
-    // Three chunks; and a small file whose content rode in the log.
+    // One file with three chunks, and a small file whose data was inlined in the log.
     let files = upload(&cluster, 2, "dir", [(5 << 20) / 2, 5000].into_iter(), &mut random);
     cluster.wait_at_rest();
     let verify = |slot: usize, body: String| cluster.http(slot).post("/repair/verify", body);
@@ -191,7 +191,7 @@ fn p7_verifying_a_file_tells_and_repairs() {
         .json();
     assert_eq!(verdict["state"], "healthy", "{verdict}");
 
-    // A node that does not answer is said to be so.
+    // An unreachable node is reported as such.
     cluster.kill(hurt);
     let verdict: Value = verify(cluster.leader(), of(&files[0].0)).expect(&[200]).json();
     assert_eq!(verdict["state"], "degraded", "{verdict}");
@@ -229,7 +229,7 @@ fn p7_verifying_a_file_tells_and_repairs() {
 fn p7_what_no_node_has_a_good_copy_of_is_named() {
     let sandbox = stage("repair-unrepairable");
     let mut random = Random::announced();
-    // A busy scrub would repair the first copy while the second is being damaged.
+    // A busy scrub would repair the first copy while the second is being corrupt.
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
     let files = upload(&cluster, 1, "deep/down", (0..5).map(|_| 100 << 10), &mut random);
     cluster.wait_at_rest();
@@ -251,7 +251,7 @@ fn p7_what_no_node_has_a_good_copy_of_is_named() {
         assert_eq!(number(&status, "unrepairable_chunks"), 1, "{status}");
         assert_eq!(number(&status, "found_corrupt"), 1, "{status}");
         assert_eq!(number(&status, "repaired"), 0, "{status}");
-        // The names of files that were on their way a moment ago are told for some seconds more.
+        // Files that were recently in transit stay in the report for a few seconds.
         let recovery = wait_until("it alone is missing", HANG, || {
             let recovery = ask(&cluster, slot, "/recovery/status");
             (recovery["missing_files"] == json!(["deep/down/file-3"])).then_some(recovery)
@@ -263,14 +263,14 @@ fn p7_what_no_node_has_a_good_copy_of_is_named() {
             "{recovery}"
         );
     }
-    // It is not served as something else, and the others are.
+    // The lost file is not served with wrong data, and the other files are still served.
     let refused = cluster.http(1).try_get("/upload/deep/down/file-3");
     assert!(
         !refused.is_ok_and(|reply| reply.status == 200),
         "something was served"
     );
     assert_served(&cluster, 1, &files[..3]);
-    // Deleted, it is nobody's worry any more.
+    // Deleting the file clears the report.
     cluster.http(1).delete("/upload/deep/down/file-3").expect(&[204]);
     for slot in cluster.slots() {
         wait_for("it is forgotten", Duration::from_secs(30), || {
@@ -289,7 +289,7 @@ fn p7_internal_endpoints_ask_for_the_secret_and_never_touch_what_files_name() {
     let secret = sandbox.path("secret");
     fs::write(&secret, "the cluster's own secret\n").expect("write the secret");
     let secret = secret.to_string_lossy().into_owned();
-    // Slow enough that something is still missing when it is brought.
+    // Recovery is slow enough that a chunk is still missing when the test uploads it.
     let arguments = ["--secret-file", &secret, "--recovery-mib-per-s", "1"];
     let cluster = Cluster::builder(&sandbox).arguments(&arguments).start();
     let content = random.bytes(20 << 20);
@@ -313,7 +313,7 @@ fn p7_internal_endpoints_ask_for_the_secret_and_never_touch_what_files_name() {
     let known = ("authorization", "Bearer the cluster's own secret");
     let (replicate, delete) = (format!("/replicate/{last}"), format!("/delete-content/{last}"));
     for path in [&replicate, &delete] {
-        // Nothing is read of a body that comes with them, so a long one would break the connection.
+        // The body of a rejected request is not read, so a long body would break the connection.
         cluster.http(2).post(path, "body").expect(&[401]);
         for wrong in [
             "Bearer the cluster's own secreT",
@@ -352,7 +352,7 @@ fn p7_internal_endpoints_ask_for_the_secret_and_never_touch_what_files_name() {
     let began = Instant::now();
     cluster.start_node(hurt);
     cluster.wait_ready();
-    // It takes copies of what it knows to be named: first it reads its log again.
+    // The node accepts only chunks that it knows to be referenced, so it must replay its log first.
     wait_for("the node knows what is named", Duration::from_secs(20), || {
         number(&ask(&cluster, hurt, "/recovery/status"), "named_chunks") == 20
     });

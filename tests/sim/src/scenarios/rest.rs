@@ -1,4 +1,4 @@
-//! REST through every node, beside a mount, beside clients that stall, and on a node that cannot serve.
+//! The REST API on every node: alongside a mount, with stalled clients, and on a node that cannot serve.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -39,7 +39,7 @@ fn p5_every_node_answers_with_what_was_acknowledged_before() {
             text.as_bytes(),
             "node {writer} to the mount"
         );
-        // No text is shorter than the one before, so nothing of that is left.
+        // Each text is at least as long as the previous one, and so overwrites it completely.
         overwrite(&mount, "back", text.clone().into_bytes());
         assert_eq!(
             cluster.http(reader).get("/upload/back").expect(&[200]).text(),
@@ -151,16 +151,16 @@ fn rest_status_tells_who_leads_and_whether_it_can_write() {
     assert!(ids.iter().all(|id| *id == ids[0] && id.len() == 32), "{ids:?}");
 }
 
-/// Says `text` and then nothing more, and reads nothing.
+/// Sends `text` and then stalls without reading.
 fn says(http: &Http, text: &str) -> TcpStream {
     let mut stream = TcpStream::connect(http.address()).expect("connect");
     stream.write_all(text.as_bytes()).expect("send");
     stream
 }
 
-/// Small calls, each in time.
+/// Asserts that small requests complete promptly.
 fn assert_small_calls(http: &Http) {
-    // Not on a connection that was kept: it is idle the longest, so the node may be closing it just now.
+    // Use a new connection. The pooled one has been idle the longest, so the node may be closing it.
     let http = Http::new(http.address());
     for path in [
         "/download/small",
@@ -192,7 +192,7 @@ fn rest_clients_that_do_not_read_hold_up_nobody() {
         .collect();
     std::thread::sleep(Duration::from_secs(1));
     assert_small_calls(http);
-    // One that reads is served, for those that do not give way.
+    // A client that reads is served, because stalled clients are displaced.
     assert_eq!(http.get("/download/large").expect(&[200]).body.len(), 24 << 20);
 }
 
@@ -237,7 +237,7 @@ fn without_a_quorum_rest_says_503_and_why_within_its_timeout() {
     let cluster = Cluster::start(&sandbox);
     let left = cluster.leader();
     let http = cluster.http(left);
-    // So it has its session, and requests wait in calls.
+    // Make the node open its session, so that later requests block in their calls.
     http.post("/upload/file", "content").expect(&[201]);
     for slot in cluster.followers() {
         cluster.kill(slot);
@@ -252,7 +252,7 @@ fn without_a_quorum_rest_says_503_and_why_within_its_timeout() {
         },
     );
     type Request = (&'static str, fn(&Http) -> (u16, String));
-    // What is given up may still be done later, so the file that is looked at in the end is none of these.
+    // An abandoned request may still take effect, so none of these touches the file that is checked at the end.
     let requests: [Request; 4] = [
         ("POST", |http| http.raw("POST", b"/upload/new")),
         ("GET", |http| http.raw("GET", b"/upload/file")),
@@ -284,7 +284,7 @@ fn a_node_that_is_being_stopped_asks_to_come_again() {
     let head =
         "PUT /upload/slow HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1000000\r\n\r\n";
     let mut upload = says(cluster.http(1), head);
-    // The node has begun with it when it asks for the body.
+    // The node has started on the request once it asks for the body.
     let mut first = [0_u8; 12];
     upload.read_exact(&mut first).expect("receive");
     assert_eq!(String::from_utf8_lossy(&first), "HTTP/1.1 100");

@@ -1,4 +1,4 @@
-//! Sessions: whom the cluster waits for before it frees what was unlinked, and who speaks for whom.
+//! Sessions: which ones the cluster waits for before it frees unlinked files, and how they are authenticated.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,7 @@ use quorumfs_tests::wire_client::{WireClient, create_in_root};
 use super::mount::Mount;
 use super::stage::stage;
 
-/// For what takes a second or two on a machine that has nothing else to do. What this file is about takes a minute or never
-/// ends where it does not work.
+/// The events in this file take a second or two when they work, and at least a minute when they do not.
 const SOON: Duration = Duration::from_secs(30);
 
 #[test]
@@ -22,7 +21,7 @@ fn p7_processes_that_are_gone_are_not_waited_for() {
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);
     wait_for_sessions(&cluster, 4);
-    // A node that ends in order says so: the session of a closed connection would lapse only after 10 s.
+    // A node closes its session on a clean shutdown. Otherwise the session would expire only after 10 s.
     let end_in_order = |slot: usize| {
         assert!(cluster.terminate(slot).success());
         let ended = Instant::now();
@@ -33,13 +32,13 @@ fn p7_processes_that_are_gone_are_not_waited_for() {
     end_in_order(follower);
     cluster.start_node(follower);
     wait_for_sessions(&cluster, 4);
-    // So does a leader, although there is another after it.
+    // A leader does so too, although leadership moves to another node.
     let leader = cluster.leader();
     end_in_order(leader);
     cluster.start_node(leader);
     cluster.wait_ready();
     wait_for_sessions(&cluster, 4);
-    // One that was killed says what it was when it starts again.
+    // A killed node reports its previous session when it restarts.
     let follower = cluster.followers()[0];
     cluster.restart(follower);
     cluster.wait_log(follower, "ended the session of the previous process", SOON);
@@ -77,7 +76,7 @@ fn a_session_is_spoken_for_by_its_own_client_only() {
             "{attempt:?} is answered {reply:?}"
         );
     }
-    // Its own client does all that, on a stream of its own each time, and after a change of leader.
+    // The session's real client can do all of this, on a new stream each time and after a leader change.
     assert!(matches!(client.mutate(&make(1)), ClientResponse::Outcome(Ok(_))));
     assert!(matches!(
         client.call(&client.opening()),

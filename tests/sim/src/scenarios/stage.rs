@@ -1,4 +1,4 @@
-//! The simulated machines below the harness of the whole-cluster tests.
+//! Runs the cluster test harness on simulated machines.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -66,7 +66,7 @@ pub fn machine_of(cluster: &Cluster, slot: usize) -> Machine {
     Machine::at(*address.ip())
 }
 
-/// Cuts the way between two machines in both directions, or mends it.
+/// Partitions two machines from each other in both directions, or heals the partition.
 pub fn set_cut(one: Machine, other: Machine, is_cut: bool) {
     let link = Link {
         loss: is_cut.into(),

@@ -1,4 +1,4 @@
-//! The sweeper in whole clusters: what nobody names goes, what a slow writer will still name stays.
+//! The sweeper in a cluster: it removes unreferenced chunks, but keeps those that a slow writer may still reference.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +13,11 @@ use quorumfs_tests::wire_client::{WireClient, create_in_root};
 use super::stage::stage;
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// Node 1 looks over what it holds once an hour, the others every second.
+/// Node 1 sweeps once an hour, and the others every second.
 const LAZY: usize = 1;
 
-/// Makes a file and names `chunk` as its content, in the session's commands `sequence` and the one after it; from then on
-/// the session names no chunk below `low_water` any more.
+/// Creates a file that references `chunk`, using the sequence numbers `sequence` and `sequence + 1`. The session declares that it
+/// will not reference any chunk below `low_water` afterwards.
 fn name_it(client: &WireClient, chunk: &NewChunk, name: &str, sequence: u64, low_water: u64) {
     let create = create_in_root(name, NewKind::File);
     let reply = client.mutate(&client.operation(0, sequence, create));
@@ -68,7 +68,7 @@ fn what_a_slow_writer_has_put_stays_until_its_session_has_ended() {
         .collect();
     wait_for("all have all copies", Duration::from_secs(10), || all_hold(5));
 
-    // Many passes later all is there, and nobody may delete it: it may still be named.
+    // After many sweeps all chunks remain and cannot be deleted, because they may still be referenced.
     let passes = Instant::now();
     let known = ("authorization", "Bearer the cluster's own secret");
     let delete = |slot: usize, chunk: &NewChunk| {
@@ -87,7 +87,7 @@ fn what_a_slow_writer_has_put_stays_until_its_session_has_ended() {
         assert!(reply.body == content, "node {slot} serves what was named late");
     }
 
-    // The session lives and has moved past two that it did not name: they are freed, and what it may still name stays.
+    // The live session has moved past two unreferenced chunks. Those are freed, and the chunks that it may still reference stay.
     let disk_before = disk_bytes(&content_directory(&cluster, 2));
     name_it(&client, &chunks[3], "later", 3, 4);
     let others_hold = |count: u64| held(2) == count && held(3) == count;
@@ -102,7 +102,7 @@ fn what_a_slow_writer_has_put_stays_until_its_session_has_ended() {
         std::thread::sleep(Duration::from_millis(200));
     }
 
-    // The session ends: what it did not name is freed by those that look, and by hand on the one that does not.
+    // When the session ends, the sweeping nodes free its unreferenced chunks. On the lazy node they are deleted manually.
     client.close();
     wait_for(
         "the others free what nobody names",

@@ -1,4 +1,4 @@
-//! WebDAV on a node that asks for a password, beside a mount.
+//! WebDAV with password authentication, alongside a mount.
 
 use std::fs;
 

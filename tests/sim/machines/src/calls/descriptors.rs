@@ -1,4 +1,4 @@
-//! What descriptors of all kinds share: reading, writing, closing and polling.
+//! Calls that apply to every kind of descriptor: read, write, close and poll.
 
 use std::ffi::{c_int, c_uint};
 use std::slice::{from_raw_parts, from_raw_parts_mut};
@@ -69,7 +69,7 @@ fn watch(call: &mut Call, mut poller: c_int, watched: c_int, token: u64) -> Repl
     if let Object::Duplicate(original) = call.object(poller)? {
         poller = *original;
     }
-    // A real one, as tokio has for signals, is never ready.
+    // A real descriptor, such as tokio's signal pipe, is never ready.
     call.descriptors
         .entry(watched)
         .and_modify(|known| known.watched = Some((poller, token)));
@@ -82,7 +82,7 @@ fn poll(call: &mut Call, poller: c_int, room: usize, mut limit: Option<Duration>
     let thread = call.caller.thread;
     match call.object(poller)? {
         Object::Poller { ready, waiter } if ready.is_empty() => *waiter = Some(thread),
-        // Others get their turn all the same.
+        // Yield to other threads even when events are ready.
         _ => limit = Some(Duration::ZERO),
     }
     call.wait(limit);

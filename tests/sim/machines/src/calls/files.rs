@@ -1,4 +1,4 @@
-//! Files. Every path of a simulated thread leads to the disk of its machine, which has neither /proc nor /etc.
+//! File system calls. Every path that a simulated thread uses refers to its machine's disk, which has no /proc or /etc.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_uint, c_void};
 use std::mem::zeroed;
@@ -17,7 +17,7 @@ use crate::disk::{Disk, Inode, PAGE_BYTES};
 use crate::scheduler::Call;
 use crate::world::{Listing, Object, OpenFile, Reply, World};
 
-/// What the umask of a node leaves of a mode.
+/// The permission bits that a node's umask allows.
 const PERMISSIONS: u32 = 0o700;
 /// The share of flushes that take many times as long as usual, up to a limit.
 const STALLING_SHARE: f64 = 0.03;
@@ -44,7 +44,7 @@ replace! {
     fn statvfs(name: *const c_char, space: *mut libc::statvfs) -> c_int => |call| tell_space(disk(call), space);
     fn fstatvfs(of: c_int, space: *mut libc::statvfs) -> c_int where is_simulated(of) => |call| tell_space(disk(call), space);
 
-    // The stream of a directory is its descriptor.
+    // A directory stream is represented by its descriptor.
     fn opendir(name: *const c_char) -> *mut c_void => |call| list(call, libc::AT_FDCWD, path(name));
     // Only for directories, as `remove_dir_all` needs it.
     fn openat64(at: c_int, name: *const c_char, flags: c_int, mode: u32) -> c_int => |call| list(call, at, path(name));
@@ -82,9 +82,9 @@ replace! {
     };
     fn fsync(of: c_int) -> c_int where is_simulated(of) => |call| flush(call, of);
     fn fdatasync(of: c_int) -> c_int where is_simulated(of) => |call| flush(call, of);
-    // A machine has one process.
+    // A machine has only one process, so locks never conflict.
     fn flock(of: c_int, operation: c_int) -> c_int where is_simulated(of) => |_| Ok(0);
-    // These promise nothing.
+    // These calls give no guarantees, so they can be ignored.
     fn sync_file_range(of: c_int, offset: u64, length: u64, flags: c_uint) -> c_int where is_simulated(of) => |_| Ok(0);
     fn posix_fadvise(of: c_int, offset: u64, length: u64, advice: c_int) -> c_int where is_simulated(of) => |_| Ok(0);
 }

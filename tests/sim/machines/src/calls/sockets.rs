@@ -1,4 +1,5 @@
-//! Sockets: TCP over IPv4; only those that connect may block. Other kinds and names of hosts are refused, so nothing reaches a real network.
+//! Socket calls for TCP over IPv4. Only client sockets may be blocking. Other socket types and host name lookups fail, so no
+//! traffic reaches a real network.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::net::SocketAddrV4;
@@ -76,7 +77,7 @@ replace! {
     fn shutdown(socket: c_int, how: c_int) -> c_int where is_simulated(socket) => |call| call.send_packet(socket, Packet::End);
 }
 
-/// Makes a call; a socket that blocks repeats it each millisecond until it can be answered.
+/// Makes a call. On a blocking socket, retries every millisecond until the call completes.
 fn patiently(call: &mut Call, socket: c_int, attempt: impl Fn(&mut Call) -> Reply) -> Reply {
     loop {
         match attempt(call) {

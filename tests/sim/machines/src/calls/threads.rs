@@ -1,4 +1,4 @@
-//! Threads, their waits, clocks and random bytes.
+//! Calls for threads, waiting, clocks and random bytes.
 
 use std::ffi::{c_int, c_uint, c_void};
 use std::slice::from_raw_parts_mut;
@@ -13,7 +13,7 @@ use crate::world::{Object, Reply};
 
 type Routine = extern "C" fn(*mut c_void) -> *mut c_void;
 
-/// What has no function of its own, and is reached by syscall(2).
+/// The system calls that are made through syscall(2) instead of a libc wrapper.
 const NUMBERED: [i64; 6] = [
     libc::SYS_futex,
     libc::SYS_getrandom,
@@ -40,7 +40,7 @@ replace! {
         }
         Ok(libc::pthread_join(handle, result) as usize)
     };
-    // Locks yield a few times before they wait; who holds them cannot run before that.
+    // Locks yield a few times before they block. The holder runs only once they block.
     fn sched_yield() -> c_int => |_| Ok(0);
     fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int => |call| {
         let now = call.clock(clock);
