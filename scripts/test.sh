@@ -5,22 +5,24 @@
 #   scripts/test.sh all                adds lints, documentation, all cluster tests, conformance suites and 1,000 simulation runs
 #   scripts/test.sh rest               only the steps that `all` adds to `scripts/test.sh` without arguments
 #   scripts/test.sh soak [MINUTES]     repeats the tests and the simulation with new seeds for MINUTES (default 60)
-#   scripts/test.sh storms [COUNT]     simulation runs with new seeds, until one fails or COUNT have passed
+#   scripts/test.sh sim [COUNT]        simulation runs with new seeds, until one fails or COUNT have passed
 #   scripts/test.sh quick              lints, documentation, unit tests
 #   scripts/test.sh cluster [FILTER]   all cluster tests, or those whose names contain FILTER
 #
 # QUORUMFS_TEST_SCALE=1 runs the heavy tests at full size (4 GiB, 100,000 entries); the default is a quarter.
-# QUORUMFS_TEST_STORMS=N sets the number of simulation runs in `all` and `rest`.
+# QUORUMFS_TEST_SIM_RUNS=N sets the number of simulation runs in `all` and `rest`.
 # The logs of a failed test are kept in target/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 part=${1:-first}
-case $part in first | all | rest | soak | storms | quick | cluster) ;; *) sed -n '2,14s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
+# `storms` and QUORUMFS_TEST_STORMS are the names that earlier releases used.
+[ "$part" != storms ] || part=sim
+case $part in first | all | rest | soak | sim | quick | cluster) ;; *) sed -n '2,14s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
 [[ $part != soak || ${2:-60} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of minutes; try: scripts/test.sh soak 60" >&2; exit 2; }
-[[ $part != storms || ${2:-1} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of runs; try: scripts/test.sh storms 1000" >&2; exit 2; }
+[[ $part != sim || ${2:-1} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of runs; try: scripts/test.sh sim 1000" >&2; exit 2; }
 new_seed() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
-[ "$part" != storms ] ||
-  exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --findings 1
+[ "$part" != sim ] ||
+  exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --max-failures 1
 [ "$(id -u)" = 0 ] || { echo "test.sh: the tests mount, which needs root: sudo scripts/test.sh $*" >&2; exit 1; }
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Keep the user's QuorumFS settings from affecting the tests.
@@ -32,9 +34,9 @@ first_clusters='test(=rest::rest_any_node_takes_what_any_node_serves)
   or test(=p5_creations::p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed)
   or test(=p1_durability::p1_kill_of_every_process_at_once_loses_nothing_acknowledged)
   or test(=p7_membership::p7_a_wiped_node_comes_back_by_itself_and_is_whole_again)'
-first_storms=30
-scenes='test(/^scenarios::/)'
-units="not (binary(cluster) or $scenes)"
+first_runs=30
+scenarios='test(/^scenarios::/)'
+units="not (binary(cluster) or $scenarios)"
 
 step() { printf '\n=== %s (%s)\n' "$*" "$(date +%T)"; }
 
@@ -158,10 +160,10 @@ build_earlier() {
 run() { step "$2"; cargo nextest run --cargo-quiet --test-threads 6 -E "($1) and not $left_out"; }
 
 # Runs the randomized simulation (tests/sim).
-storms() { step "simulation runs: $*"; "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
+simulate() { step "simulation runs: $*"; "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
 
 # Runs the scripted simulation scenarios in an optimized build.
-scenes() { step "simulated scenes"; cargo nextest run --cargo-quiet --cargo-profile sim --bin quorumfs-sim -E "$scenes"; }
+scenarios() { step "simulated scenarios"; cargo nextest run --cargo-quiet --cargo-profile sim --bin quorumfs-sim -E "$scenarios"; }
 
 first() {
   build
@@ -169,33 +171,33 @@ first() {
 }
 # $1 is the number of simulation seeds that have already been run.
 rest() {
-  local count=${QUORUMFS_TEST_STORMS:-$((1000 - $1))}
+  local count=${QUORUMFS_TEST_SIM_RUNS:-${QUORUMFS_TEST_STORMS:-$((1000 - $1))}}
   optimize
   # The simulation runs at low priority beside the other steps, because its results do not depend on real time.
-  nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --seed $(($1 + 1)) --count "$count" >"$target/storms.log" 2>&1 &
-  storming=$!
-  trap 'kill "$storming" 2>/dev/null || true; cat "$target/storms.log"' EXIT
+  nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --seed $(($1 + 1)) --count "$count" >"$target/sim.log" 2>&1 &
+  simulating=$!
+  trap 'kill "$simulating" 2>/dev/null || true; cat "$target/sim.log"' EXIT
   lints
   install_tools
   build_earlier
   run "binary(cluster) and not ($first_clusters)" "all other cluster tests"
-  scenes
+  scenarios
   step "lease model and import cycles"
   cargo nextest run --cargo-quiet -p quorumfs-leases-model -p quorumfs-structure
-  storms --count 5 --twice
+  simulate --count 5 --twice
   step "simulation runs: waiting for the rest of $count"
   local status=0
-  wait "$storming" || status=$?
+  wait "$simulating" || status=$?
   trap - EXIT
-  cat "$target/storms.log"
+  cat "$target/sim.log"
   return "$status"
 }
 
 install_runner
 case $part in
-  first) first; storms --count "$first_storms" ;;
+  first) first; simulate --count "$first_runs" ;;
   all) optimize_meanwhile; first; rest 0 ;;
-  rest) rest "$first_storms" ;;
+  rest) rest "$first_runs" ;;
   quick) lints; build; run "$units" "unit tests" ;;
   cluster) install_tools; build; [ $# -gt 1 ] || optimize; build_earlier; run "binary(cluster)${2:+ and test($2)}" "cluster tests" ;;
   soak)
@@ -207,9 +209,9 @@ case $part in
     while [ $SECONDS -lt $end ]; do
       seed=$(new_seed)
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed
-      run "not $scenes" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed"
-      scenes
-      storms --seed "$seed" --count 1000
+      run "not $scenarios" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed"
+      scenarios
+      simulate --seed "$seed" --count 1000
     done
     ;;
 esac

@@ -43,7 +43,7 @@ const KNOW_FUSER: &[&str] = &["fuse", "errno", "mountpoint", "serve", "main"];
 const FILE_LINES_MAX: usize = 600;
 
 /// Each guarantee must have a test whose name starts with its number (`p1_…`).
-const PROMISES: &[&str] = &["p1", "p2", "p3", "p4", "p5", "p6", "p7", "p8", "p9"];
+const GUARANTEES: &[&str] = &["p1", "p2", "p3", "p4", "p5", "p6", "p7", "p8", "p9"];
 
 fn all_sources() -> Vec<(PathBuf, String)> {
     ["proto", "node", "mount", "tests"]
@@ -237,16 +237,16 @@ fn every_promise_is_tested() {
     for (_, text) in sources("tests") {
         let lines: Vec<&str> = text.lines().collect();
         for pair in lines.windows(2).filter(|pair| pair[0] == "#[test]") {
-            for promise in PROMISES {
-                if pair[1].starts_with(&format!("fn {promise}_")) {
-                    *named.entry(promise).or_default() += 1;
+            for guarantee in GUARANTEES {
+                if pair[1].starts_with(&format!("fn {guarantee}_")) {
+                    *named.entry(guarantee).or_default() += 1;
                 }
             }
         }
     }
-    let missing: Vec<&&str> = PROMISES
+    let missing: Vec<&&str> = GUARANTEES
         .iter()
-        .filter(|promise| !named.contains_key(**promise))
+        .filter(|guarantee| !named.contains_key(**guarantee))
         .collect();
     assert!(missing.is_empty(), "no test names {missing:?}");
 }

@@ -47,7 +47,7 @@ pub fn values_in(path: &str, mut bytes: &[u8]) -> Vec<u32> {
     }
     assert!(
         bytes.is_empty(),
-        "P3: {path} has {} bytes that nobody wrote so, after {values:?}",
+        "P3: {path} has {} bytes that were never written, after {values:?}",
         bytes.len()
     );
     values

@@ -53,8 +53,8 @@ struct Arguments {
     #[arg(long)]
     twice: bool,
     /// Start no more runs after N failures
-    #[arg(long, value_name = "N", default_value = "5")]
-    findings: NonZero<u64>,
+    #[arg(long, alias = "findings", value_name = "N", default_value = "5")]
+    max_failures: NonZero<u64>,
     /// Number of concurrent runs (default: one per core)
     #[arg(long, value_name = "N")]
     jobs: Option<NonZero<usize>>,

@@ -37,7 +37,7 @@ pub trait Program: Send + Sync {
     /// Runs one step. The mount may crash at any await point.
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
     /// Checks the final state against the results recorded during the run.
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
 }
 
 /// Chooses the programs of a run.

@@ -24,7 +24,7 @@ pub const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
 /// Maximum pause after the last fault. TCP retransmissions and timeouts delay recovery by a few seconds.
 const LAST_PAUSE: Duration = Duration::from_secs(10);
 /// A run that takes this long is hung.
-const STORM_MS_MAX: u64 = 900_000;
+const RUN_MS_MAX: u64 = 900_000;
 
 /// Executes the run if its plan contains all `words`. Otherwise the trace stays empty.
 pub async fn run(words: Vec<String>, no_deferring: bool) {
@@ -42,7 +42,7 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
     tokio::select! {
         outcome = Box::pin(course(plan, programs, &nodes)) => outcome.expect("a call succeeds in a whole cluster"),
         () = nodes.supervise(plan) => {}
-        () = sleep_ms(STORM_MS_MAX) => panic!("P6: a call waits for ever"),
+        () = sleep_ms(RUN_MS_MAX) => panic!("P6: a call waits forever"),
     }
     for node in nodes.all {
         tell(format_args!(
@@ -69,7 +69,7 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
 
     let mount = Mount::new(nodes.addresses(), Durability::Close).await;
     for program in programs {
-        program.judge(&mount).await?;
+        program.check_result(&mount).await?;
     }
     checkers::chunks_are_in_place(nodes).await;
     checkers::states_are_equal(nodes).await;
@@ -91,11 +91,11 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
 
 async fn strike_and_recover(faults: Faults<'_>) {
     if faults.plan.is_gentle {
-        blow_gently(faults.plan, &faults).await;
+        inject_single_faults(faults.plan, &faults).await;
     } else {
-        blow(faults.plan, &faults).await;
+        inject_faults(faults.plan, &faults).await;
     }
-    tell_fault("the storm is over");
+    tell_fault("all faults have ended");
     checkers::all_take_part(faults.nodes).await;
     if faults.mounts.has_any_crashed() {
         // A leader that did not see the mount's connection close keeps its write leases for the eviction time.
@@ -107,7 +107,7 @@ async fn strike_and_recover(faults: Faults<'_>) {
 }
 
 /// Injects one fault at a time, letting the cluster settle in between.
-async fn blow_gently(plan: &Plan, faults: &Faults<'_>) {
+async fn inject_single_faults(plan: &Plan, faults: &Faults<'_>) {
     limit_pauses(FAILOVER_PAUSE);
     let end = elapsed() + plan.length;
     while elapsed() < end {
@@ -119,7 +119,7 @@ async fn blow_gently(plan: &Plan, faults: &Faults<'_>) {
 }
 
 /// Injects two faults at a time, plus the severe one.
-async fn blow(plan: &Plan, faults: &Faults<'_>) {
+async fn inject_faults(plan: &Plan, faults: &Faults<'_>) {
     let end = elapsed() + plan.length;
     let again_and_again = async || {
         while elapsed() < end {

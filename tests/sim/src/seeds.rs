@@ -10,7 +10,7 @@ use std::time::Instant;
 use nix::sys::resource::{Resource, setrlimit};
 
 use crate::Arguments;
-use crate::trace::{FAULT, FINDING};
+use crate::trace::{FAILURE, FAULT};
 
 /// A run that uses this much CPU time is stuck in a loop. A wall-clock limit could be exceeded on a busy machine.
 const CPU_S_MAX: u64 = 600;
@@ -22,16 +22,16 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     let start = Instant::now();
     let [begun, passed, failed] = [0; 3].map(AtomicU64::new);
     let work = || {
-        while failed.load(Relaxed) < arguments.findings.get() {
+        while failed.load(Relaxed) < arguments.max_failures.get() {
             let number = begun.fetch_add(1, Relaxed);
             if number >= arguments.count.get() {
                 return;
             }
             let seed = arguments.seed.wrapping_add(number);
-            match judge(seed, arguments) {
+            match check_seed(seed, arguments) {
                 Ok(has_run) => passed.fetch_add(has_run.into(), Relaxed),
-                Err(finding) => {
-                    say(&format!("seed {seed}: {finding}"));
+                Err(failure) => {
+                    say(&format!("seed {seed}: {failure}"));
                     failed.fetch_add(1, Relaxed)
                 }
             };
@@ -54,20 +54,20 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     }
     let program = std::env::args().next().unwrap_or_default();
     say(&format!(
-        "`{program} --seed SEED --trace ''` repeats a storm and tells its story"
+        "`{program} --seed SEED --trace ''` reproduces a run and prints its trace"
     ));
     ExitCode::FAILURE
 }
 
 /// Returns whether the seed was run, or its failure.
-fn judge(seed: u64, arguments: &Arguments) -> Result<bool, String> {
-    let (story, verdict) = run_one(seed, arguments)?;
-    if story.is_empty() {
-        return verdict.and(Ok(false));
+fn check_seed(seed: u64, arguments: &Arguments) -> Result<bool, String> {
+    let (trace, result) = run_one(seed, arguments)?;
+    if trace.is_empty() {
+        return result.and(Ok(false));
     }
     if let Some(text) = &arguments.trace {
         say(&Vec::from_iter(
-            story
+            trace
                 .lines()
                 .filter(|line| mentions(line, text) || line.contains(FAULT)),
         )
@@ -75,8 +75,8 @@ fn judge(seed: u64, arguments: &Arguments) -> Result<bool, String> {
     }
     if arguments.twice {
         let (again, _) = run_one(seed, arguments)?;
-        if story != again {
-            let (one, other) = story
+        if trace != again {
+            let (one, other) = trace
                 .lines()
                 .zip(again.lines())
                 .find(|(one, other)| one != other)
@@ -84,7 +84,7 @@ fn judge(seed: u64, arguments: &Arguments) -> Result<bool, String> {
             return Err(format!("two runs differ:\n{one}\n{other}"));
         }
     }
-    verdict.and(Ok(true))
+    result.and(Ok(true))
 }
 
 /// Whether `line` has `text`, and not only as the start of a longer number: chunk 1 is not chunk 10.
@@ -117,13 +117,13 @@ fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), Strin
     let output = command
         .output()
         .map_err(|error| format!("cannot start its process: {error}"))?;
-    let story = String::from_utf8_lossy(&output.stdout).into_owned();
-    let verdict = match story.split_once(FINDING) {
-        Some((_, finding)) => Err(finding.trim().to_owned()),
+    let trace = String::from_utf8_lossy(&output.stdout).into_owned();
+    let result = match trace.split_once(FAILURE) {
+        Some((_, failure)) => Err(failure.trim().to_owned()),
         None if output.status.success() => Ok(()),
         None => Err(format!("its process ended with {}", output.status)),
     };
-    Ok((story, verdict))
+    Ok((trace, result))
 }
 
 /// Prints lines, and exits if standard output is closed.

@@ -9,9 +9,9 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
 /// Marks a line that describes an injected fault.
-pub const FAULT: &str = " STORM ";
+pub const FAULT: &str = " FAULT ";
 /// Marks the failure message at the end of a trace.
-pub const FINDING: &str = " FINDING ";
+pub const FAILURE: &str = " FAILURE ";
 
 /// Sends logs to the trace, and makes a panic in any thread end the run.
 pub fn begin(log: Targets) {
@@ -21,7 +21,7 @@ pub fn begin(log: Targets) {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         tell(format_args!(
-            "{FINDING}{} ({place})",
+            "{FAILURE}{} ({place})",
             panic.payload_as_str().unwrap_or("a panic")
         ));
         // SAFETY: it ends the process. `exit` would run this thread's destructors, which let the simulation continue.

@@ -78,10 +78,10 @@ fn pjdfstest(label: &str, options: Option<&str>) {
     let known: BTreeMap<&str, &str> = KNOWN_FAILURES.iter().copied().collect();
     let unknown: Vec<&&str> = failed.iter().filter(|name| !known.contains_key(**name)).collect();
     assert!(unknown.is_empty(), "failed: {unknown:#?}\n{said}");
-    let mended: Vec<&&str> = passed.iter().filter(|name| known.contains_key(**name)).collect();
+    let fixed: Vec<&&str> = passed.iter().filter(|name| known.contains_key(**name)).collect();
     assert!(
-        mended.is_empty(),
-        "pass now, take them from KNOWN_FAILURES: {mended:?}"
+        fixed.is_empty(),
+        "these pass now; remove them from KNOWN_FAILURES: {fixed:?}"
     );
     assert!(
         passed.len() + known.len() >= 380,

@@ -187,7 +187,7 @@ impl Program for Appends {
         })
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             let files = self.files.lock().clone();
             for (path, pieces) in files {

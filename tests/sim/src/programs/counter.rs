@@ -67,7 +67,7 @@ impl Program for Counter {
         }))
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             wait_until("no lock is left", async || {
                 let locks = mount

@@ -124,7 +124,7 @@ impl Diaries {
                 if self.may_have_gaps(mount.risk) {
                     return Ok(());
                 }
-                assert!(length > 0, "P5: {path} is empty for who wrote it");
+                assert!(length > 0, "P5: {path} is empty on the mount that wrote it");
                 files.insert(path.clone(), vec![value]);
                 note(&files);
                 mount
@@ -233,7 +233,7 @@ impl Program for Diaries {
         })
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             let (diaries, mut bytes) = (self.by_mount.lock().clone(), 0);
             for (owner, diary) in diaries {
@@ -261,7 +261,7 @@ impl Program for Diaries {
                 }
                 assert!(
                     allowed.contains(&files),
-                    "P1: {files:?} is no prefix of what was done after {:?}",
+                    "P1: {files:?} is not a prefix of what was done after {:?}",
                     allowed[0]
                 );
             }

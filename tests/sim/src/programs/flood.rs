@@ -87,7 +87,7 @@ impl Program for Flood {
         }))
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(for_all_files(async |path| {
             let began = elapsed();
             self.returned(&path, mount.read(&path).await?[0], began);

@@ -78,7 +78,7 @@ impl Program for Links {
         })
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(self.survivors.check(mount, PATH))
     }
 }

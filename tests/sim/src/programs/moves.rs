@@ -390,7 +390,7 @@ impl Program for Moves {
         Box::pin(async { join_all(rivals).await.into_iter().collect() })
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             self.survivors.check(mount, PATH).await?;
             let copied = std::mem::take(&mut *self.copied.lock());

@@ -130,7 +130,7 @@ impl Program for Quota {
         })
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             self.survivors.check(mount, PATH).await?;
             // The files are counted here too, because the cluster's own count could be the bug.

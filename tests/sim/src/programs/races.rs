@@ -87,7 +87,7 @@ impl Program for Races {
         })
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             let (names, rounds) = (mount.list(PATH).await?, self.rounds.lock().clone());
             for (number, round) in rounds {

@@ -114,7 +114,7 @@ impl Register {
     }
 
     /// Records and checks a call that returns the value that it wrote or read.
-    async fn judged(&self, mount: &Mount, call: impl Future<Output = Outcome<u32>>) -> Outcome {
+    async fn checked(&self, mount: &Mount, call: impl Future<Output = Outcome<u32>>) -> Outcome {
         let began = elapsed();
         let call = Call {
             mount: mount.number,
@@ -214,22 +214,22 @@ impl Program for Register {
 
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         self.calls.lock().begin_write(mount.number, 0);
-        Box::pin(self.judged(mount, async {
+        Box::pin(self.checked(mount, async {
             mount.create(self.path(), 0, self.length).await.and(Ok(0))
         }))
     }
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         if random_bool(0.35) {
-            Box::pin(self.judged(mount, self.write(mount)))
+            Box::pin(self.checked(mount, self.write(mount)))
         } else if self.makes_snapshots && random_bool(0.1) {
-            Box::pin(self.judged(mount, self.read_in_snapshot(mount)))
+            Box::pin(self.checked(mount, self.read_in_snapshot(mount)))
         } else {
-            self.judge(mount)
+            self.check_result(mount)
         }
     }
 
-    fn judge<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
-        Box::pin(self.judged(mount, self.read(mount, self.path())))
+    fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
+        Box::pin(self.checked(mount, self.read(mount, self.path())))
     }
 }

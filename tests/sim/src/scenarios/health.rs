@@ -271,7 +271,7 @@ fn a_leader_whose_clock_leaps_ahead_does_not_stamp_with_it() {
     // A corrected clock gives normal timestamps. If the clock goes backwards, timestamps continue from the latest one.
     set_shift(0);
     wait_healthy(cluster, HANG);
-    assert!(stamped_ahead("mended").abs() <= 60);
+    assert!(stamped_ahead("corrected").abs() <= 60);
     let before = stamp("last");
     set_shift(-3600);
     let after = stamp("backwards");

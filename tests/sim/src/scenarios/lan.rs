@@ -88,7 +88,7 @@ impl<'a> Lan<'a> {
                 mount.unmount().await.expect("unmount");
                 done
             }));
-            result.send(done).expect("the scene waits");
+            result.send(done).expect("the scenario waits");
         });
         Job(job)
     }
