@@ -24,7 +24,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("This node requires a token");
     browser.fill("token", "qfs_0_wrong");
     browser.click("Log in");
-    browser.wait_text("This is not a token");
+    browser.wait_text("The supplied credential is not a token");
     let token = fs::read_to_string(cluster.data_directory(2).join("admin-token")).expect("read the token");
     browser.fill("token", token.trim());
     browser.click("Log in");
@@ -48,7 +48,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
         .unwrap_or(cluster.leader());
     cluster.kill(victim);
     browser.wait_text("Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node.");
-    browser.wait_item(&format!(" Node {victim} does not answer"));
+    browser.wait_item(&format!(" Node {victim} is unreachable"));
     browser.picture("node-down");
     // Its disk was replaced.
     fs::remove_dir_all(cluster.data_directory(victim)).expect("remove the data folder");
@@ -56,7 +56,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("to go");
     browser.picture("healing");
     browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
-    browser.wait_item(&format!("Node {victim} answers again"));
+    browser.wait_item(&format!("Node {victim} is reachable again"));
 
     browser.be_a_phone();
     browser.prefer_dark();
@@ -71,7 +71,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
     let history = cluster.http(2).get("/history").expect(&[200]).text();
     assert!(
-        history.contains(&format!("Node {victim} does not answer")),
+        history.contains(&format!("Node {victim} is unreachable")),
         "from before the kill: {history}"
     );
 }
@@ -271,8 +271,8 @@ fn without_a_majority_the_dashboard_gives_advice_and_offers_no_removal() {
     let buttons = "[...document.querySelectorAll('article button')].map(button => button.innerText)";
     browser.open(&format!("http://{}/", cluster.http(1).address()));
     wait_value(&browser, buttons, "Remove,Remove");
-    let labels = r"document.body.innerText.match(/\w+(?=: \d+% of [\d.]+ .iB used)/g)";
-    wait_value(&browser, labels, "Disk,Disk,Disk,Cluster");
+    let labels = r"document.body.innerText.match(/.+(?=: \d+% of [\d.]+ .iB used)/g)";
+    wait_value(&browser, labels, "Whole disk,Whole disk,Whole disk,Cluster");
 
     cluster.kill(2);
     cluster.kill(3);

@@ -78,7 +78,7 @@ function Node({ node, own, health, onRemove }) {
         ['Free space', bytes(report.available_bytes), !report.has_space],
         peer && ['Response time', micros(peer.response.mean_us)],
         ['Version', report.version || 'unknown']]} />
-      <${UsageBar} label="Disk" space=${report} />`
+      <${UsageBar} label="Whole disk" space=${report} />`
     : html`<p class="bad">Unreachable: <${Message} text=${node.problem ?? 'no response'} /></p>`}
     ${!isOwn && onRemove && html`<button class="plain" onClick=${() => onRemove(node)}>Remove</button>`}</article>`;
 }
@@ -90,7 +90,7 @@ const PLOTS = [
   { title: 'Bytes per second', series: [['written', 'written_bytes_per_s'], ['read', 'read_bytes_per_s']], text: bytes, least: 4096, steps: Array.from({ length: 50 }, (_, power) => 2 ** power) },
 ];
 
-/** Plots the last hour. The legend shows the values under the pointer. */
+/** Plots the available history, from three minutes up to an hour. The legend shows the values under the pointer. */
 function Plot({ plot, history }) {
   const place = useRef(), chart = useRef();
   const data = [history.samples.map(sample => sample.unix_ms / 1000), ...plot.series.map(([, key]) => history.samples.map(sample => sample[key]))];
@@ -98,7 +98,10 @@ function Plot({ plot, history }) {
     // Colours are looked up on every draw, because the colour scheme can change.
     const colour = name => () => getComputedStyle(document.documentElement).getPropertyValue(name);
     const axis = { stroke: colour('--soft'), grid: { stroke: colour('--line'), width: 1 }, ticks: { show: false }, font: '11px system-ui' };
-    const lastHour = () => [Date.now() / 1000 - 3600, Date.now() / 1000];
+    const lastHour = ({ data: [times] }) => {
+      const now = Date.now() / 1000;
+      return [Math.max(now - 3600, Math.min(now - 180, ...times)), now];
+    };
     chart.current = new uPlot({
       width: place.current.clientWidth, height: 170, legend: { live: true }, cursor: { y: false },
       scales: { x: { range: lastHour }, y: { range: (_, __, top) => [0, Math.max(top * 1.1, plot.least)] } },
@@ -184,7 +187,7 @@ export function Dashboard() {
     <div class="columns">
       <section><h2>Capacity</h2>
         ${space ? html`<p class="large">${bytes(space.capacity_bytes - space.available_bytes)} <span class="soft">used, ${bytes(space.available_bytes)} free</span></p><${UsageBar} label="Cluster" space=${space} />` : html`<p class="soft">Not known yet.</p>`}
-        ${status.snapshots?.count > 0 && html`<p class="soft">${bytes(status.snapshots.kept_bytes)} is used only by ${counted(status.snapshots.count, 'snapshot')}</p>`}
+        ${status.snapshots?.count > 0 && html`<p class="soft">Includes ${bytes(status.snapshots.kept_bytes)} retained by ${counted(status.snapshots.count, 'snapshot')}</p>`}
         ${recovery && html`<${Facts} rows=${[['Files and directories', number(recovery.total_files)], ['Replicas per chunk', number(recovery.replica_count)]]} />`}</section>
       <section><h2>Mounts</h2>
         ${mounts?.length ? html`<ul class="mounts">${mounts.map(mount => html`<li>${mount.replace(/^mount on /, '')}</li>`)}</ul>` : html`<p class="soft">${mounts ? 'The filesystem is not mounted anywhere.' : 'Not known without a leader.'}</p>`}</section>

@@ -16,7 +16,7 @@ export function hasMajority(nodes) {
 }
 
 /**
- * Removes error numbers from a message. Events that an older version recorded still contain them.
+ * Removes error numbers from a message. Disk errors and reports from older nodes can contain them.
  * @param {string} message
  */
 const withoutErrno = message => message.replace(/ \(os error \d+\)/g, '');
