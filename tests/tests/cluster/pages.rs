@@ -30,7 +30,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.click("Log in");
     browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
     browser.wait_text(&mount.directory().display().to_string());
-    browser.wait_item("This node takes part in its cluster");
+    browser.wait_item("This node started participating in the cluster");
     browser.picture("calm");
     browser.wait_fits();
 
