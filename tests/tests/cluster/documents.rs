@@ -1,4 +1,4 @@
-//! What the README and the administrator's document print is run as it is printed.
+//! Runs the shell examples in the README and the manual, so that they stay correct.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,10 +13,19 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 const README: &str = "README.md";
 const ADMINISTRATION: &str = "node/docs/administration.md";
+const BACKUP: &str = "node/docs/backup.md";
+const INSTALLATION: &str = "node/docs/installation.md";
+const MEMBERSHIP: &str = "node/docs/membership.md";
+const MONITORING: &str = "node/docs/monitoring.md";
+const MOUNTING: &str = "node/docs/mounting.md";
+const RECOVERY: &str = "node/docs/recovery.md";
+const SECURITY: &str = "node/docs/security.md";
+const SIMULATION: &str = "node/docs/simulation.md";
 const SNAPSHOTS: &str = "node/docs/snapshots.md";
+const TOUR: &str = "node/docs/tour.md";
 
 /// Commands that no test runs, and why.
-const NOT_RUN: [(&str, &str); 5] = [
+const NOT_RUN: [(&str, &str); 4] = [
     ("scripts/test.sh  ", "it runs this test"),
     (
         "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb\n",
@@ -27,16 +36,15 @@ const NOT_RUN: [(&str, &str); 5] = [
         "scripts/package.sh check upgrades them",
     ),
     ("systemctl enable", "there is no systemd in a test"),
-    ("quorumfs tls node a.example.org", "the same as for shorter names"),
 ];
 
-/// Returns the commands that a document prints, a block each.
-fn blocks(document: &str) -> Vec<String> {
+/// Returns the code blocks of a document that are marked as `language`.
+fn blocks(document: &str, language: &str) -> Vec<String> {
     let text = fs::read_to_string(workspace_directory().join(document)).expect("read a document");
     let mut blocks = Vec::new();
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
-        if line.trim() == "```sh" {
+        if line.trim().strip_prefix("```") == Some(language) {
             let block = lines.by_ref().take_while(|line| line.trim() != "```");
             blocks.push(block.map(|line| format!("{}\n", line.trim_start())).collect());
         }
@@ -44,17 +52,26 @@ fn blocks(document: &str) -> Vec<String> {
     blocks
 }
 
-/// Returns the block that has `part`; [`every_command_is_run_or_it_is_said_why_not`] looks for these calls.
+/// Returns the first shell block that contains `part`. [`every_command_is_run_or_it_is_said_why_not`] looks for these calls.
 fn block(document: &str, part: &str) -> String {
-    let found = blocks(document).into_iter().find(|block| block.contains(part));
+    let found = blocks(document, "sh")
+        .into_iter()
+        .find(|block| block.contains(part));
     found.unwrap_or_else(|| panic!("{document} does not print {part:?} any more"))
 }
 
 #[test]
 fn every_command_is_run_or_it_is_said_why_not() {
     let own = include_str!("documents.rs");
-    for document in [README, ADMINISTRATION, SNAPSHOTS] {
-        for block in blocks(document) {
+    let pages = fs::read_dir(workspace_directory().join("node/docs"))
+        .expect("list the manual")
+        .map(|entry| PathBuf::from(entry.expect("list the manual").file_name()))
+        .filter(|name| name.extension().is_some_and(|extension| extension == "md"))
+        .map(|name| format!("node/docs/{}", name.display()))
+        // The tour is run in full, and the examples for the simulation start test runs themselves.
+        .filter(|page| page != TOUR && page != SIMULATION);
+    for document in pages.chain([README.to_string()]) {
+        for block in blocks(&document, "sh") {
             let calls = own
                 .split("block(")
                 .skip(1)
@@ -90,7 +107,7 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run("mkdir -p projects/drafts; echo plan >projects/plan.odt");
     run(&block(SNAPSHOTS, "snapshot create before-upgrade"));
     run("rm -r projects/*; touch projects/added");
-    let nightly = block(SNAPSHOTS, "snapshot send");
+    let nightly = block(BACKUP, "snapshot send");
     run(&block(SNAPSHOTS, "ls .snapshots"));
     run(&nightly.replace("+%FT", "+0%FT"));
     run(&block(SNAPSHOTS, "quorumfs history"));
@@ -101,47 +118,77 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     );
 }
 
-#[test]
-fn the_first_session_goes_as_the_readme_says() {
-    let sandbox = Sandbox::light("readme");
+/// Runs commands that use the sample cluster on an isolated machine, and checks that their output contains each `expected` text.
+fn run_sample(name: &str, printed: &str, expected: &[&str]) {
+    let sandbox = Sandbox::light(name);
     let programs = programs();
     let [machine] = machines(&sandbox, &programs, ["sample"]);
-    // Where the README says /tmp/quorumfs there may be somebody's own sample; and /usr/share/doc may be large.
+    // The developer's own sample cluster may be in /tmp/quorumfs, and /usr/share/doc may be large.
     let (state, documents) = (
         sandbox.make_directory("state"),
         sandbox.make_directory("share/doc"),
     );
     shell(&format!("cp -a /usr/share/doc/[a-c]* '{}'", documents.display()));
-    let printed = block(README, "cd /tmp/quorumfs/mnt");
     let printed = printed
+        .replace("target/debug", "\"$QUORUMFS_BIN_DIR\"")
         .replace("/tmp/quorumfs", &state.display().to_string())
-        .replace("~-/target/debug", &programs.display().to_string())
         .replace("/usr/share", &sandbox.path("share").display().to_string());
-    let said = machine.run_checked(&format!(
+    let output = machine.run_checked(&format!(
         "export QUORUMFS_STATE='{}' QUORUMFS_BIN_DIR='{}'\ncd '{}'\n{printed}",
         state.display(),
         programs.display(),
         workspace_directory().display()
     ));
-    for expected in [
-        "hello\nhello\nand back",
-        "leader",
-        "node 1 killed",
-        "tar says: 0",
-        "node 1 started",
-        "stopped and removed",
-    ] {
-        assert!(said.contains(expected), "no {expected:?} in:\n{said}");
+    for text in expected {
+        assert!(output.contains(text), "no {text:?} in:\n{output}");
     }
 }
 
-/// The folder of the programs under test.
-fn programs() -> PathBuf {
-    let node = binary("quorumfs-node");
-    node.parent().expect("a program lies in a folder").to_path_buf()
+#[test]
+fn the_first_session_goes_as_the_readme_says() {
+    let printed = block(README, "/tmp/quorumfs/mnt/greeting");
+    run_sample(
+        "readme",
+        &printed,
+        &["node 1 killed\nhello\nhello\n", "stopped and removed"],
+    );
 }
 
-/// Runs each command of a block by itself; `ends` says how it may end.
+#[test]
+fn the_tour_survives_a_node_crash() {
+    let expected = [
+        "hello\nhello\nand back",
+        "leader",
+        "node 1 killed",
+        "tar exited with 0",
+        "node 1 started",
+        "stopped and removed",
+    ];
+    run_sample("tour", &blocks(TOUR, "sh").concat(), &expected);
+}
+
+#[test]
+fn the_installation_steps_produce_a_valid_configuration() {
+    let sandbox = Sandbox::light("installation");
+    let programs = programs();
+    let [machine] = machines(&sandbox, &programs, ["a.example.org"]);
+    machine.run_checked(&block(INSTALLATION, "quorumfs tls node a.example.org"));
+    let config = blocks(INSTALLATION, "toml")
+        .concat()
+        .replace("/etc/quorumfs", "quorumfs-tls");
+    fs::write(machine.home().join("node.toml"), config).expect("write the configuration");
+    machine.run_checked("quorumfs-node --config node.toml --check");
+}
+
+/// Returns the directory of the binaries under test.
+fn programs() -> PathBuf {
+    let node = binary("quorumfs-node");
+    node.parent()
+        .expect("a binary has a parent directory")
+        .to_path_buf()
+}
+
+/// Runs each command of a block separately. `ends` returns the acceptable exit codes of a command.
 fn run_each(machine: &Machine, settings: &str, block: &str, ends: impl Fn(&str) -> Vec<i32>) {
     for command in block.replace("\\\n", "").lines() {
         let output = machine.run(&format!("{settings}\n{command}"));
@@ -156,8 +203,8 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     let programs = programs();
     let all = machines(&sandbox, &programs, ["a", "b", "c", "d", "e", "desk"]);
     let [a, b, c, d, e, desk] = &all;
-    a.run_checked(&block(ADMINISTRATION, "quorumfs tls init  "));
-    a.run_checked(&block(ADMINISTRATION, "node a --renew"));
+    a.run_checked(&block(SECURITY, "quorumfs tls init  "));
+    a.run_checked(&block(SECURITY, "node a --renew"));
     a.run_checked("for name in b c d e; do quorumfs tls node $name; done");
     for machine in &all {
         shell(&format!(
@@ -167,8 +214,8 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
         ));
     }
 
-    // The document has the second node; the others differ in what one expects.
-    let second = block(ADMINISTRATION, "quorumfs-node --slot 2");
+    // The manual shows the command of the second node. The others differ only in slot and host name.
+    let second = block(INSTALLATION, "quorumfs-node --slot 2");
     for (slot, (name, machine)) in ["a", "b", "c"].iter().zip(&all).enumerate() {
         let own = second
             .replace("--slot 2", &format!("--slot {}", slot + 1))
@@ -191,12 +238,12 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     desk.run_checked(&format!(
         "{admin}\necho plan >plan.odt; quorumfs put plan.odt projects/plan.odt"
     ));
-    let said = a.run_checked(&block(ADMINISTRATION, "TOKEN=$("));
+    let said = a.run_checked(&block(SECURITY, "TOKEN=$("));
     assert_eq!(said, "plan\n");
     let transfer = |command: &str| desk.run(&format!("{admin}\n{command}"));
     desk.run_checked(&format!(
         "{admin}\n{}",
-        block(ADMINISTRATION, "members transfer-leader")
+        block(MEMBERSHIP, "members transfer-leader")
     ));
     let again = transfer("quorumfs members transfer-leader 2");
     assert_eq!(again.stdout, b"Node 2 is already the leader.\n");
@@ -210,17 +257,17 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     let refused = desk.run("quorumfs-mount a:3030 /mnt/shared -o mount-timeout=2");
     assert!(!refused.status.success(), "without a certificate: {refused:?}");
     assert!(log_of("a").contains("a TLS handshake failed from=10.99.0.6"));
-    desk.run_checked(&block(ADMINISTRATION, "quorumfs-mount a:3030"));
+    desk.run_checked(&block(MOUNTING, "quorumfs-mount a:3030"));
     assert_eq!(
         desk.run_checked("cat /mnt/shared/projects/plan.odt /mnt/projects/plan.odt"),
         "plan\nplan\n"
     );
     assert!(
-        desk.run_checked(&block(ADMINISTRATION, "user.quorumfs.statistics"))
+        desk.run_checked(&block(MONITORING, "user.quorumfs.statistics"))
             .starts_with('{')
     );
 
-    let fourth = block(ADMINISTRATION, "--slot 4 --join");
+    let fourth = block(MEMBERSHIP, "--slot 4 --join");
     let fifth = fourth
         .replace("--slot 4", "--slot 5")
         .replace("d:", "e:")
@@ -239,7 +286,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
             .replace("quorumfs top ", "timeout 3 quorumfs top "),
         |command| {
             match command.split_whitespace().nth(1) {
-                // They find that this machine does not compare its clock, for example.
+                // These may report warnings, for example that NTP is disabled.
                 Some("status" | "doctor") => vec![0, 1],
                 Some("3") => vec![124],
                 _ => vec![0],
@@ -251,10 +298,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
         machine.run_checked("rm -r /var/lib/quorumfs");
     }
     grow();
-    desk.run_checked(&format!(
-        "{admin}\n{}",
-        block(ADMINISTRATION, "members remove 1 2")
-    ));
+    desk.run_checked(&format!("{admin}\n{}", block(MEMBERSHIP, "members remove 1 2")));
     is_whole(3);
     assert_eq!(desk.run_checked("cat /mnt/shared/projects/plan.odt"), "plan\n");
     wait_for("the removed node says so", PATIENCE, || {
@@ -264,9 +308,9 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     for machine in [c, d, e] {
         machine.kill("quorumfs-node");
     }
-    // On a node that was removed there is still a log to look at.
+    // A removed node still has a log to inspect.
     b.kill("quorumfs-node");
-    let said = b.run(&block(ADMINISTRATION, "quorumfs-node recover"));
+    let said = b.run(&block(RECOVERY, "quorumfs-node recover"));
     let said = String::from_utf8_lossy(&said.stdout).into_owned() + &String::from_utf8_lossy(&said.stderr);
     assert!(said.contains("last entry"), "{said}");
 }
