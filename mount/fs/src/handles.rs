@@ -194,6 +194,13 @@ impl<Put> InodeState<Put> {
             .is_some_and(|committed| committed.content_version == 1)
     }
 
+    /// Whether the file is known to have no name.
+    pub fn is_unlinked(&self) -> bool {
+        self.committed
+            .as_ref()
+            .is_some_and(|committed| committed.links == 0)
+    }
+
     /// Whether all written bytes are committed.
     pub fn is_clean(&self) -> bool {
         self.buffer.is_clean() && self.held_append.is_none()

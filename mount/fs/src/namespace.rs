@@ -133,11 +133,18 @@ impl<C: Cluster> Filesystem<C> {
             name: Name::new(name.to_vec())?,
             existing: IfExists::Refuse,
         };
-        let outcome = match self.open.find(inode).filter(|node| !self.defer_content(node)) {
+        let node = self.open.find(inode);
+        if let Some(unnamed) = node.as_ref().filter(|node| node.state.lock().is_unlinked()) {
+            // The first name publishes the file, so it must not appear if data was lost without the application knowing.
+            self.commit_before_change(unnamed).await?;
+            unnamed.state.lock().failures.unreported()?;
+        }
+        let outcome = match node.filter(|node| !self.defer_content(node)) {
             Some(node) => self.commit_with(&node, link).await?,
             None => self.mutate(link).await?,
         };
         self.recent_lookups.add(inode);
+        self.unlinked.linked(inode);
         match outcome.attributes_of(inode) {
             Some(attributes) => Ok(self.present(attributes.clone()).await),
             None => self.attributes(inode, None).await,

@@ -292,13 +292,7 @@ impl<C: Cluster> Filesystem<C> {
         self.release_locks_of(handle, file.node.inode).await;
         let (is_dirty, is_unlinked) = {
             let state = file.node.state.lock();
-            (
-                !state.is_clean(),
-                state
-                    .committed
-                    .as_ref()
-                    .is_some_and(|committed| committed.links == 0),
-            )
+            (!state.is_clean(), state.is_unlinked())
         };
         // Bytes written through a mapping may arrive after the close.
         if is_dirty && !self.defer_content(&file.node) {

@@ -138,6 +138,11 @@ impl Unlinked {
         }
     }
 
+    /// Cancels the release of a temporary file that was closed and then linked through an O_PATH descriptor.
+    pub(super) fn linked(&self, inode: InodeNumber) {
+        self.inodes.lock().by_others.remove(&inode);
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         let inodes = self.inodes.lock();
         inodes.by_this_mount.is_empty() && inodes.by_others.is_empty()

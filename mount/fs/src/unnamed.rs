@@ -15,14 +15,14 @@ use quorumfs_proto::command::{
     AttributeChanges, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
 };
 use quorumfs_proto::{
-    Acl, Attributes, Command, FsError, InodeNumber, Name, Operation, OperationResult, Sha256, Timestamp,
-    XattrName,
+    Acl, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query,
+    Sha256, Timestamp, XattrName,
 };
 
 use super::acl::inherit;
 use super::namespace::entry_of;
 use super::send::{ChunkRetries, name_chunks};
-use super::{Cluster, Filesystem, FreshContent, Handle, NewFile, OpenFlags};
+use super::{Cluster, Filesystem, FreshContent, Handle, NewFile, OpenFlags, Opened};
 use crate::commit_lock::lock_after_append;
 use crate::handles::Scope;
 use crate::interrupt::check_interrupted;
@@ -120,6 +120,46 @@ impl Destination {
 }
 
 impl<C: Cluster> Filesystem<C> {
+    /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL, the setgid group and the quota of
+    /// `parent`. It is freed after its last close, or when the session ends, unless [`Filesystem::link`] has given it a name.
+    pub async fn tmpfile(
+        &self,
+        parent: InodeNumber,
+        new: NewFile,
+        flags: OpenFlags,
+    ) -> Result<(Attributes, Opened), FsError> {
+        self.writable()?;
+        if parent.is_past() {
+            return Err(FsError::ReadOnly);
+        }
+        let mut inode = new_inode(NewKind::File, NewFile { umask: 0, ..new });
+        let acls = self.inherit_permissions(parent, &mut inode, new.umask).await?;
+        // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
+        let _pending = self.unlinked.begin_call();
+        let create = Operation::CreateDetached {
+            parent: Target::Inode(parent),
+            inode: inode.clone(),
+        };
+        let outcome = match self.mutate_with(create, &acls, |_, _| None).await {
+            // Before feature level 15, an unnamed file cannot belong to a directory. Its quota then applies from the link on.
+            Err(FsError::InvalidArgument | FsError::NotSupported) => {
+                let directory = self.ask(Query::attributes(parent)).await?;
+                if directory.kind != FileKind::Directory {
+                    return Err(FsError::NotDirectory);
+                }
+                if u32::from(directory.mode) & libc::S_ISGID != 0 {
+                    inode.gid = directory.gid;
+                }
+                self.mutate_with(Operation::CreateUnlinked { inode }, &acls, |_, _| None)
+                    .await?
+            }
+            outcome => outcome?,
+        };
+        let (attributes, _) = entry_of(&outcome)?;
+        let opened = self.open_created(&attributes, flags);
+        Ok((attributes, opened))
+    }
+
     /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle unless it
     /// is linked before.
     ///
