@@ -67,4 +67,5 @@ pub use disk_cache::DiskCache;
 pub use interface::{
     Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder, take_reply,
 };
+pub use quorumfs_flow::Activity;
 pub use time_limit::{has_time_limit, without_time_limit};

@@ -29,6 +29,7 @@ use quorumfs_proto::limits::{CHUNK_BYTES_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{Command, FsError, Operation, OperationResult};
 
 use super::{Cluster, Filesystem, FreshContent, OpenInode};
+use crate::call_time::Awaited;
 use crate::commit_lock::lock_commits;
 use crate::handles::{AppendStage, HeldAppend, LastByte, Scope, SharedInode};
 use crate::interrupt::{interruptible, uninterruptible};
@@ -77,9 +78,10 @@ impl<C: Cluster> Filesystem<C> {
         let direct = self.begin_direct_commit(node, Scope::Everything).await?;
         let may_continue = may_continue(data.len(), more_bytes);
         if may_continue {
-            self.within_call_time(interruptible(
-                self.dirty.wait_for_space(node, || self.write_back_all()).map(Ok),
-            ))
+            self.within_call_time(
+                || Awaited::All,
+                interruptible(self.dirty.wait_for_space(node, || self.write_back_all()).map(Ok)),
+            )
             .await?;
         }
         let _lock = lock_commits(node).await?;
@@ -188,6 +190,7 @@ impl<C: Cluster> Filesystem<C> {
                 if length <= INLINE_BYTES_MAX {
                     chunks.push(chunk.inline());
                 } else {
+                    let _upload = node.uploads.begin();
                     match self.cluster.put_chunk(&chunk).await {
                         Err(FsError::ChunkDead) => continue 'attempts,
                         put => put?,

@@ -15,7 +15,8 @@ use std::time::Instant;
 use futures::FutureExt as _;
 use futures::future::{OptionFuture, Shared, join_all};
 use quorumfs_client::without_time_limit;
-use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
+use quorumfs_proto::{FsError, Operation, Outcome};
+use tokio::sync::oneshot;
 
 use super::{Cluster, Durability, Filesystem, OpenInode, Put};
 use crate::commit_lock::{lock_after_append, lock_in_background};
@@ -45,11 +46,17 @@ impl<C: Cluster> Filesystem<C> {
             .upgrade()
             .filter(|_| self.keeps_bytes() && self.options.call_timeout.is_some())
         {
-            None => Box::pin(self.commit_directly(node, scope)).await,
+            None => Box::pin(self.commit_directly(node, scope, None)).await,
             Some(filesystem) => {
-                let node = Arc::clone(node);
-                let committed = spawn_commit(async move { filesystem.commit_directly(&node, scope).await });
-                self.within_call_time(interruptible(committed)).await
+                let (file, (behind_queue, passed)) = (Arc::clone(node), oneshot::channel());
+                let committed = spawn_commit(async move {
+                    filesystem.commit_directly(&file, scope, Some(behind_queue)).await
+                });
+                // The commit first waits for the queue, and from then on depends only on the puts of its own file.
+                let passed = interruptible(passed.map(|_| Ok(())));
+                self.within_call_time(|| self.awaited_by_queue(), passed).await?;
+                self.within_call_time(|| node.awaited(), interruptible(committed))
+                    .await
             }
         }
     }
@@ -78,7 +85,7 @@ impl<C: Cluster> Filesystem<C> {
         // First, so that no entry of another program waits for them. Their commit finds out how they ended.
         self.seal(node, scope);
         let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
-        self.within_call_time(interruptible(join_all(puts).map(Ok)))
+        self.within_call_time(|| node.awaited(), interruptible(join_all(puts).map(Ok)))
             .await?;
         if !self.append_content(node, Waiting::Caller) {
             return Ok(false);
@@ -91,10 +98,19 @@ impl<C: Cluster> Filesystem<C> {
         Ok(true)
     }
 
-    async fn commit_directly(&self, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
+    /// Commits outside the queue. Drops `behind_queue` once the entries that must come first are committed.
+    async fn commit_directly(
+        &self,
+        node: &OpenInode<C>,
+        scope: Scope,
+        behind_queue: Option<oneshot::Sender<()>>,
+    ) -> Result<(), FsError> {
         let result = {
             let direct = self.begin_direct_commit(node, scope).await?;
-            let lock = self.within_call_time(lock_after_append(node)).await;
+            drop(behind_queue);
+            let lock = self
+                .within_call_time(|| node.awaited(), lock_after_append(node))
+                .await;
             let _lock = lock.inspect_err(|_| node.state.lock().commit_later())?;
             self.commit_up_to(node, self.last_in_order(node, &direct)).await
         };
@@ -172,7 +188,8 @@ impl<C: Cluster> Filesystem<C> {
             let direct = self.announce_direct_commit(node, Scope::Everything);
             let locking = async {
                 self.make_way_for_all(std::slice::from_ref(&operation)).await?;
-                self.within_call_time(lock_after_append(node)).await
+                self.within_call_time(|| node.awaited(), lock_after_append(node))
+                    .await
             };
             let _lock = locking.await.inspect_err(|_| node.state.lock().commit_later())?;
             self.commit_with_locked(node, self.last_in_order(node, &direct), operation)
@@ -237,7 +254,7 @@ impl<C: Cluster> Filesystem<C> {
     pub(super) fn seal_locked(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) -> u64 {
         let packs = state.buffer.seal_all();
         state.dirty_since = None;
-        self.start_puts(node.inode, state, &packs);
+        self.start_puts(node, state, &packs);
         self.dirty.update(node, state);
         let last = state.buffer.last_sequence();
         if let Some(queued) = &mut state.queued {
@@ -247,13 +264,20 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Starts the puts of these packs. Small packs are sent inside the command instead.
-    pub(super) fn start_puts(&self, inode: InodeNumber, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
+    pub(super) fn start_puts(
+        &self,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        packs: &[Arc<Pack>],
+    ) {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {
             let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
-            let (place, drain_limit) = (pack.place(inode), Arc::clone(&self.commits.limit));
+            let (place, drain_limit) = (pack.place(node.inode), Arc::clone(&self.commits.limit));
             let earlier = state.puts.values().nth_back(FILE_PUTS_MAX - 1).cloned();
             let limit = self.options.call_timeout.filter(|_| earlier.is_some());
+            let upload = node.uploads.begin();
             let put = async move {
+                let _upload = upload;
                 let bytes = payload.len() as u64;
                 // Before the wait, so that it can be hashed together with earlier chunks.
                 let chunk = cluster.new_chunk(payload, place);

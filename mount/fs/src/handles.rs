@@ -21,6 +21,7 @@ use quorumfs_rules::attributes::without_privileges;
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::DropId;
+use crate::call_time::{Awaited, Uploads};
 use crate::failures::Failures;
 use crate::open_flags::OpenFlags;
 use crate::readahead::Readahead;
@@ -48,8 +49,16 @@ pub struct SharedInode<Put> {
     pub commit_lock: tokio::sync::Mutex<()>,
     /// Held while the kernel's pages of this file are dropped.
     pub page_drop_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The puts of this file, for the timeout of calls that wait for them.
+    pub(crate) uploads: Uploads,
     /// All other state.
     pub state: Mutex<InodeState<Put>>,
+}
+
+impl<Put> SharedInode<Put> {
+    pub(crate) fn awaited(&self) -> Awaited {
+        Awaited::Only(vec![self.uploads.clone()])
+    }
 }
 
 /// The state of an open file.
@@ -432,6 +441,7 @@ impl<Put> OpenFiles<Put> {
                 inode,
                 commit_lock: tokio::sync::Mutex::new(()),
                 page_drop_lock: Arc::default(),
+                uploads: Uploads::default(),
                 state: Mutex::new(InodeState {
                     committed: None,
                     buffer: WriteBuffer::default(),

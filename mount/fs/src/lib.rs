@@ -31,6 +31,7 @@ mod append;
 mod atomic_changes;
 mod attributes;
 pub mod caches;
+mod call_time;
 mod commit;
 mod commit_lock;
 mod counted;

@@ -206,6 +206,7 @@ impl<C: Cluster> Filesystem<C> {
                         || (error == FsError::TimedOut && !has_time_limit())
                         || node.state.lock().is_acknowledged(pack) =>
                 {
+                    let _upload = node.uploads.begin();
                     chunks.push(
                         self.put_new_chunk(pack, pack.place(node.inode), &mut ChunkRetries::default())
                             .await?,
@@ -230,6 +231,7 @@ impl<C: Cluster> Filesystem<C> {
         let mut chunks = Vec::with_capacity(part.packs.len());
         for pack in part.packs {
             let place = pack.place(part.node.inode);
+            let _upload = part.node.uploads.begin();
             chunks.push(self.put_new_chunk(pack, place, retries).await?);
         }
         Ok(chunks)

@@ -18,6 +18,7 @@ use quorumfs_proto::limits::FILE_BYTES_MAX;
 
 use super::{Cluster, Filesystem, Handle, OpenInode, Order, Put};
 use crate::caches::page_tail::PageWrite;
+use crate::call_time::Awaited;
 use crate::handles::{InodeState, OpenFile, Queued, Scope};
 use crate::interrupt::interruptible;
 use crate::write_buffer::Due;
@@ -167,9 +168,10 @@ impl<C: Cluster> Filesystem<C> {
         privileges: Privileges,
         page_write: Option<PageWrite>,
     ) -> Result<(), FsError> {
-        self.within_call_time(interruptible(
-            self.dirty.wait_for_space(node, || self.write_back_all()).map(Ok),
-        ))
+        self.within_call_time(
+            || Awaited::All,
+            interruptible(self.dirty.wait_for_space(node, || self.write_back_all()).map(Ok)),
+        )
         .await?;
         let due = {
             let mut state = node.state.lock();
@@ -211,7 +213,7 @@ impl<C: Cluster> Filesystem<C> {
         if privileges == Privileges::Drop {
             state.privileges = Privileges::Drop;
         }
-        self.start_puts(node.inode, state, &full);
+        self.start_puts(node, state, &full);
         self.dirty.update(node, state);
     }
 

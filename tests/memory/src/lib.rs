@@ -77,6 +77,8 @@ pub struct MemoryCluster {
     pub kill_chunks: AtomicBool,
     /// Taking this lock for writing blocks all puts.
     pub put_gate: tokio::sync::RwLock<()>,
+    /// The progress of puts as connections report it. Only tests advance it.
+    pub put_progress: quorumfs_client::Activity,
 }
 
 /// The connection of one session.
@@ -182,6 +184,7 @@ impl MemoryCluster {
             is_full: AtomicBool::new(false),
             kill_chunks: AtomicBool::new(false),
             put_gate: tokio::sync::RwLock::new(()),
+            put_progress: Default::default(),
         })
     }
 
@@ -536,6 +539,10 @@ impl Cluster for Connection {
         self.cluster.puts.fetch_add(1, Ordering::Relaxed);
         self.cluster.chunks.lock().insert(chunk.id, chunk.payload.clone());
         Ok(())
+    }
+
+    fn put_progress(&self) -> quorumfs_client::Activity {
+        self.cluster.put_progress.clone()
     }
 
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {

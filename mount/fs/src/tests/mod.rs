@@ -15,6 +15,7 @@ mod order;
 mod random;
 mod ranges;
 mod rejections;
+mod slow_links;
 pub(crate) mod support;
 mod unlinked;
 mod unnamed;

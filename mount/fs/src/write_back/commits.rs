@@ -8,9 +8,9 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::Mutex;
-use quorumfs_client::{WriteBackHolder, has_time_limit};
+use quorumfs_client::WriteBackHolder;
 use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{FsError, InodeNumber, Operation};
 
@@ -19,6 +19,7 @@ use super::recovery::FileNames;
 use super::rejection::Incident;
 use super::reports::Reports;
 use super::{Change, Entry};
+use crate::call_time::{Awaited, Uploads};
 use crate::commit::spawn_commit;
 use crate::commit_lock::lock_after_append;
 use crate::interrupt::interruptible;
@@ -44,6 +45,8 @@ pub(crate) struct Commits {
     /// How many entries were rejected so far.
     pub(super) rejections: AtomicU64,
     pub(super) reports: Mutex<Reports>,
+    /// The puts that the committing task is waiting for, which may belong to later entries or to the recovery directory.
+    pub(crate) uploads: Uploads,
     /// How much the journal may hold.
     pub(crate) limit: Arc<DrainLimit>,
     /// Where files were seen last, for the case that their data must be saved.
@@ -169,7 +172,9 @@ impl<C: Cluster> Filesystem<C> {
         last: u64,
         commit: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
-        let committed = self.within_call_time(interruptible(commit)).await;
+        let committed = self
+            .within_call_time(|| self.awaited_by_queue(), interruptible(commit))
+            .await;
         if committed.is_err() {
             let queue = &mut self.leased.lock().queue;
             queue.overdue = queue.overdue.max(last);
@@ -177,23 +182,25 @@ impl<C: Cluster> Filesystem<C> {
         committed
     }
 
-    /// Waits for `work`, which may be dropped, as long as a call may take. The time counts from the latest progress of a put, so that a
-    /// slow link is not taken for a lost quorum.
-    ///
-    /// # Errors
-    /// [`FsError::TimedOut`] after that.
-    pub(crate) async fn within_call_time<T>(
+    /// Waits for `work` as long as a call may take; see [`crate::call_time`].
+    pub(crate) fn within_call_time<T>(
         &self,
+        awaited: impl FnOnce() -> Awaited,
         work: impl Future<Output = Result<T, FsError>>,
-    ) -> Result<T, FsError> {
-        match self.options.call_timeout.filter(|_| has_time_limit()) {
-            Some(limit) => {
-                let progress = self.cluster.put_progress();
-                let done = Box::pin(progress.timeout(limit, work)).await;
-                done.unwrap_or(Err(FsError::TimedOut))
-            }
-            None => work.await,
-        }
+    ) -> impl Future<Output = Result<T, FsError>> {
+        crate::call_time::within_call_time(&*self.cluster, self.options.call_timeout, awaited, work)
+    }
+
+    /// Returns the puts that a commit of the current entries depends on.
+    pub(crate) fn awaited_by_queue(&self) -> Awaited {
+        let queue = &self.leased.lock().queue;
+        let files = queue.entries.iter().filter_map(|(_, entry)| match entry {
+            Entry::Content { file, .. } => Some(file),
+            Entry::Change(_) => None,
+        });
+        let files = files.chain(queue.appending.values().map(|(file, _)| file));
+        let uploads = files.map(|file| &file.uploads).chain([&self.commits.uploads]);
+        Awaited::Only(uploads.cloned().collect())
     }
 
     /// Commits the journal if it has an entry from before `time`.
@@ -357,6 +364,15 @@ impl<C: Cluster> Filesystem<C> {
             return Ok(count);
         }
         let together = self.entries_of(changes.into_iter().map(Arc::as_ref), decided + count as u64);
+        for part in &parts {
+            let puts = Vec::from_iter(
+                part.packs
+                    .iter()
+                    .filter_map(|pack| part.node.state.lock().puts.get(&pack.sequence).cloned()),
+            );
+            let _upload = (!puts.is_empty()).then(|| self.commits.uploads.begin());
+            join_all(puts).await;
+        }
         // Content comes last: its file may be created by the same command, and a change of its attributes counts.
         match self.send_together(&parts, &together, &|_| {}).await {
             Ok(_) => Ok(count),

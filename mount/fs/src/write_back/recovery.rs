@@ -146,6 +146,7 @@ impl<C: Cluster> Filesystem<C> {
                     .map_or(0, |original| original.size.min(seen.size));
                 self.share_content(inode, copy, shared_bytes).await?;
                 for pack in &packs {
+                    let _upload = self.commits.uploads.begin();
                     self.write_pack(copy, pack).await?;
                 }
                 let changes = AttributeChanges {

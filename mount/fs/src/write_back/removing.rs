@@ -12,6 +12,7 @@ use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, REMOVING_MS};
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
 use quorumfs_proto::{FileKind, InodeNumber, Query};
 
+use crate::call_time::Awaited;
 use crate::interrupt::interruptible;
 use crate::{Cluster, Durability, Filesystem};
 
@@ -43,7 +44,9 @@ impl<C: Cluster> Filesystem<C> {
         // The leases come with the response. Without them the removals are only slower.
         let listing = async move { drop(cluster.ask(list).await) };
         if !has_own {
-            let _ = self.within_call_time(interruptible(listing.map(Ok))).await;
+            let _ = self
+                .within_call_time(|| Awaited::Only(Vec::new()), interruptible(listing.map(Ok)))
+                .await;
         } else if !has_all {
             quorumfs_runtime::spawn(listing);
         }

@@ -1,0 +1,93 @@
+//! Call timeouts and repeated puts while uploads are slow or fail.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, pending};
+use quorumfs_client::LeaseHolder;
+use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::{FsError, InodeNumber};
+use tokio::time::{sleep, timeout};
+
+use super::support::{
+    MIB, close, contents, create, create_with, mount, mount_with, pattern, without_commits_by_age, write,
+};
+use crate::{Durability, Filesystem, FsOptions};
+
+const LIMIT: Duration = Duration::from_millis(500);
+
+/// A kernel that never completes a recall.
+struct Stopped;
+
+impl LeaseHolder for Stopped {
+    fn recall(&self, _: u64, _: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+        Box::pin(pending())
+    }
+
+    fn forget_all(&self) -> BoxFuture<'static, bool> {
+        Box::pin(pending())
+    }
+}
+
+fn mount_with_timeout(cluster: &Arc<MemoryCluster>, session: u64) -> Arc<Filesystem<Connection>> {
+    let options = FsOptions {
+        durability: Durability::Fsync,
+        call_timeout: Some(LIMIT),
+        ..without_commits_by_age()
+    };
+    mount_with(cluster, session, options)
+}
+
+/// Polls `call` for `limits` times the timeout, while puts make progress.
+async fn with_progress<T>(cluster: &MemoryCluster, limits: u32, call: impl Future<Output = T>) -> Option<T> {
+    let mut call = std::pin::pin!(call);
+    for _ in 0..10 * limits {
+        cluster.put_progress.advance();
+        if let std::task::Poll::Ready(done) = futures::poll!(&mut call) {
+            return Some(done);
+        }
+        sleep(LIMIT / 10).await;
+    }
+    cluster.put_progress.advance();
+    None
+}
+
+#[tokio::test]
+async fn an_unrelated_upload_does_not_extend_the_timeout() {
+    let cluster = MemoryCluster::new();
+    let (fs, other) = (mount_with_timeout(&cluster, 1), mount_with_timeout(&cluster, 2));
+    let (_, upload) = create_with(&fs, "upload", b"old").await;
+    let (_, blocked) = create_with(&fs, "blocked", &pattern(100_000, 1)).await;
+    contents(&other, "blocked").await;
+    other.share_leases_with(Box::new(Stopped));
+    let _slow = cluster.put_gate.write().await;
+    write(&fs, upload, 0, &pattern(MIB as usize, 1)).await;
+    write(&fs, blocked, 0, b"new").await;
+    assert_eq!(
+        with_progress(&cluster, 6, fs.fsync(blocked)).await,
+        Some(Err(FsError::TimedOut))
+    );
+}
+
+#[tokio::test]
+async fn a_sync_outlasts_the_timeout_while_its_puts_make_progress() {
+    for is_behind_a_close in [false, true] {
+        let cluster = MemoryCluster::new();
+        let fs = mount_with_timeout(&cluster, 1);
+        let (_, later) = create_with(&fs, "later", b"old").await;
+        let (_, mut synced) = create_with(&fs, "file", b"old").await;
+        let slow = cluster.put_gate.write().await;
+        write(&fs, synced, 0, &pattern(100_000, 1)).await;
+        if is_behind_a_close {
+            close(&fs, synced).await;
+            synced = later;
+        }
+        let mut sync = Box::pin(fs.fsync(synced));
+        assert_eq!(with_progress(&cluster, 3, &mut sync).await, None);
+        drop(slow);
+        assert_eq!(sync.await, Ok(()));
+        assert_eq!(contents(&mount(&cluster, 2), "file").await, pattern(100_000, 1));
+    }
+}
