@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::has_time_limit;
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Privileges, Signature, Target};
@@ -18,6 +19,16 @@ use crate::write_buffer::Pack;
 /// is alive. Chunks of an ended session do not count: a session ends after a minute without contact, and a commit
 /// outlasts that (P6).
 const CHUNK_RETRIES_MAX: usize = 3;
+
+/// Maximum number of puts that one command repeats concurrently. One at a time would leave the link idle between them.
+const REPEATED_PUTS_MAX: usize = 16;
+
+/// Whether a commit uses the puts that were started when its packs were sealed, or replaces their chunks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Puts {
+    Started,
+    New,
+}
 
 /// Appends operations to a command; they can refer to the results of earlier ones by index.
 pub(super) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
@@ -94,10 +105,7 @@ impl<C: Cluster> Filesystem<C> {
         before: &Entries,
         add: AddOperations<'_>,
     ) -> Result<Outcome, FsError> {
-        let mut chunks = Vec::with_capacity(parts.len());
-        for part in parts {
-            chunks.push(self.put_chunks(part.node, part.packs).await?);
-        }
+        let chunks = self.put_chunks(parts, Puts::Started).await?;
         // Moved into this command, so that later writes set them for the next one.
         let stamps: Vec<Stamp> = parts.iter().map(Part::take_stamp).collect();
         let sent = self.send_writes(parts, chunks, &stamps, before, add).await;
@@ -168,9 +176,10 @@ impl<C: Cluster> Filesystem<C> {
                     return Ok(outcome);
                 }
                 Err(FsError::ChunkDead) if chunks.iter().any(|chunks| !chunks.is_empty()) => {
-                    for (part, chunks) in parts.iter().zip(&mut chunks) {
-                        *chunks = self.replace_chunks(part, chunks, &mut retries).await?;
+                    for dead in chunks.iter().filter_map(|chunks| chunks.first()) {
+                        retries.record(dead.id().session)?;
                     }
+                    chunks = self.put_chunks(parts, Puts::New).await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -190,51 +199,40 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Returns the chunks of these packs, after their puts.
-    async fn put_chunks(&self, node: &OpenInode<C>, packs: &[Arc<Pack>]) -> Result<Vec<C::Chunk>, FsError> {
-        let mut chunks = Vec::with_capacity(packs.len());
-        for pack in packs {
-            let put = node.state.lock().puts.get(&pack.sequence).cloned();
-            let chunk = match put {
-                Some(put) => put.await,
-                None => Ok(self.cluster.new_chunk(pack.payload.clone(), None)),
-            };
-            match chunk {
-                // The session of the chunk has ended, or the time of a call, or the journal tries again; the bytes are still here.
-                Err(error)
-                    if error == FsError::ChunkDead
-                        || (error == FsError::TimedOut && !has_time_limit())
-                        || node.state.lock().is_acknowledged(pack) =>
-                {
-                    let _upload = node.uploads.begin();
-                    chunks.push(
-                        self.put_new_chunk(pack, pack.place(node.inode), &mut ChunkRetries::default())
-                            .await?,
-                    )
-                }
-                chunk => chunks.push(chunk?),
-            }
+    /// Returns the chunks of each part once they are stored. Puts that must be repeated start in order and run concurrently.
+    async fn put_chunks(&self, parts: &[Part<'_, C>], which: Puts) -> Result<Vec<Vec<C::Chunk>>, FsError> {
+        let mut puts = Vec::new();
+        for part in parts {
+            puts.extend(
+                part.packs
+                    .iter()
+                    .map(|pack| self.chunk_of(part.node, pack, which)),
+            );
         }
-        Ok(chunks)
+        let chunks: Vec<_> = stream::iter(puts)
+            .buffered(REPEATED_PUTS_MAX)
+            .try_collect()
+            .await?;
+        let mut chunks = chunks.into_iter();
+        let of_part = |part: &Part<'_, C>| chunks.by_ref().take(part.packs.len()).collect();
+        Ok(parts.iter().map(of_part).collect())
     }
 
-    /// Puts the packs of `part` as new chunks in place of `dead` ones.
-    async fn replace_chunks(
-        &self,
-        part: &Part<'_, C>,
-        dead: &[C::Chunk],
-        retries: &mut ChunkRetries,
-    ) -> Result<Vec<C::Chunk>, FsError> {
-        if let Some(dead) = dead.first() {
-            retries.record(dead.id().session)?;
+    async fn chunk_of(&self, node: &OpenInode<C>, pack: &Pack, which: Puts) -> Result<C::Chunk, FsError> {
+        if which == Puts::Started {
+            let Some(put) = node.state.lock().puts.get(&pack.sequence).cloned() else {
+                return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
+            };
+            match put.await {
+                // Repeat the put if its session has ended, if this commit outlasts timeouts, or if the data must not be lost.
+                Err(FsError::ChunkDead) => {}
+                Err(FsError::TimedOut) if !has_time_limit() => {}
+                Err(_) if node.state.lock().is_acknowledged(pack) => {}
+                chunk => return chunk,
+            }
         }
-        let mut chunks = Vec::with_capacity(part.packs.len());
-        for pack in part.packs {
-            let place = pack.place(part.node.inode);
-            let _upload = part.node.uploads.begin();
-            chunks.push(self.put_new_chunk(pack, place, retries).await?);
-        }
-        Ok(chunks)
+        let _upload = node.uploads.begin();
+        Box::pin(self.put_new_chunk(pack, pack.place(node.inode), &mut ChunkRetries::default())).await
     }
 
     /// Puts the bytes of `pack`, which will be at `place`, as a new chunk. Sessions may end meanwhile.

@@ -91,3 +91,37 @@ async fn a_sync_outlasts_the_timeout_while_its_puts_make_progress() {
         assert_eq!(contents(&mount(&cluster, 2), "file").await, pattern(100_000, 1));
     }
 }
+
+#[tokio::test]
+async fn failed_puts_are_repeated_concurrently_and_in_order() {
+    let cluster = MemoryCluster::new();
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    let (inode, handle) = create(&fs, "file").await;
+    let data = pattern(20 * MIB as usize, 1);
+    let node = fs.open.find(inode).unwrap();
+    let no_commits = node.commit_lock.lock().await;
+    *cluster.put_fault.lock() = Some(FsError::ChunkDead);
+    write(&fs, handle, 0, &data).await;
+    let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
+    futures::future::join_all(puts).await;
+    assert_eq!(cluster.puts_begun.swap(0, Relaxed), 20);
+
+    let slow = cluster.put_gate.write().await;
+    *cluster.put_fault.lock() = None;
+    drop(no_commits);
+    let begun = async {
+        while cluster.puts_begun.load(Relaxed) < 16 {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(Duration::from_secs(30), begun).await.unwrap();
+    assert_eq!(cluster.puts_begun.load(Relaxed), 16, "the others wait");
+    drop(slow);
+    close(&fs, handle).await;
+    assert!(
+        cluster
+            .extents_of(inode)
+            .is_sorted_by_key(|extent| extent.chunk.counter)
+    );
+    assert!(contents(&fs, "file").await == data);
+}
