@@ -17,6 +17,7 @@ mod ranges;
 mod rejections;
 mod slow_links;
 pub(crate) mod support;
+mod tmpfile;
 mod unlinked;
 mod unnamed;
 mod verbs;
