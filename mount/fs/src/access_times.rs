@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use quorumfs_proto::limits::COMMAND_ACCESSED_MAX;
 use quorumfs_proto::{Attributes, Command, InodeNumber, Operation, Timestamp};
 
-use super::{Cluster, Filesystem, OpenInode};
+use crate::Cluster;
+use crate::handles::SharedInode;
 
 /// After this time a read counts in any case, as in Linux.
 const COUNTS_AFTER_S: i64 = 24 * 3600;
@@ -33,6 +34,32 @@ struct Times {
 }
 
 impl AccessTimes {
+    /// Notes that a program has read the file.
+    pub(crate) fn note_read<Put>(&self, node: &SharedInode<Put>, now: Timestamp) {
+        let mut state = node.state.lock();
+        let Some(committed) = &mut state.committed else {
+            return;
+        };
+        // The cluster does not know of the last read yet.
+        self.complete(committed);
+        if counts(committed, now) {
+            committed.atime = now;
+            self.add(node.inode, now);
+        }
+    }
+
+    /// Tells the cluster the times that it should know by now, or all of them.
+    pub(crate) async fn commit(&self, cluster: &impl Cluster, all: bool) {
+        let files = self.take(if all { Duration::ZERO } else { KEPT });
+        for files in files.chunks(COMMAND_ACCESSED_MAX) {
+            let accessed = Operation::Accessed {
+                files: files.to_vec(),
+            };
+            // Nothing depends on it; a cluster of older nodes refuses it.
+            let _ = cluster.mutate(Command::single(accessed), &[]).await;
+        }
+    }
+
     fn add(&self, inode: InodeNumber, at: Timestamp) {
         let mut times = self.0.lock();
         if times.files.len() >= FILES_MAX {
@@ -73,38 +100,6 @@ fn counts(attributes: &Attributes, now: Timestamp) -> bool {
     attributes.atime <= changed || now.seconds - attributes.atime.seconds >= COUNTS_AFTER_S
 }
 
-impl<C: Cluster> Filesystem<C> {
-    /// Notes that a program has read the file.
-    pub(super) fn note_access(&self, node: &OpenInode<C>) {
-        if !self.options.access_times || node.inode.is_past() {
-            return;
-        }
-        let now = self.cluster.now();
-        let mut state = node.state.lock();
-        let Some(committed) = &mut state.committed else {
-            return;
-        };
-        // The cluster does not know of the last read yet.
-        self.access_times.complete(committed);
-        if counts(committed, now) {
-            committed.atime = now;
-            self.access_times.add(node.inode, now);
-        }
-    }
-
-    /// Tells the cluster the times that it should know by now, or all of them.
-    pub(super) async fn commit_access_times(&self, all: bool) {
-        let files = self.access_times.take(if all { Duration::ZERO } else { KEPT });
-        for files in files.chunks(COMMAND_ACCESSED_MAX) {
-            let accessed = Operation::Accessed {
-                files: files.to_vec(),
-            };
-            // Nothing depends on it; a cluster of older nodes refuses it.
-            let _ = self.cluster.mutate(Command::single(accessed), &[]).await;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use quorumfs_proto::Query;
@@ -137,7 +132,7 @@ mod tests {
         assert_eq!(contents(&fs, "file").await, b"new");
         assert_eq!(atime().await, first, "it was read already");
         fs.flush_all().await.unwrap();
-        let known = other.ask(Query::attributes(inode)).await.unwrap();
+        let known = other.metadata().ask(Query::attributes(inode)).await.unwrap();
         assert_eq!((known.atime, known.ctime), (first, written.ctime));
 
         // A program may set another time, also an older one.

@@ -7,8 +7,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use parking_lot::Mutex;
-use quorumfs_client::{Cluster, has_time_limit};
+use quorumfs_client::{Cluster, has_time_limit, without_time_limit};
 use quorumfs_proto::FsError;
 
 /// A group of puts, such as those of one file: how many are unfinished, and when the last one ended. Clones share the state.
@@ -65,4 +66,13 @@ pub(crate) async fn within_call_time<T>(
         wait = progress.map_or(Duration::ZERO, |at| limit.saturating_sub(at.elapsed()));
     }
     Err(FsError::TimedOut)
+}
+
+/// Runs `committing` in a task, without a time limit: whoever waits may give up, but what programs have seen is committed.
+pub fn spawn_commit<T, F>(committing: F) -> impl Future<Output = Result<T, FsError>> + Unpin + use<T, F>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, FsError>> + Send + 'static,
+{
+    quorumfs_runtime::spawn(without_time_limit(committing)).map(|ended| ended.unwrap_or(Err(FsError::Io)))
 }

@@ -16,7 +16,11 @@ use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Query};
 
-use super::{Cluster, Filesystem, Handle};
+use crate::handles::Handle;
+use crate::metadata::Metadata;
+use crate::pages::KernelPages;
+use crate::recent_lookups::RecentLookups;
+use crate::{Cluster, FsOptions};
 
 /// The cookie of ".".
 const DOT_COOKIE: u64 = 1;
@@ -84,7 +88,7 @@ struct OpenDirectory {
 
 /// The open directories of a mount. The kernel bounds their number by the descriptors of programs.
 #[derive(Debug, Default)]
-pub(super) struct OpenDirectories {
+struct OpenDirectories {
     table: Mutex<(Handle, HashMap<Handle, Arc<OpenDirectory>>)>,
     /// Handles with a cached page; the newest page last.
     with_page: Mutex<VecDeque<Handle>>,
@@ -115,23 +119,42 @@ impl OpenDirectories {
         self.with_page.lock().retain(|other| *other != handle);
         self.table.lock().1.remove(&handle)
     }
-
-    #[cfg(test)]
-    pub(super) fn pages(&self) -> usize {
-        let table = self.table.lock();
-        let held =
-            |directory: &&Arc<OpenDirectory>| directory.page.try_lock().is_ok_and(|page| page.is_some());
-        table.1.values().filter(held).count()
-    }
 }
 
-impl<C: Cluster> Filesystem<C> {
+/// Lists directories, and owns their handles.
+pub struct Directories<C: Cluster> {
+    cluster: Arc<C>,
+    options: Arc<FsOptions>,
+    recent_lookups: Arc<RecentLookups>,
+    metadata: Arc<Metadata<C>>,
+    pages: Arc<KernelPages<C>>,
+    handles: OpenDirectories,
+}
+
+impl<C: Cluster> Directories<C> {
+    pub(crate) fn new(
+        cluster: &Arc<C>,
+        options: &Arc<FsOptions>,
+        recent_lookups: &Arc<RecentLookups>,
+        metadata: &Arc<Metadata<C>>,
+        pages: &Arc<KernelPages<C>>,
+    ) -> Arc<Self> {
+        Arc::new(Directories {
+            cluster: Arc::clone(cluster),
+            options: Arc::clone(options),
+            recent_lookups: Arc::clone(recent_lookups),
+            metadata: Arc::clone(metadata),
+            pages: Arc::clone(pages),
+            handles: OpenDirectories::default(),
+        })
+    }
+
     /// Opens a directory for listing.
     ///
     /// # Errors
     /// [`FsError::NotDirectory`].
     pub async fn open_directory(&self, inode: InodeNumber) -> Result<Handle, FsError> {
-        let attributes = self.ask(Query::attributes(inode)).await?;
+        let attributes = self.metadata.ask(Query::attributes(inode)).await?;
         if attributes.kind != FileKind::Directory {
             return Err(FsError::NotDirectory);
         }
@@ -144,7 +167,7 @@ impl<C: Cluster> Filesystem<C> {
             },
             page: tokio::sync::Mutex::new(None),
         };
-        let mut table = self.directories.table.lock();
+        let mut table = self.handles.table.lock();
         table.0 += 1;
         let handle = table.0;
         table.1.insert(handle, Arc::new(directory));
@@ -164,7 +187,7 @@ impl<C: Cluster> Filesystem<C> {
         bytes_max: usize,
     ) -> Result<Vec<DirectoryItem>, FsError> {
         let directory = self
-            .directories
+            .handles
             .table
             .lock()
             .1
@@ -211,7 +234,7 @@ impl<C: Cluster> Filesystem<C> {
                 }
                 let fetched = self.directory_page(directory.inode, after, detail, PAGE_BYTES);
                 *names = Some(fetched.await?);
-                self.directories.record_page(handle);
+                self.handles.record_page(handle);
                 continue;
             };
             let last_cookie = self.add_entries(&mut listing, &page.entries[at..]);
@@ -242,6 +265,7 @@ impl<C: Cluster> Filesystem<C> {
         bytes_max: u32,
     ) -> Result<Page, FsError> {
         match self
+            .metadata
             .ask(Query::read_directory(inode, after, bytes_max, detail))
             .await
         {
@@ -266,13 +290,14 @@ impl<C: Cluster> Filesystem<C> {
     /// start). Uncommitted writes of this mount are not included.
     pub async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, FsError> {
         let detail = EntryDetail::Attributes;
-        self.ask(Query::read_directory(
-            inode,
-            after,
-            DIRECTORY_REPLY_BYTES_MAX,
-            detail,
-        ))
-        .await
+        self.metadata
+            .ask(Query::read_directory(
+                inode,
+                after,
+                DIRECTORY_REPLY_BYTES_MAX,
+                detail,
+            ))
+            .await
     }
 
     fn item(&self, entry: &DirectoryEntry, has_lease: bool) -> DirectoryItem {
@@ -281,7 +306,7 @@ impl<C: Cluster> Filesystem<C> {
             // Under a lease the kernel may open the inode by its cached name, without a lookup.
             self.recent_lookups.add(entry.inode);
         }
-        let presented = attributes.map(|attributes| self.present_in_listing(attributes));
+        let presented = attributes.map(|attributes| self.pages.present_in_listing(attributes));
         DirectoryItem {
             name: Bytes::from(entry.name.clone()),
             inode: entry.inode,
@@ -297,7 +322,15 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::Stale`] if there is no such handle.
     pub fn release_directory(&self, handle: Handle) -> Result<(), FsError> {
-        self.directories.close(handle).map(|_| ()).ok_or(FsError::Stale)
+        self.handles.close(handle).map(|_| ()).ok_or(FsError::Stale)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn cached_pages(&self) -> usize {
+        let table = self.handles.table.lock();
+        let held =
+            |directory: &&Arc<OpenDirectory>| directory.page.try_lock().is_ok_and(|page| page.is_some());
+        table.1.values().filter(held).count()
     }
 }
 

@@ -5,13 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
-use quorumfs_proto::InodeNumber;
 use quorumfs_proto::command::Privileges;
+use quorumfs_proto::{FsError, InodeNumber};
 use tokio::sync::Notify;
 
-use crate::handles::{InodeState, SharedInode};
+use crate::drain_limit::DrainLimit;
+use crate::handles::{InodeState, Scope, SharedInode};
+use crate::write_buffer::Pack;
+use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// This part of the limit is kept for files that have less than it: a large copy does not hold up the writes of others.
 const KEPT_PART: u64 = 16;
@@ -22,28 +29,35 @@ struct Totals<Put> {
     nodes: BTreeMap<InodeNumber, Arc<SharedInode<Put>>>,
 }
 
-/// The dirty files of a mount and the sum of their bytes.
-#[derive(Debug)]
-pub(super) struct DirtyBytes<Put> {
-    totals: Mutex<Totals<Put>>,
-    bytes_max: u64,
+/// Most puts of one file that are under way. That keeps network and disks busy; more would only wait there, before the puts and
+/// commands of other programs.
+const FILE_PUTS_MAX: usize = 32;
+
+/// The uncommitted data of all files of a mount.
+pub(crate) struct DirtyData<C: Cluster> {
+    cluster: Arc<C>,
+    options: Arc<FsOptions>,
+    totals: Mutex<Totals<Put<C>>>,
     freed: Notify,
+    drain_limit: Arc<DrainLimit>,
 }
 
-impl<Put> DirtyBytes<Put> {
-    pub(super) fn new(bytes_max: u64) -> DirtyBytes<Put> {
-        DirtyBytes {
+impl<C: Cluster> DirtyData<C> {
+    pub(crate) fn new(cluster: &Arc<C>, options: &Arc<FsOptions>) -> Arc<Self> {
+        Arc::new(DirtyData {
+            cluster: Arc::clone(cluster),
+            options: Arc::clone(options),
             totals: Mutex::new(Totals {
                 bytes: 0,
                 nodes: BTreeMap::new(),
             }),
-            bytes_max,
-            freed: Notify::new(),
-        }
+            freed: Notify::default(),
+            drain_limit: Arc::default(),
+        })
     }
 
     /// Updates the charge of `node` after a change of its buffer. `state` is the locked state of `node`.
-    pub(super) fn update(&self, node: &Arc<SharedInode<Put>>, state: &mut InodeState<Put>) {
+    pub(crate) fn update(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
         let footprint_bytes = state.footprint_bytes();
         let mut totals = self.totals.lock();
         totals.bytes = totals.bytes - state.charged_bytes + footprint_bytes;
@@ -67,33 +81,134 @@ impl<Put> DirtyBytes<Put> {
     }
 
     /// Returns the files with dirty bytes.
-    pub(super) fn nodes(&self) -> Vec<Arc<SharedInode<Put>>> {
+    pub(crate) fn nodes(&self) -> Vec<OpenInode<C>> {
         self.totals.lock().nodes.values().cloned().collect()
     }
 
     /// Whether no file has dirty bytes.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.totals.lock().nodes.is_empty()
     }
 
     /// Returns the charged bytes of all files.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.totals.lock().bytes
     }
 
     /// Waits until there is room for more dirty bytes of `node`. Calls `write_back_all` each time there is none.
-    pub(super) async fn wait_for_space(&self, node: &SharedInode<Put>, write_back_all: impl Fn()) {
-        let kept = self.bytes_max / KEPT_PART;
+    pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) {
+        let kept = self.options.dirty_bytes_max / KEPT_PART;
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);
             freed.as_mut().enable();
             let is_large = node.state.lock().charged_bytes >= kept;
-            if self.bytes() + if is_large { kept } else { 0 } < self.bytes_max {
+            if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {
                 return;
             }
             write_back_all();
             freed.await;
         }
+    }
+
+    pub(crate) fn drain_limit(&self) -> &DrainLimit {
+        &self.drain_limit
+    }
+
+    /// Writes `data` to the buffer of `node`, whose locked state is `state`, and starts the puts of full chunks.
+    pub(crate) fn add_to_buffer(
+        &self,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        offset: u64,
+        data: Bytes,
+        privileges: Privileges,
+    ) {
+        let full = state.buffer.write(offset, data);
+        state.mtime = Some(self.cluster.now());
+        state.dirty_since.get_or_insert_with(Instant::now);
+        if privileges == Privileges::Drop {
+            state.privileges = Privileges::Drop;
+        }
+        self.start_puts(node, state, &full);
+        self.update(node, state);
+    }
+
+    /// Seals the bytes of `scope`; returns the sequence of the last pack to commit.
+    pub(crate) fn seal(&self, node: &OpenInode<C>, scope: Scope) -> u64 {
+        let mut state = node.state.lock();
+        match scope {
+            Scope::Everything => self.seal_locked(node, &mut state),
+            Scope::Sealed => state.buffer.last_sequence(),
+        }
+    }
+
+    /// Like [`DirtyData::seal`], for all bytes. `state` is the locked state of `node`.
+    pub(crate) fn seal_locked(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) -> u64 {
+        let packs = state.buffer.seal_all();
+        state.dirty_since = None;
+        self.start_puts(node, state, &packs);
+        self.update(node, state);
+        let last = state.buffer.last_sequence();
+        if let Some(queued) = &mut state.queued {
+            (queued.through, queued.acknowledged) = (queued.through.min(last), queued.acknowledged.min(last));
+        }
+        last
+    }
+
+    /// Starts the puts of these packs. Small packs are sent inside the command instead.
+    fn start_puts(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
+        for pack in packs.iter().filter(|pack| !pack.is_inline()) {
+            let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
+            let (place, drain_limit) = (pack.place(node.inode), Arc::clone(&self.drain_limit));
+            let earlier = state.puts.values().nth_back(FILE_PUTS_MAX - 1).cloned();
+            let limit = self.options.call_timeout.filter(|_| earlier.is_some());
+            let upload = node.uploads.begin();
+            let put = async move {
+                let _upload = upload;
+                let bytes = payload.len() as u64;
+                // Before the wait, so that it can be hashed together with earlier chunks.
+                let chunk = cluster.new_chunk(payload, place);
+                let in_turn = async {
+                    OptionFuture::from(earlier).await;
+                    let began = Instant::now();
+                    cluster.put_chunk(&chunk).await?;
+                    drain_limit.measured(bytes, 0, began.elapsed());
+                    Ok(())
+                };
+                match limit {
+                    // The wait for its turn counts.
+                    Some(limit) => {
+                        let done = cluster.put_progress().timeout(limit, in_turn).await;
+                        done.unwrap_or(Err(FsError::TimedOut))?;
+                    }
+                    None => in_turn.await?,
+                }
+                Ok(chunk)
+            };
+            let put: Put<C> = put.boxed().shared();
+            quorumfs_runtime::spawn(put.clone());
+            state.puts.insert(pack.sequence, put);
+        }
+    }
+
+    pub(crate) fn remove_packs(
+        &self,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        packs: &[Arc<Pack>],
+    ) {
+        if let Some(youngest) = packs.last() {
+            self.remove_packs_to(node, state, youngest.sequence);
+        }
+    }
+
+    /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
+    pub(crate) fn remove_packs_to(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, last: u64) {
+        state.buffer.remove_through(last);
+        state.queued.take_if(|queued| queued.through <= last);
+        let later: BTreeMap<u64, Put<C>> = state.puts.split_off(&(last + 1));
+        state.puts = later;
+        self.update(node, state);
     }
 }

@@ -20,7 +20,7 @@ use quorumfs_rules::attributes::without_privileges;
 
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
-use crate::caches::page_versions::DropId;
+use crate::caches::page_versions::{DropId, PageVersions};
 use crate::call_time::{Awaited, Uploads};
 use crate::failures::Failures;
 use crate::open_flags::OpenFlags;
@@ -412,6 +412,7 @@ impl<Put> Tables<Put> {
 pub struct OpenFiles<Put> {
     tables: Mutex<Tables<Put>>,
     extents: ExtentCount,
+    pub(crate) page_versions: PageVersions,
 }
 
 impl<Put> Default for OpenFiles<Put> {
@@ -424,6 +425,7 @@ impl<Put> Default for OpenFiles<Put> {
                 unreported: VecDeque::new(),
             }),
             extents: ExtentCount::default(),
+            page_versions: PageVersions::default(),
         }
     }
 }
@@ -568,6 +570,18 @@ impl<Put> OpenFiles<Put> {
                 return;
             }
             node.state.lock().extents.clear();
+        }
+    }
+
+    /// Updates the attributes of files that are open here.
+    pub fn update(&self, touched: &[Attributes]) {
+        if self.is_empty() {
+            return;
+        }
+        for attributes in touched {
+            if let Some(node) = self.find(attributes.inode) {
+                node.state.lock().update_attributes(attributes);
+            }
         }
     }
 

@@ -17,35 +17,29 @@
 //! Under a lease a listing is asked for in large pages with attributes, so that the calls for the single files that follow
 //! cost nothing.
 
-use std::sync::Weak;
+mod effects;
+
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, OptionFuture, join};
 use parking_lot::Mutex;
-use quorumfs_client::{LeaseHolder, take_reply};
-use quorumfs_proto::lease::RecalledInode;
-use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
-use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
+use quorumfs_client::{Covered, LeaseHolder};
+use quorumfs_proto::query::Reply;
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, Query,
 };
 
+use self::effects::Effects;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::counted::Counted;
-use crate::interrupt::interruptible;
-use crate::write_back::{Numbers, WriteBackQueue};
-use crate::{Cluster, Filesystem, OpenInode};
-
-mod effects;
-
-use effects::Effects;
+use crate::queue::WriteBackQueue;
+use crate::{Cluster, OpenInode};
 
 /// What the leases of the session cover. Its lock is held for one access, never across an await, and taken before the state of a file.
 pub(crate) struct Leased<C: Cluster> {
     pub(crate) view: LeaseView,
     pub(crate) queue: WriteBackQueue<OpenInode<C>>,
-    pub(crate) numbers: Numbers,
+
     pub(crate) changing: Changing,
     /// Changes without a known outcome since the start. Each cleared the cache.
     undecided: u64,
@@ -56,7 +50,7 @@ impl<C: Cluster> Default for Leased<C> {
         Leased {
             view: LeaseView::default(),
             queue: WriteBackQueue::default(),
-            numbers: Numbers::default(),
+
             changing: Changing::default(),
             undecided: 0,
         }
@@ -65,7 +59,7 @@ impl<C: Cluster> Default for Leased<C> {
 
 impl<C: Cluster> Leased<C> {
     /// Whether `answer` lacks entries of the journal, because it shows an inode by a name that was not known here.
-    fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
+    pub(crate) fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
         let mut found = answer.iter().flat_map(Reply::found);
         !self.queue.is_empty() && found.any(|found| self.queue.changes(found.inode))
     }
@@ -91,61 +85,36 @@ impl Changing {
     }
 }
 
-/// The cache as the cluster sees it. Weak, because the filesystem has the cluster.
-pub(crate) struct Holder<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
-
-impl<C: Cluster> LeaseHolder for Holder<C> {
-    fn recall(&self, index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
-        let Some(filesystem) = self.0.upgrade() else {
-            return std::future::ready(Vec::new()).boxed();
-        };
-        let (mut released, is_deferred) = {
-            let leased = &mut *filesystem.leased.lock();
-            let is_deferred = recalled
-                .iter()
-                .any(|recalled| leased.queue.changes(recalled.inode));
-            (leased.view.recall(index, recalled), is_deferred)
-        };
-        // A deferred removal needs no write lease on its file. No other session may get one before it is committed, or the two journals
-        // could wait for each other.
-        let committed = OptionFuture::from(is_deferred.then(|| filesystem.drain_queue()));
-        let forgotten = OptionFuture::from(filesystem.edge.get().map(|edge| edge.recall(index, recalled)));
-        let both = join(forgotten, committed).map(move |(forgotten, _)| {
-            released.retain(|inode| {
-                forgotten
-                    .as_ref()
-                    .is_none_or(|forgotten| forgotten.contains(inode))
-            });
-            released
-        });
-        both.boxed()
-    }
-
-    fn forget_all(&self) -> BoxFuture<'static, bool> {
-        let forgotten = self.0.upgrade().and_then(|filesystem| {
-            filesystem.leased.lock().view.clear();
-            Some(filesystem.edge.get()?.forget_all())
-        });
-        forgotten.unwrap_or_else(|| std::future::ready(true).boxed())
-    }
-
-    fn commit_all(&self) -> BoxFuture<'static, ()> {
-        let filesystem = self.0.upgrade();
-        // In a task of its own: a commit must not be dropped half way.
-        let committing = quorumfs_runtime::spawn(async move {
-            let filesystem = filesystem?;
-            // The response tells the leader that all closed files are committed, so the timeout of calls must not end this wait.
-            filesystem.drain_queue().await;
-            filesystem.commit_all().await.ok()
-        });
-        committing.map(drop).boxed()
-    }
+/// The metadata that a mount caches under its session's leases.
+pub struct Leases<C: Cluster> {
+    cluster: Arc<C>,
+    takes_leases: bool,
+    leased: Mutex<Leased<C>>,
+    /// Invalidates the kernel's caches on a recall.
+    kernel: OnceLock<Box<dyn LeaseHolder>>,
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl<C: Cluster> Leases<C> {
+    pub(crate) fn new(cluster: &Arc<C>, takes_leases: bool) -> Arc<Self> {
+        Arc::new(Leases {
+            cluster: Arc::clone(cluster),
+            takes_leases,
+            leased: Mutex::default(),
+            kernel: OnceLock::default(),
+        })
+    }
+
+    pub(crate) fn lock(&self) -> parking_lot::MutexGuard<'_, Leased<C>> {
+        self.leased.lock()
+    }
+
+    pub(crate) fn kernel(&self) -> Option<&dyn LeaseHolder> {
+        self.kernel.get().map(Box::as_ref)
+    }
+
     /// Sets who else keeps what the leases cover: the kernel. Only the first call has an effect.
-    pub fn share_leases_with(&self, edge: Box<dyn LeaseHolder>) {
-        let _ = self.edge.set(edge);
+    pub fn share_leases_with(&self, kernel: Box<dyn LeaseHolder>) {
+        let _ = self.kernel.set(kernel);
     }
 
     /// Returns how long these attributes may be kept by the edge, which is told when they are recalled.
@@ -155,7 +124,7 @@ impl<C: Cluster> Filesystem<C> {
         lease.map_or(Duration::ZERO, |(left, _)| left)
     }
 
-    /// Like [`Filesystem::lease_on`], for a name of this inode.
+    /// Like [`Leases::lease_on`], for a name of this inode.
     pub fn lease_on_name(
         &self,
         parent: InodeNumber,
@@ -180,7 +149,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the number of undecided changes so far; `None` if one may still take effect. Must be called before a send
     /// whose answer may be kept.
-    fn undecided(&self) -> Option<u64> {
+    pub(crate) fn undecided(&self) -> Option<u64> {
         // In this order: a change that ends without an outcome in between is counted by one of the two.
         let undecided = self.leased.lock().undecided;
         (!self.cluster.has_unsettled_changes()).then_some(undecided)
@@ -264,28 +233,7 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Queries the cluster, or the cache; ends early if the caller is interrupted.
-    pub async fn ask<A>(&self, query: TypedQuery<A>) -> Result<A, FsError> {
-        let (query, take) = query.into_parts();
-        take_reply(take, self.query(query).await?)
-    }
-
-    pub(crate) async fn query(&self, query: Query) -> Result<Reply, FsError> {
-        match self.cached_reply(&query) {
-            Some(known) => {
-                if let (Query::ReadDirectory { inode, after: 0, .. }, Ok(Reply::Entries(page))) =
-                    (&query, &known)
-                {
-                    Box::pin(self.lease_for_removals(*inode, page)).await;
-                }
-                known
-            }
-            // Boxed, so that an answer from memory does not move it.
-            None => Box::pin(self.query_cluster(query)).await,
-        }
-    }
-
-    fn cached_reply(&self, query: &Query) -> Option<Result<Reply, FsError>> {
+    pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<Reply, FsError>> {
         let number = self.lease_number()?;
         let mut leased = self.leased.lock();
         // Others cannot see an inode on which this session has a write lease, or that only this session knows.
@@ -301,82 +249,25 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    async fn query_cluster(&self, mut query: Query) -> Result<Reply, FsError> {
-        let is_concerned = {
-            let leased = self.leased.lock();
-            leased.queue.concerns(&leased.view, &query)
-        };
-        if is_concerned {
-            if let Err(error) = self.commit_queue().await {
-                let leased = self.leased.lock();
-                // While the journal waits for space, all that it does not change can still be read.
-                if error != FsError::NoSpace || leased.queue.changes_reply(&leased.view, &query) {
-                    return Err(error);
-                }
-            }
-            if let Some(known) = self.cached_reply(&query) {
-                return known;
-            }
-        }
-        let undecided = self.undecided();
-        let mut wanted = None;
-        if let Query::ReadDirectory {
-            bytes_max, detail, ..
-        } = &mut query
-            && self.lease_number().is_some()
-        {
-            wanted = Some((*bytes_max as usize, *detail));
-            (*bytes_max, *detail) = (DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Attributes);
-        }
-        let ask = || interruptible(self.cluster.query_covered(query.clone()).map(Ok));
-        let mut answered = ask().await?;
-        if self.leased.lock().is_ahead_of(&answered.value) {
-            self.commit_queue().await?;
-            answered = ask().await?;
-        }
+    /// Caches a reply, unless a change may have overtaken it. `undecided` is the result of [`Leases::undecided`] before the query.
+    pub(crate) fn keep_reply(
+        &self,
+        query: &Query,
+        answered: &Covered<Result<Reply, FsError>>,
+        undecided: Option<u64>,
+    ) {
         let mut leased = self.leased.lock();
         if let Some(lease) = answered.lease
             && undecided == Some(leased.undecided)
-            && !leased.queue.concerns(&leased.view, &query)
+            && !leased.queue.concerns(&leased.view, query)
             && !leased.is_ahead_of(&answered.value)
         {
-            leased.view.keep(lease, answered.as_of, &query, &answered.value);
+            leased.view.keep(lease, answered.as_of, query, &answered.value);
         }
-        Ok(match (answered.value?, wanted) {
-            (Reply::Entries(page), Some((bytes_max, detail))) => {
-                Reply::Entries(shortened(page, bytes_max, detail))
-            }
-            (answer, _) => answer,
-        })
     }
 }
 
-/// Returns the first entries of `page`, about `bytes_max` bytes of them, without attributes unless they are wanted.
-fn shortened(page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> DirectoryPage {
-    /// Bytes of an entry without its name, with attributes.
-    const ENTRY_BYTES: usize = 128;
-    let mut bytes = 0;
-    let mut last_cookie = None;
-    let count = page.entries.len();
-    let mut entries: Vec<_> = page.entries;
-    let kept = entries.iter().take_while(|entry| {
-        let fits = bytes < bytes_max || last_cookie == Some(entry.cookie);
-        bytes += ENTRY_BYTES + entry.name.as_bytes().len();
-        last_cookie = Some(entry.cookie);
-        fits
-    });
-    let kept = kept.count();
-    entries.truncate(kept);
-    if detail == EntryDetail::Name {
-        entries.iter_mut().for_each(|entry| entry.attributes = None);
-    }
-    DirectoryPage {
-        end: page.end && kept == count,
-        entries,
-    }
-}
-
-/// See [`Filesystem::announce_change`].
+/// See [`Leases::announce_change`].
 struct Announced<'a, C: Cluster>(&'a Mutex<Leased<C>>, InodeNumber);
 
 impl<C: Cluster> Drop for Announced<'_, C> {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorumfs_proto::lock::Locks;
-use quorumfs_proto::{InodeNumber, SessionId};
+use quorumfs_proto::{FsError, InodeNumber, SessionId};
 use tokio::sync::{Notify, OwnedMutexGuard};
 
-use crate::handles::Handle;
+use crate::handles::{Handle, SharedInode};
 
 /// Most files that are known; beyond it those without a lock are forgotten.
 const FILES_MAX: usize = 1024;
@@ -156,8 +156,22 @@ impl LockTable {
         self.handles.lock().values().any(|(locked, _)| *locked == inode)
     }
 
+    /// Fails with [`FsError::Io`] if a lock on the file was lost, because another mount may have changed the file since.
+    pub fn check_fence<Put>(
+        &self,
+        node: &SharedInode<Put>,
+        session: impl Fn() -> SessionId,
+    ) -> Result<(), FsError> {
+        let locked_in = node.state.lock().locked_in;
+        if locked_in.is_some_and(|locked_in| locked_in != session()) || self.has_lost_on(node.inode, session)
+        {
+            return Err(FsError::Io);
+        }
+        Ok(())
+    }
+
     /// Like [`LockTable::has_lost`], for any handle of the file.
-    pub fn has_lost_on(&self, inode: InodeNumber, session: impl FnOnce() -> SessionId) -> bool {
+    fn has_lost_on(&self, inode: InodeNumber, session: impl FnOnce() -> SessionId) -> bool {
         let handles = self.handles.lock();
         if handles.is_empty() {
             return false;

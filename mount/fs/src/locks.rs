@@ -13,16 +13,20 @@
 //! another mount may have locked the file in between; also if its program has released the lock.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange, LockResult};
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Query, SessionId, limits};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
-use super::{Cluster, Filesystem, Handle, OpenInode};
+use crate::commit::Committer;
+use crate::handles::{Handle, OpenFile, OpenFiles};
 use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
-use crate::lock_table::{Decider, LockState, LockedFile};
+use crate::lock_table::{Decider, LockState, LockTable, LockedFile};
+use crate::metadata::Metadata;
+use crate::pages::KernelPages;
+use crate::{Cluster, OpenInode, Put};
 
 /// Interval at which a program that waits for a lock asks for it, in case it was not told.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +68,35 @@ enum Before {
     Anywhere,
 }
 
-impl<C: Cluster> Filesystem<C> {
+/// Takes and releases the file locks of applications.
+pub struct FileLocks<C: Cluster> {
+    cluster: Arc<C>,
+    open: Arc<OpenFiles<Put<C>>>,
+    lock_table: Arc<LockTable>,
+    committer: Arc<Committer<C>>,
+    metadata: Arc<Metadata<C>>,
+    pages: Arc<KernelPages<C>>,
+}
+
+impl<C: Cluster> FileLocks<C> {
+    pub(crate) fn new(
+        cluster: &Arc<C>,
+        open: &Arc<OpenFiles<Put<C>>>,
+        lock_table: &Arc<LockTable>,
+        committer: &Arc<Committer<C>>,
+        metadata: &Arc<Metadata<C>>,
+        pages: &Arc<KernelPages<C>>,
+    ) -> Arc<Self> {
+        Arc::new(FileLocks {
+            cluster: Arc::clone(cluster),
+            open: Arc::clone(open),
+            lock_table: Arc::clone(lock_table),
+            committer: Arc::clone(committer),
+            metadata: Arc::clone(metadata),
+            pages: Arc::clone(pages),
+        })
+    }
+
     /// Takes a lock. If it conflicts and `waits`, waits until it is free.
     ///
     /// # Errors
@@ -120,7 +152,11 @@ impl<C: Cluster> Filesystem<C> {
                 let refreshed = match before {
                     Before::Here => Ok(()),
                     Before::Anywhere => {
-                        if self.keeps_locks(&node).is_err() {
+                        if self
+                            .lock_table
+                            .check_fence(&node, || self.cluster.session())
+                            .is_err()
+                        {
                             // Gives up the bytes of the lost lock, which would hide what others have written since.
                             let _still_fenced = self.commit_for_others(node.inode).await;
                         }
@@ -164,7 +200,7 @@ impl<C: Cluster> Filesystem<C> {
         range: LockRange,
     ) -> Result<(), FsError> {
         let inode = self.open.get(handle)?.node.inode;
-        match self.locks.find(inode) {
+        match self.lock_table.find(inode) {
             Some(file) => Box::pin(self.release_lock(&file, owner, range)).await,
             None => Ok(()),
         }
@@ -184,7 +220,7 @@ impl<C: Cluster> Filesystem<C> {
             if state.decider == Decider::Mount {
                 return Ok(state.held.first_conflict(&lock));
             }
-            let known = self.ask(Query::locks(inode)).await.map_err(for_locks)?;
+            let known = self.metadata.ask(Query::locks(inode)).await.map_err(for_locks)?;
             drop(state);
             if known.decider.is_none() {
                 return Ok(known.held.first_conflict(&lock));
@@ -205,46 +241,33 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Releases the locks that end when the last descriptor of a handle is closed.
-    pub(super) async fn release_locks_of(self: &Arc<Self>, handle: Handle, inode: InodeNumber) {
-        if let Some(file) = self.locks.find(inode) {
+    pub(crate) async fn release_locks_of(self: &Arc<Self>, handle: Handle, inode: InodeNumber) {
+        if let Some(file) = self.lock_table.find(inode) {
             for owner in [LockOwner::OpenFile(handle), LockOwner::Flock(handle)] {
                 // The cluster is told as soon as it can be.
                 let _ = Box::pin(self.release_lock(&file, owner, LockRange::WHOLE)).await;
             }
         }
-        if self.locks.has_lost(handle, || self.cluster.session()) {
+        if self.lock_table.has_lost(handle, || self.cluster.session()) {
             // What was written is given up as long as it is known that the lock was lost.
             let _still_fenced = Box::pin(self.commit_for_others(inode)).await;
         }
-        self.locks.closed(handle);
+        self.lock_table.closed(handle);
     }
 
     /// Notes that the cluster says that the locks on these files have changed.
-    pub(super) fn locks_changed(self: &Arc<Self>, inodes: &[InodeNumber]) {
+    pub(crate) fn locks_changed(self: &Arc<Self>, inodes: &[InodeNumber]) {
         for inode in inodes {
             let file = self.locked_file(*inode);
             file.news.notify_waiters();
-            let filesystem = Arc::clone(self);
+            let locks = Arc::clone(self);
             quorumfs_runtime::spawn(async move {
-                let mut state = file.state_in(filesystem.cluster.session()).await;
+                let mut state = file.state_in(locks.cluster.session()).await;
                 if state.decider != Decider::Cluster {
                     // If that fails, the mount that wants a lock makes the cluster ask again.
-                    let _ = filesystem.state_locks(&file, &mut state).await;
+                    let _ = locks.state_locks(&file, &mut state).await;
                 }
             });
-        }
-    }
-
-    /// Checks that no lock on the file was lost: another mount may have changed it since.
-    ///
-    /// # Errors
-    /// [`FsError::Io`]
-    pub(super) fn keeps_locks(&self, node: &OpenInode<C>) -> Result<(), FsError> {
-        let locked_in = node.state.lock().locked_in;
-        let has_ended = locked_in.is_some_and(|session| session != self.cluster.session());
-        match has_ended || self.locks.has_lost_on(node.inode, || self.cluster.session()) {
-            true => Err(FsError::Io),
-            false => Ok(()),
         }
     }
 
@@ -257,14 +280,14 @@ impl<C: Cluster> Filesystem<C> {
                 state.locked_in.get_or_insert(session);
             }
         }
-        self.locks.released(inode, session);
+        self.lock_table.released(inode, session);
     }
 
     /// Returns what is known of the locks on a file. If too many files are known, unused ones are given up.
     fn locked_file(self: &Arc<Self>, inode: InodeNumber) -> Arc<LockedFile> {
-        let (file, unused) = self.locks.file(inode);
+        let (file, unused) = self.lock_table.file(inode);
         if !unused.is_empty() {
-            let filesystem = Arc::clone(self);
+            let locks = Arc::clone(self);
             quorumfs_runtime::spawn(async move {
                 let mut unused = unused;
                 for unused in unused.chunks_mut(limits::COMMAND_OPERATIONS_MAX) {
@@ -279,7 +302,7 @@ impl<C: Cluster> Filesystem<C> {
                         chunks: Vec::new(),
                         operations: operations.collect(),
                     };
-                    if filesystem.mutate_all(command, &[]).await.is_ok() {
+                    if locks.metadata.mutate_all(command, &[]).await.is_ok() {
                         unused
                             .iter_mut()
                             .for_each(|(_, state)| state.decider = Decider::Cluster);
@@ -304,7 +327,7 @@ impl<C: Cluster> Filesystem<C> {
             let is_free = state.held.conflicts(&lock).next().is_none();
             if is_free && state.held.len() < limits::FILE_LOCKS_MAX {
                 state.held.take(lock);
-                self.locks.taken(handle, file.inode, state.session);
+                self.lock_table.taken(handle, file.inode, state.session);
                 return Ok((lock, Progress::Taken(Before::Here)));
             }
             if !is_free && !waits {
@@ -346,7 +369,7 @@ impl<C: Cluster> Filesystem<C> {
             self.give_back(file, &mut state).await;
             return Err(interrupted);
         }
-        self.locks.taken(handle, file.inode, state.session);
+        self.lock_table.taken(handle, file.inode, state.session);
         Ok((lock, Progress::Taken(Before::Anywhere)))
     }
 
@@ -362,7 +385,7 @@ impl<C: Cluster> Filesystem<C> {
             return Ok(Progress::Open);
         }
         if state.decider == Decider::Cluster {
-            let known = uninterruptible(self.ask(Query::locks(file.inode))).await?;
+            let known = uninterruptible(self.metadata.ask(Query::locks(file.inode))).await?;
             if known.queue.iter().any(|queued| queued.lock == *lock) {
                 return Ok(Progress::Queued);
             }
@@ -374,15 +397,15 @@ impl<C: Cluster> Filesystem<C> {
         if !state.held.covers(lock) {
             return Ok(Progress::Open);
         }
-        self.locks.taken(handle, file.inode, state.session);
+        self.lock_table.taken(handle, file.inode, state.session);
         Ok(Progress::Taken(Before::Anywhere))
     }
 
     /// Takes a lock out of the queue, whose caller has gone, as soon as the cluster can be told.
     fn stop_waiting(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) {
-        let (filesystem, file) = (Arc::clone(self), Arc::clone(file));
+        let (locks, file) = (Arc::clone(self), Arc::clone(file));
         quorumfs_runtime::spawn(async move {
-            while let Err(FsError::TimedOut) = filesystem.try_stop_waiting(&file, lock).await {
+            while let Err(FsError::TimedOut) = locks.try_stop_waiting(&file, lock).await {
                 tokio::time::sleep(STATE_PAUSE).await;
             }
         });
@@ -441,10 +464,10 @@ impl<C: Cluster> Filesystem<C> {
     /// Commits what was written to a file, before another mount can lock it.
     ///
     /// # Errors
-    /// As [`Filesystem::commit_before_change`].
+    /// As [`Committer::commit_before_change`].
     async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
         match self.open.find(inode) {
-            Some(node) => uninterruptible(self.commit_before_change(&node)).await,
+            Some(node) => uninterruptible(self.committer.commit_before_change(&node)).await,
             None => Ok(()),
         }
     }
@@ -483,7 +506,7 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Like [`Filesystem::state_locks`], after a lock was taken for nobody.
+    /// Like [`FileLocks::state_locks`], after a lock was taken for nobody.
     async fn give_back(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
         if state.decider == Decider::Cluster && self.state_locks(file, state).await.is_err() {
             self.state_locks_later(file, state);
@@ -493,12 +516,12 @@ impl<C: Cluster> Filesystem<C> {
     /// Tells the cluster the locks on a file as soon as it can be told: it may have others than this mount knows.
     fn state_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
         state.decider = Decider::Unknown;
-        let (filesystem, file) = (Arc::clone(self), Arc::clone(file));
+        let (locks, file) = (Arc::clone(self), Arc::clone(file));
         let session = self.cluster.session();
         quorumfs_runtime::spawn(async move {
-            while session == filesystem.cluster.session() {
+            while session == locks.cluster.session() {
                 let mut state = file.state_in(session).await;
-                if filesystem.state_locks(&file, &mut state).await.is_ok() {
+                if locks.state_locks(&file, &mut state).await.is_ok() {
                     return;
                 }
                 drop(state);
@@ -515,7 +538,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         if state.decider == Decider::Mount && self.cluster.lease().is_none() {
             // This mount was stopped or cut off: its session may have ended, and another may have the lock.
-            let known = self.ask(Query::locks(file.inode)).await?;
+            let known = self.metadata.ask(Query::locks(file.inode)).await?;
             if known.decider != Some(state.session) {
                 state.decider = Decider::Cluster;
             }
@@ -525,7 +548,7 @@ impl<C: Cluster> Filesystem<C> {
 
     async fn send_locks(&self, inode: InodeNumber, action: LockAction) -> Result<LockResult, FsError> {
         // The mount must know the outcome, so the command is not given up with its caller.
-        let sending = uninterruptible(self.mutate(Operation::Locks { inode, action }));
+        let sending = uninterruptible(self.metadata.mutate(Operation::Locks { inode, action }));
         let outcome = sending.await.map_err(|error| match self.open.find(inode) {
             Some(file) => file.state.lock().explain(error),
             None => error,
@@ -537,6 +560,30 @@ impl<C: Cluster> Filesystem<C> {
                 Err(FsError::Io)
             }
         }
+    }
+
+    /// Returns the file of a handle that a request uses. Such a request proves that the kernel has received the answer
+    /// to the open and dropped the pages that it had to drop.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if there is no such handle; [`FsError::Io`] if a lock that was taken through it was lost.
+    pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
+        let file = self.open.get(handle)?;
+        if self.lock_table.has_lost(handle, || self.cluster.session()) {
+            return Err(FsError::Io);
+        }
+        if let Some(drop_id) = file.drop_id.lock().take() {
+            self.open.page_versions.dropped(file.node.inode, drop_id);
+            file.node.state.lock().tail.record_drop(Instant::now());
+        }
+        Ok(file)
+    }
+
+    /// Makes programs that have the file open see what other mounts have written to it.
+    async fn refresh_content(&self, node: &OpenInode<C>) -> Result<(), FsError> {
+        let attributes = self.metadata.ask(Query::attributes(node.inode)).await?;
+        self.pages.present(attributes).await;
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The kernel caches pages of open files. If such a page is zero beyond an end that the file has outgrown, a larger
 //! size is reported only after the page is dropped ([`crate::caches::page_tail`]). Every answer with attributes goes
-//! through [`Filesystem::present`] or a variant of it; every short read is recorded by [`Filesystem::read`].
+//! through [`KernelPages::present`] or a variant of it; every short read is recorded by [`Filesystem::read`].
 //!
 //! - Pages are dropped on a thread of tokio's blocking pool, never on one that serves requests, because the kernel
 //!   waits for reads in progress. So no read, and no write through pages, may wait for a drop; answers with attributes
@@ -14,17 +14,20 @@
 //! - An answer with attributes that extend the file can do harm later: the kernel zeroes its page beyond the new end,
 //!   possibly only after a further append. The last byte moves the end without that, so it is sent before the answer.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::lease::{ContentChange, RecalledInode};
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Query};
+use quorumfs_proto::{Attributes, InodeNumber};
 use quorumfs_runtime::Blocking;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use super::{Cluster, Filesystem, OpenInode};
+use crate::access_times::AccessTimes;
 use crate::caches::page_tail::{PageTail, Reader};
-use crate::handles::LastByte;
+use crate::handles::{InodeState, LastByte, OpenFiles};
+use crate::leased::Leases;
+use crate::read::Reads;
+use crate::{Cluster, OpenInode, Put};
 
 /// Longest time that an answer waits for the last byte of the file.
 const LAST_BYTE_TIMEOUT_MS: u64 = 1000;
@@ -53,7 +56,31 @@ pub trait PageCache: Send + Sync {
     fn store_last_byte(&self, inode: InodeNumber, at: u64, byte: u8);
 }
 
-impl<C: Cluster> Filesystem<C> {
+/// Keeps the kernel's page cache consistent with the sizes and versions that replies report.
+pub struct KernelPages<C: Cluster> {
+    open: Arc<OpenFiles<Put<C>>>,
+    access_times: Arc<AccessTimes>,
+    leases: Arc<Leases<C>>,
+    reads: Arc<Reads<C>>,
+    page_cache: OnceLock<Arc<dyn PageCache>>,
+}
+
+impl<C: Cluster> KernelPages<C> {
+    pub(crate) fn new(
+        open: &Arc<OpenFiles<Put<C>>>,
+        access_times: &Arc<AccessTimes>,
+        leases: &Arc<Leases<C>>,
+        reads: &Arc<Reads<C>>,
+    ) -> Arc<Self> {
+        Arc::new(KernelPages {
+            open: Arc::clone(open),
+            access_times: Arc::clone(access_times),
+            leases: Arc::clone(leases),
+            reads: Arc::clone(reads),
+            page_cache: OnceLock::default(),
+        })
+    }
+
     /// Sets the page cache. Without one no answer waits.
     pub fn set_page_cache(&self, pages: Arc<dyn PageCache>) {
         // A filesystem has one edge, so it was not set before.
@@ -62,7 +89,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns `attributes`, a new answer of the cluster, with the effect of uncommitted writes. Waits until they may
     /// be reported.
-    pub(super) async fn present(&self, mut attributes: Attributes) -> Attributes {
+    pub(crate) async fn present(&self, mut attributes: Attributes) -> Attributes {
         self.access_times.complete(&mut attributes);
         let Some(node) = self.open.find(attributes.inode) else {
             return attributes;
@@ -83,27 +110,27 @@ impl<C: Cluster> Filesystem<C> {
     /// Drops the pages of an open file if some may be older than `version`. Mostly a recall has done that; but a file that
     /// several mounts change all the time is leased to none of them.
     async fn drop_outdated(&self, node: &OpenInode<C>, version: u64) {
-        if self.page_cache.get().is_none() || self.page_versions.are_of(node.inode, version) {
+        if self.page_cache.get().is_none() || self.open.page_versions.are_of(node.inode, version) {
             return;
         }
         node.state.lock().extents.clear();
         self.drop_pages(node, 0).await;
-        self.page_versions.none_before(node.inode, version);
+        self.open.page_versions.none_before(node.inode, version);
     }
 
     /// Makes the kernel forget what a read has just brought it, soon, if this mount has no lease on the file: nobody would tell
     /// it that another mount changes the content.
-    pub(super) fn expire_unleased(self: &Arc<Self>, node: &OpenInode<C>) {
+    pub(crate) fn expire_unleased(self: &Arc<Self>, node: &OpenInode<C>) {
         if self.page_cache.get().is_none() {
             return;
         }
         // The cluster is asked without the lock, which a recall takes.
         let committed = node.state.lock().committed.clone();
-        let is_leased = committed.is_none_or(|committed| !self.lease_on(&committed).is_zero());
+        let is_leased = committed.is_none_or(|committed| !self.leases.lease_on(&committed).is_zero());
         if is_leased || std::mem::replace(&mut node.state.lock().pages_expire, true) {
             return;
         }
-        let (filesystem, node) = (Arc::clone(self), Arc::clone(node));
+        let (pages, node) = (Arc::clone(self), Arc::clone(node));
         quorumfs_runtime::spawn(async move {
             tokio::time::sleep(Duration::from_millis(UNLEASED_PAGES_MS)).await;
             {
@@ -111,13 +138,13 @@ impl<C: Cluster> Filesystem<C> {
                 state.pages_expire = false;
                 state.extents.clear();
             }
-            filesystem.drop_pages(&node, 0).await;
+            pages.drop_pages(&node, 0).await;
         });
     }
 
-    /// Like [`Filesystem::present`], for an answer that must not wait: with the size reported before if the newest one
+    /// Like [`KernelPages::present`], for an answer that must not wait: with the size reported before if the newest one
     /// would have to wait. Returns also whether the size is the newest.
-    pub(super) fn present_in_listing(&self, attributes: Attributes) -> (Attributes, bool) {
+    pub(crate) fn present_in_listing(&self, attributes: Attributes) -> (Attributes, bool) {
         let mut is_newest = true;
         let seen = self.present_now(attributes, |state, seen| {
             is_newest = state.tail.try_report_attributes(seen.size);
@@ -128,16 +155,16 @@ impl<C: Cluster> Filesystem<C> {
         (seen, is_newest)
     }
 
-    /// Like [`Filesystem::present`], for the answer to a change of the size. Does not wait: the kernel drops the pages
+    /// Like [`KernelPages::present`], for the answer to a change of the size. Does not wait: the kernel drops the pages
     /// itself, and delays writes until the answer, so waiting for a drop here could deadlock.
-    pub(super) fn present_resized(&self, attributes: Attributes) -> Attributes {
+    pub(crate) fn present_resized(&self, attributes: Attributes) -> Attributes {
         self.present_now(attributes, |state, seen| state.tail.report(seen.size))
     }
 
     fn present_now(
         &self,
         mut attributes: Attributes,
-        report: impl FnOnce(&mut crate::handles::InodeState<super::Put<C>>, &mut Attributes),
+        report: impl FnOnce(&mut InodeState<Put<C>>, &mut Attributes),
     ) -> Attributes {
         self.access_times.complete(&mut attributes);
         let Some(node) = self.open.find(attributes.inode) else {
@@ -152,7 +179,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Waits until `size` may be reported for `node`. The caller holds neither the commit lock nor anything that a read
     /// waits for.
-    pub(super) async fn prepare_size(&self, node: &OpenInode<C>, size: u64) {
+    pub(crate) async fn prepare_size(&self, node: &OpenInode<C>, size: u64) {
         if !node.state.lock().tail.try_report(size) {
             Box::pin(self.drop_and_report(node, size, PageTail::try_report)).await;
         }
@@ -177,7 +204,7 @@ impl<C: Cluster> Filesystem<C> {
             return;
         };
         let limit = Duration::from_millis(LAST_BYTE_TIMEOUT_MS);
-        let last = tokio::time::timeout(limit, self.last_byte(node)).await;
+        let last = tokio::time::timeout(limit, self.reads.last_byte(node)).await;
         let last = last.ok().flatten();
         let page_drop = PageDrop {
             lock,
@@ -190,10 +217,10 @@ impl<C: Cluster> Filesystem<C> {
         let _ = done.await;
     }
 
-    /// Like [`Filesystem::prepare_size`], for the answer to a write through pages up to `end`. Only one page can be in
+    /// Like [`KernelPages::prepare_size`], for the answer to a write through pages up to `end`. Only one page can be in
     /// the way: one that a short read filled after the write was sent. The kernel may hold the locks of other pages of
     /// the write until the answer.
-    pub(super) async fn prepare_write_reply(&self, node: &OpenInode<C>, end: u64) {
+    pub(crate) async fn prepare_write_reply(&self, node: &OpenInode<C>, end: u64) {
         {
             let mut state = node.state.lock();
             if !state.tail.has_zeros_below(end) {
@@ -239,26 +266,19 @@ impl<C: Cluster> Filesystem<C> {
         for node in &open {
             node.state.lock().extents.clear();
         }
-        let filesystem = Arc::clone(self);
+        let pages = Arc::clone(self);
         async move {
             for node in open {
-                let filesystem = Arc::clone(&filesystem);
-                let dropped = quorumfs_runtime::spawn(async move { filesystem.drop_pages(&node, 0).await });
+                let pages = Arc::clone(&pages);
+                let dropped = quorumfs_runtime::spawn(async move { pages.drop_pages(&node, 0).await });
                 // The drop goes on.
                 let _ = tokio::time::timeout(Duration::from_millis(RECALLED_TIMEOUT_MS), dropped).await;
             }
         }
     }
 
-    /// Makes programs that have the file open see what other mounts have written to it.
-    pub(super) async fn refresh_content(&self, node: &OpenInode<C>) -> Result<(), FsError> {
-        let attributes = self.ask(Query::attributes(node.inode)).await?;
-        self.present(attributes).await;
-        Ok(())
-    }
-
     /// Drops pages of `node` from the offset `from` on, after a write that bypassed them.
-    pub(super) async fn drop_pages(&self, node: &OpenInode<C>, from: u64) {
+    pub(crate) async fn drop_pages(&self, node: &OpenInode<C>, from: u64) {
         let Some(page_cache) = self.page_cache.get().cloned() else {
             return;
         };

@@ -1,9 +1,6 @@
 //! Quotas of directories, and the space that programs are told of.
 
-use quorumfs_proto::quota::{Quota, QuotaLimits};
-use quorumfs_proto::{FsError, InodeNumber, Operation, Query};
-
-use super::{Cluster, Filesystem};
+use quorumfs_proto::quota::Quota;
 
 /// The space that a directory has, as statfs(2) tells it: what its quotas permit, or else that of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +19,7 @@ pub struct FreeSpace {
 
 impl FreeSpace {
     /// Reduces the room to what `quota` permits.
-    fn limit(&mut self, quota: &Quota) {
+    pub(crate) fn limit(&mut self, quota: &Quota) {
         if let Some(limit) = quota.limits.bytes.filter(|limit| *limit < self.capacity_bytes) {
             self.capacity_bytes = limit;
             self.free_bytes = limit.saturating_sub(quota.used.bytes);
@@ -38,57 +35,12 @@ impl FreeSpace {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
-    /// Returns the quota of a directory.
-    ///
-    /// # Errors
-    /// [`FsError::NoAttribute`] if it has none of its own.
-    pub async fn quota(&self, directory: InodeNumber) -> Result<Quota, FsError> {
-        let quotas = self.ask(Query::quotas(directory)).await?;
-        let innermost = quotas.into_iter().next();
-        innermost
-            .filter(|quota| quota.directory == directory)
-            .ok_or(FsError::NoAttribute)
-    }
-
-    /// Limits what a directory may hold, or no longer.
-    ///
-    /// # Errors
-    /// [`FsError::NotDirectory`]; [`FsError::NoAttribute`] if there is no quota to remove; [`FsError::NoSpace`] if there are
-    /// too many.
-    pub async fn set_quota(
-        &self,
-        directory: InodeNumber,
-        limits: Option<QuotaLimits>,
-    ) -> Result<(), FsError> {
-        self.writable()?;
-        let set = Operation::SetQuota { directory, limits };
-        self.mutate(set).await.map(|_| ())
-    }
-
-    /// Returns the space that an inode and its neighbours have.
-    pub async fn room(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
-        let (space, quotas) = futures::join!(self.ask(Query::space()), self.ask(Query::quotas(inode)));
-        let space = space?;
-        let mut room = FreeSpace {
-            capacity_bytes: space.capacity_bytes,
-            free_bytes: space.available_bytes,
-            available_bytes: space.available_bytes,
-            inodes: space.inodes,
-            free_inodes: None,
-        };
-        // A leader of an earlier version does not know the question.
-        let quotas = quotas.unwrap_or_default();
-        quotas.iter().for_each(|quota| room.limit(quota));
-        Ok(room)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use quorumfs_proto::quota::QuotaUse;
+    use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 
     use super::*;
+    use quorumfs_proto::InodeNumber;
 
     fn quota(bytes: (u64, u64), inodes: (u64, u64)) -> Quota {
         Quota {

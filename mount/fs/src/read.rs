@@ -14,13 +14,19 @@ use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{FsError, Query};
+use tokio::sync::Semaphore;
 
-use super::{Cluster, Filesystem, Handle, OpenInode, Order, Put, Reader};
+use crate::caches::chunk_cache::ChunkCache;
+use crate::caches::page_tail::{Order, Reader};
+use crate::commit::Committer;
 use crate::commit_lock::lock_commits;
-use crate::handles::{InodeState, LastByte, OpenFile, Scope, SharedInode};
+use crate::handles::{InodeState, LastByte, OpenFile, OpenFiles, Scope, SharedInode};
 use crate::interrupt::{check_interrupted, interruptible};
+use crate::metadata::Metadata;
 use crate::readahead::{Observation, Pattern, ReadaheadLimits};
+use crate::write_back::WriteBack;
 use crate::write_buffer::{self, DirtyPart};
+use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// Most extents per query: those of 2 GiB written sequentially, about 40 KiB on the wire.
 const EXTENTS_PER_QUERY_MAX: u32 = 2048;
@@ -52,33 +58,55 @@ struct RangeView {
     extents: Vec<(Extent, u32)>,
 }
 
-impl<C: Cluster> Filesystem<C> {
-    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file. `order` and `reader` are those of the
-    /// kernel's request.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if it is not open
-    /// for reading; [`FsError::Io`] if no node has a chunk that the file names.
-    pub async fn read(
+/// Concurrent read-ahead fetches of one mount: enough to keep three nodes busy, and at most 16 MiB in flight.
+const READAHEAD_FETCHES_MAX: usize = 16;
+
+/// Reads file data, and owns the chunk cache.
+pub(crate) struct Reads<C: Cluster> {
+    cluster: Arc<C>,
+    open: Arc<OpenFiles<Put<C>>>,
+    write_back: Arc<WriteBack<C>>,
+    committer: Arc<Committer<C>>,
+    metadata: Arc<Metadata<C>>,
+    chunks: ChunkCache,
+    readahead_permits: Semaphore,
+}
+
+impl<C: Cluster> Reads<C> {
+    pub(crate) fn new(
+        cluster: &Arc<C>,
+        open: &Arc<OpenFiles<Put<C>>>,
+        write_back: &Arc<WriteBack<C>>,
+        committer: &Arc<Committer<C>>,
+        metadata: &Arc<Metadata<C>>,
+        options: &FsOptions,
+    ) -> Arc<Self> {
+        Arc::new(Reads {
+            cluster: Arc::clone(cluster),
+            open: Arc::clone(open),
+            write_back: Arc::clone(write_back),
+            committer: Arc::clone(committer),
+            metadata: Arc::clone(metadata),
+            chunks: ChunkCache::new(options.cache_bytes),
+            readahead_permits: Semaphore::new(READAHEAD_FETCHES_MAX),
+        })
+    }
+
+    /// Reads on behalf of the kernel, and records a short read for [`crate::caches::page_tail`].
+    pub(crate) async fn read_current(
         self: &Arc<Self>,
-        handle: Handle,
+        file: &OpenFile<Put<C>>,
         offset: u64,
         length: u32,
         order: Order,
         reader: Reader,
     ) -> Result<Bytes, FsError> {
-        let file = self.file_of_request(handle)?;
-        if !file.flags.read {
-            return Err(FsError::NotPermitted);
-        }
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
-        let observation = self.observe(&file, offset, length, ReadaheadLimits::default());
-        if !file.flags.keeps_atime {
-            self.note_access(&file.node);
-        }
+        let observation = self.observe(file, offset, length, ReadaheadLimits::default());
+
         if file.flags.direct {
             // Another mount may have written since. Under a lease this asks nobody.
-            let newest = self.ask(Query::attributes(file.node.inode)).await?;
+            let newest = self.metadata.ask(Query::attributes(file.node.inode)).await?;
             file.node.state.lock().update_attributes(&newest);
         }
         let (mut attempt, mut growth_retries) = (1, 0);
@@ -111,40 +139,30 @@ impl<C: Cluster> Filesystem<C> {
                         state.tail.record_short_read(end, order);
                         state.tail.record_reader(reader, Instant::now());
                     }
-                    drop(state);
-                    self.expire_unleased(&file.node);
+
                     return Ok(bytes);
                 }
                 Err(FsError::Stale) => {
                     forget_extents(&file.node, attempt).await;
                     attempt += 1;
                 }
-                other => {
-                    self.expire_unleased(&file.node);
-                    return other;
-                }
+                other => return other,
             }
         }
         Err(missing_chunk(&file.node, offset))
     }
 
-    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the content with this `version`
-    /// ([`quorumfs_proto::Attributes::content_version`]).
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no node has a
-    /// chunk that the file names.
-    pub async fn read_version(
+    /// Reads committed data of exactly this content `version`, or fails with [`FsError::Stale`].
+    pub(crate) async fn read_at_version(
         self: &Arc<Self>,
-        handle: Handle,
+        file: &OpenFile<Put<C>>,
         version: u64,
         offset: u64,
         length: u32,
         ahead: ReadaheadLimits,
     ) -> Result<Bytes, FsError> {
-        let file = self.file_of_request(handle)?;
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
-        let observation = self.observe(&file, offset, length, ahead);
+        let observation = self.observe(file, offset, length, ahead);
         for attempt in 1..=READ_ATTEMPTS_MAX {
             let snapshot = self.snapshot(&file.node, range.clone()).await?;
             if snapshot.version != version || !snapshot.dirty.is_empty() {
@@ -194,7 +212,7 @@ impl<C: Cluster> Filesystem<C> {
         loop {
             if node.state.lock().held_append.is_some() {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
-                let _recorded = self.commit(node, Scope::Sealed).await;
+                let _recorded = self.committer.commit(node, Scope::Sealed).await;
                 check_interrupted().await?;
                 continue;
             }
@@ -205,7 +223,7 @@ impl<C: Cluster> Filesystem<C> {
             let is_current = if outdated < OUTDATED_LOOKUPS_MAX {
                 self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?
             } else {
-                self.commit_queue().await?;
+                self.write_back.commit_queue().await?;
                 let _lock = lock_commits(node).await?;
                 // Past the journal, whose commit may need this lock.
                 let query = Query::extents(node.inode, from, FILE_BYTES_MAX, EXTENTS_PER_QUERY_MAX);
@@ -219,14 +237,14 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Queries attributes and extents from the offset `from` on. Returns whether the answer is of the newest version
     /// known, and only then caches the extents.
-    pub(super) async fn look_up_extents(
+    pub(crate) async fn look_up_extents(
         &self,
         node: &OpenInode<C>,
         from: u64,
         extents_max: u32,
     ) -> Result<bool, FsError> {
         let query = Query::extents(node.inode, from, FILE_BYTES_MAX, extents_max);
-        self.keep_extents(node, from, self.ask(query).await)
+        self.keep_extents(node, from, self.metadata.ask(query).await)
     }
 
     fn keep_extents(
@@ -266,7 +284,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the last byte of a file whose pages no program of this mount can write to. `None` if that cannot be
     /// decided or read.
-    pub(super) async fn last_byte(&self, node: &OpenInode<C>) -> Option<LastByte> {
+    pub(crate) async fn last_byte(&self, node: &OpenInode<C>) -> Option<LastByte> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let version_and_size = |state: &InodeState<Put<C>>| {
                 let committed = state.committed.as_ref()?;
@@ -369,29 +387,26 @@ impl<C: Cluster> Filesystem<C> {
         if range.is_empty() {
             return;
         }
-        let (filesystem, node) = (Arc::clone(self), Arc::clone(node));
+        let (reads, node) = (Arc::clone(self), Arc::clone(node));
         quorumfs_runtime::spawn(async move {
             // At most one query: with very many extents, read-ahead does not pay.
             let known = snapshot_of(&node.state.lock(), range.clone());
             let known = match known {
                 Ok(snapshot) => Ok(snapshot),
-                Err(from) => match filesystem
-                    .look_up_extents(&node, from, EXTENTS_PER_QUERY_MAX)
-                    .await
-                {
+                Err(from) => match reads.look_up_extents(&node, from, EXTENTS_PER_QUERY_MAX).await {
                     Ok(_) => snapshot_of(&node.state.lock(), range),
                     Err(_) => return,
                 },
             };
             let Ok(snapshot) = known else { return };
             let fetches = snapshot.extents.into_iter().map(|(extent, used_end)| {
-                let filesystem = Arc::clone(&filesystem);
+                let reads = Arc::clone(&reads);
                 async move {
-                    let Ok(_permit) = filesystem.readahead_permits.acquire().await else {
+                    let Ok(_permit) = reads.readahead_permits.acquire().await else {
                         return;
                     };
                     let first_byte = Extent { length: 1, ..extent };
-                    if let Err(error) = filesystem.fetch(first_byte, used_end, Pattern::Sequential).await {
+                    if let Err(error) = reads.fetch(first_byte, used_end, Pattern::Sequential).await {
                         tracing::debug!(chunk = %extent.chunk, %error, "cannot fetch a chunk ahead of its reader");
                     }
                 }
@@ -401,6 +416,10 @@ impl<C: Cluster> Filesystem<C> {
                 .collect::<()>()
                 .await;
         });
+    }
+
+    pub(crate) fn chunks(&self) -> &ChunkCache {
+        &self.chunks
     }
 }
 

@@ -89,7 +89,7 @@ struct ExistingFile {
 
 /// The recent lookups and failed creations of a mount. The lock is held for one access.
 #[derive(Debug)]
-pub(super) struct RecentLookups {
+pub(crate) struct RecentLookups {
     state: Mutex<State>,
 }
 
@@ -127,7 +127,7 @@ impl State {
 
 impl RecentLookups {
     /// Makes an empty table that keeps inodes for at least `kept_ms`.
-    pub(super) fn new(kept_ms: u64) -> RecentLookups {
+    pub(crate) fn new(kept_ms: u64) -> RecentLookups {
         RecentLookups {
             state: Mutex::new(State {
                 looked_up: RecentSet::new(kept_ms),
@@ -139,18 +139,18 @@ impl RecentLookups {
     }
 
     /// Records a lookup of `inode`.
-    pub(super) fn add(&self, inode: InodeNumber) {
+    pub(crate) fn add(&self, inode: InodeNumber) {
         self.state.lock().looked_up.insert(inode, Instant::now());
     }
 
     /// Allows opens of all inodes that are not revoked. This is for a mount that holds every inode that its kernel uses: the
     /// kernel opens a bind-mounted file or an O_PATH descriptor without a lookup, possibly before the cluster has asked about it.
-    pub(super) fn allow_opens_without_lookup(&self) {
+    pub(crate) fn allow_opens_without_lookup(&self) {
         self.state.lock().opens_need_lookup = false;
     }
 
     /// Whether `inode` can be opened although it has no name and is not open here.
-    pub(super) fn may_open(&self, inode: InodeNumber) -> bool {
+    pub(crate) fn may_open(&self, inode: InodeNumber) -> bool {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if state.opens_need_lookup {
             state.is_recent(inode, now)
@@ -160,7 +160,7 @@ impl RecentLookups {
     }
 
     /// Returns those of `inodes` for which no lookup after a failed creation is pending.
-    pub(super) fn without_existing(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
+    pub(crate) fn without_existing(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let (state, now) = (self.state.lock(), Instant::now());
         inodes
             .iter()
@@ -170,7 +170,7 @@ impl RecentLookups {
     }
 
     /// Returns those of `inodes` that were not looked up recently or were revoked since.
-    pub(super) fn not_recent(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
+    pub(crate) fn not_recent(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         inodes
             .iter()
@@ -180,7 +180,7 @@ impl RecentLookups {
     }
 
     /// Forbids further opens of `inodes`.
-    pub(super) fn revoke(&self, inodes: &[InodeNumber]) {
+    pub(crate) fn revoke(&self, inodes: &[InodeNumber]) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         for inode in inodes {
             state.revoked.insert(*inode, now);
@@ -188,7 +188,7 @@ impl RecentLookups {
     }
 
     /// Undoes [`RecentLookups::revoke`].
-    pub(super) fn restore(&self, inodes: &[InodeNumber]) {
+    pub(crate) fn restore(&self, inodes: &[InodeNumber]) {
         let mut state = self.state.lock();
         for inode in inodes {
             state.revoked.remove(*inode);
@@ -196,7 +196,7 @@ impl RecentLookups {
     }
 
     /// Records that `caller` could not create `name` because it refers to the inode of `attributes`.
-    pub(super) fn record_existing(
+    pub(crate) fn record_existing(
         &self,
         caller: ThreadId,
         parent: InodeNumber,
@@ -217,7 +217,7 @@ impl RecentLookups {
     }
 
     /// Returns the existing file that the creation of `name` by `caller` found, once.
-    pub(super) fn take_existing(
+    pub(crate) fn take_existing(
         &self,
         caller: ThreadId,
         parent: InodeNumber,
@@ -235,7 +235,7 @@ impl RecentLookups {
     }
 
     /// Removes the existing file of `caller`, which has sent another request.
-    pub(super) fn forget_existing(&self, caller: ThreadId) {
+    pub(crate) fn forget_existing(&self, caller: ThreadId) {
         let mut state = self.state.lock();
         if !state.existing.is_empty() {
             state.existing.remove(&caller);

@@ -5,15 +5,23 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::has_time_limit;
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Privileges, Signature, Target};
-use quorumfs_proto::{Command, FsError, NewChunk, Operation, Outcome, SessionId, Timestamp};
+use quorumfs_proto::limits::INLINE_BYTES_MAX;
+use quorumfs_proto::{
+    Attributes, Command, FsError, NewChunk, Operation, OperationResult, Outcome, SessionId, Timestamp,
+};
 
-use super::{Cluster, Filesystem, FreshContent, OpenInode};
-use crate::write_back::Entries;
+use crate::dirty::DirtyData;
+use crate::handles::{LastByte, OpenFiles};
+use crate::leased::Leases;
+use crate::lock_table::LockTable;
+use crate::unlinked::Unlinked;
 use crate::write_buffer::Pack;
+use crate::{Cluster, FreshContent as _, OpenInode, Put};
 
 /// Most times that the chunks of one command are replaced after the cluster declared them dead although their session
 /// is alive. Chunks of an ended session do not count: a session ends after a minute without contact, and a commit
@@ -31,12 +39,12 @@ enum Puts {
 }
 
 /// Appends operations to a command; they can refer to the results of earlier ones by index.
-pub(super) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
+pub(crate) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
 
 /// Packs of one file that are committed together.
-pub(super) struct Part<'a, C: Cluster> {
-    pub(super) node: &'a OpenInode<C>,
-    pub(super) packs: &'a [Arc<Pack>],
+pub(crate) struct Part<'a, C: Cluster> {
+    pub(crate) node: &'a OpenInode<C>,
+    pub(crate) packs: &'a [Arc<Pack>],
 }
 
 /// What a commit says about the writes whose bytes it has.
@@ -64,7 +72,7 @@ impl<C: Cluster> Part<'_, C> {
 
 /// Counts how often the chunks of one command were replaced.
 #[derive(Default)]
-pub(super) struct ChunkRetries {
+pub(crate) struct ChunkRetries {
     session: Option<SessionId>,
     in_session: usize,
 }
@@ -74,7 +82,7 @@ impl ChunkRetries {
     ///
     /// # Errors
     /// [`FsError::Io`] if too many of this session were.
-    pub(super) fn record(&mut self, session: SessionId) -> Result<(), FsError> {
+    pub(crate) fn record(&mut self, session: SessionId) -> Result<(), FsError> {
         if self.session.replace(session) != Some(session) {
             self.in_session = 0;
         }
@@ -86,9 +94,49 @@ impl ChunkRetries {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
+/// The oldest entries, as one command has them.
+#[derive(Default)]
+pub(crate) struct Entries {
+    /// Those of the changes.
+    pub(crate) operations: Vec<Operation>,
+    /// The number of the last entry; 0 in a command without any.
+    pub(crate) through: u64,
+}
+
+/// Most attempts at one append whose chunk the cluster declares dead.
+const APPEND_CHUNK_ATTEMPTS_MAX: usize = 3;
+
+/// Sends file data to the cluster, for both the write-back queue and direct commits.
+pub(crate) struct Sender<C: Cluster> {
+    cluster: Arc<C>,
+    open: Arc<OpenFiles<Put<C>>>,
+    lock_table: Arc<LockTable>,
+    unlinked: Arc<Unlinked>,
+    dirty: Arc<DirtyData<C>>,
+    leases: Arc<Leases<C>>,
+}
+
+impl<C: Cluster> Sender<C> {
+    pub(crate) fn new(
+        cluster: &Arc<C>,
+        open: &Arc<OpenFiles<Put<C>>>,
+        lock_table: &Arc<LockTable>,
+        unlinked: &Arc<Unlinked>,
+        dirty: &Arc<DirtyData<C>>,
+        leases: &Arc<Leases<C>>,
+    ) -> Arc<Self> {
+        Arc::new(Sender {
+            cluster: Arc::clone(cluster),
+            open: Arc::clone(open),
+            lock_table: Arc::clone(lock_table),
+            unlinked: Arc::clone(unlinked),
+            dirty: Arc::clone(dirty),
+            leases: Arc::clone(leases),
+        })
+    }
+
     /// Sends one command: the packs, then the operations of `add`.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         node: &OpenInode<C>,
         packs: &[Arc<Pack>],
@@ -98,8 +146,8 @@ impl<C: Cluster> Filesystem<C> {
             .await
     }
 
-    /// Like [`Filesystem::send`], with packs of several files, after the entries `before` of the journal.
-    pub(super) async fn send_together(
+    /// Like [`Sender::send`], with packs of several files, after the entries `before` of the journal.
+    pub(crate) async fn send_together(
         &self,
         parts: &[Part<'_, C>],
         before: &Entries,
@@ -167,12 +215,12 @@ impl<C: Cluster> Filesystem<C> {
             }
             add(&mut command.operations);
             let resizes = command.signatures().any(Signature::reshapes);
-            match self.send_command(command, &stored, before.through).await {
+            match self.leases.send_command(command, &stored, before.through).await {
                 Ok(outcome) => {
                     for (part, extents) in parts.iter().zip(&extents) {
                         self.record_committed(part, extents, &outcome, resizes);
                     }
-                    self.update_open_files(&outcome.touched);
+                    self.open.update(&outcome.touched);
                     return Ok(outcome);
                 }
                 Err(FsError::ChunkDead) if chunks.iter().any(|chunks| !chunks.is_empty()) => {
@@ -187,13 +235,13 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Checks that no lock was lost under which the packs were written. Those whose close has returned were written without one.
-    pub(super) fn may_commit(&self, part: &Part<'_, C>) -> Result<(), FsError> {
+    pub(crate) fn may_commit(&self, part: &Part<'_, C>) -> Result<(), FsError> {
         let may_be_locked = part
             .packs
             .last()
             .is_some_and(|youngest| !part.node.state.lock().is_acknowledged(youngest));
         if may_be_locked {
-            self.keeps_locks(part.node)
+            self.lock_table.check_fence(part.node, || self.cluster.session())
         } else {
             Ok(())
         }
@@ -236,7 +284,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Puts the bytes of `pack`, which will be at `place`, as a new chunk. Sessions may end meanwhile.
-    pub(super) async fn put_new_chunk(
+    pub(crate) async fn put_new_chunk(
         &self,
         pack: &Pack,
         place: Option<FilePlace>,
@@ -259,7 +307,7 @@ impl<C: Cluster> Filesystem<C> {
         let Part { node, packs } = *part;
         {
             let mut state = node.state.lock();
-            self.remove_packs(node, &mut state, packs);
+            self.dirty.remove_packs(node, &mut state, packs);
             let known = state
                 .committed
                 .as_ref()
@@ -278,16 +326,116 @@ impl<C: Cluster> Filesystem<C> {
                 // A command with extents made this version itself, even if another answer has reported it before. One that
                 // changes no content shows what others did.
                 if !packs.is_empty() || (resizes && known.is_some_and(|known| known + 1 == after)) {
-                    self.page_versions.changed_here(node.inode, after - 1, after);
+                    self.open.page_versions.changed_here(node.inode, after - 1, after);
                 }
             }
         }
         self.open.bound_extents(node);
     }
+
+    pub(crate) async fn send_or_discard(
+        &self,
+        node: &OpenInode<C>,
+        packs: &[Arc<Pack>],
+    ) -> Result<(), FsError> {
+        match self.send(node, packs, &|_| {}).await {
+            Ok(_) => Ok(()),
+            Err(error) => {
+                self.discard_failed(node, packs, error);
+                Err(error)
+            }
+        }
+    }
+
+    /// Drops packs whose commit failed and records the failure for every handle of the file.
+    pub(crate) fn discard_failed(&self, node: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
+        if packs.is_empty() {
+            return;
+        }
+        let bytes: usize = packs.iter().map(|pack| pack.payload.len()).sum();
+        tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written bytes; they are lost");
+        let mut state = node.state.lock();
+        // The program has no stale handle: it has lost what it was told to be written.
+        let is_late = error == FsError::Stale && (state.queued.is_some() || state.is_lost);
+        state.failures.record(if is_late { FsError::Io } else { error });
+        self.dirty.remove_packs(node, &mut state, packs);
+        drop(state);
+        self.open.page_versions.forget(node.inode);
+    }
+
+    /// Appends `pieces`, each of which fits into a chunk, in one command, and ends the held append. The caller holds the commit lock.
+    pub(crate) async fn append_once(
+        &self,
+        node: &OpenInode<C>,
+        pieces: &[Bytes],
+        privileges: Privileges,
+    ) -> Result<(), FsError> {
+        'attempts: for _ in 0..APPEND_CHUNK_ATTEMPTS_MAX {
+            self.lock_table.check_fence(node, || self.cluster.session())?;
+            let (mut chunks, mut stored, mut extents, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+            for piece in pieces {
+                let (chunk, length) = (self.cluster.new_chunk(piece.clone(), None), piece.len() as u32);
+                extents.push(Extent {
+                    file_offset: bytes,
+                    length,
+                    chunk: chunk.id(),
+                    chunk_offset: 0,
+                });
+                bytes += u64::from(length);
+                if length <= INLINE_BYTES_MAX {
+                    chunks.push(chunk.inline());
+                } else {
+                    let _upload = node.uploads.begin();
+                    match self.cluster.put_chunk(&chunk).await {
+                        Err(FsError::ChunkDead) => continue 'attempts,
+                        put => put?,
+                    }
+                    chunks.push(chunk.stored());
+                    stored.push(chunk);
+                }
+            }
+            let command = Command {
+                chunks,
+                operations: vec![Operation::Append {
+                    inode: Target::Inode(node.inode),
+                    extents: extents.clone(),
+                    privileges,
+                }],
+            };
+            let outcome = match self.leases.send_command(command, &stored, 0).await {
+                Err(FsError::ChunkDead) => continue,
+                other => other?,
+            };
+            {
+                let mut state = node.state.lock();
+                if let Some(OperationResult::Appended { offset }) = outcome.results.first()
+                    && let Some(attributes) = outcome.attributes_of(node.inode)
+                {
+                    extents.iter_mut().for_each(|extent| extent.file_offset += offset);
+                    state.extents.patch(attributes.content_version, &extents);
+                    // In the same step as the held bytes are removed, which would otherwise count twice.
+                    state.content_committed(attributes);
+                    state.last_appended = pieces.last().and_then(|piece| piece.last()).map(|byte| LastByte {
+                        version: attributes.content_version,
+                        at: *offset + bytes - 1,
+                        byte: *byte,
+                    });
+                }
+                if state.held_append.take().is_some() {
+                    self.dirty.update(node, &mut state);
+                }
+            }
+            self.open.update(&outcome.touched);
+            // The kernel may have cached the bytes at another offset.
+            self.open.page_versions.forget(node.inode);
+            return Ok(());
+        }
+        Err(FsError::Io)
+    }
 }
 
 /// Returns the descriptions of `chunks` for a command, and the chunks whose content is not inside it.
-pub(super) fn name_chunks<C: Cluster>(
+pub(crate) fn name_chunks<C: Cluster>(
     packs: &[Arc<Pack>],
     chunks: &[C::Chunk],
 ) -> (Vec<NewChunk>, Vec<C::Chunk>) {
@@ -305,6 +453,20 @@ pub(super) fn name_chunks<C: Cluster>(
         })
         .collect();
     (named, stored)
+}
+
+/// Returns the attributes of the inode that the last creation or link of `outcome` refers to.
+pub(crate) fn entry_of(outcome: &Outcome) -> Result<Attributes, FsError> {
+    let entry = outcome.results.iter().rev().find_map(|result| match result {
+        OperationResult::Entry { inode, .. } => Some(*inode),
+        _ => None,
+    });
+    entry
+        .and_then(|inode| outcome.attributes_of(inode).cloned())
+        .ok_or_else(|| {
+            tracing::error!(?outcome, "the outcome of a creation has no entry");
+            FsError::Io
+        })
 }
 
 #[cfg(test)]

@@ -2,21 +2,38 @@
 //!
 //! Inside, inodes are read like any others, by numbers that say which snapshot they belong to.
 
+use std::sync::Arc;
+
 use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Operation, OperationResult, Query};
 
-use super::{Cluster, Filesystem};
+use crate::metadata::Metadata;
+use crate::{Cluster, FsOptions};
 
-impl<C: Cluster> Filesystem<C> {
+/// Resolves paths into snapshots, checks access to them, and creates and deletes them.
+pub struct Snapshots<C: Cluster> {
+    options: Arc<FsOptions>,
+    metadata: Arc<Metadata<C>>,
+}
+
+impl<C: Cluster> Snapshots<C> {
+    pub(crate) fn new(options: &Arc<FsOptions>, metadata: &Arc<Metadata<C>>) -> Arc<Self> {
+        Arc::new(Snapshots {
+            options: Arc::clone(options),
+            metadata: Arc::clone(metadata),
+        })
+    }
+
     /// Asks for `name` in `parent`. A present directory without a real `.snapshots` has the list of its snapshots by that name. A
     /// directory that is in no snapshot has no list, so that programs can unpack a tree with a real `.snapshots`.
-    pub(super) async fn find_name(&self, parent: InodeNumber, name: Name) -> Result<Attributes, FsError> {
+    pub(crate) async fn find_name(&self, parent: InodeNumber, name: Name) -> Result<Attributes, FsError> {
         let may_be_list = self.is_name_of_snapshots(&name) && !parent.is_past();
-        match self.ask(Query::lookup(parent, name)).await {
+        match self.metadata.ask(Query::lookup(parent, name)).await {
             Err(FsError::NotFound) if may_be_list => {}
             found => return found,
         }
         match self
+            .metadata
             .ask(Query::attributes(parent.in_snapshot(SnapshotId::LIST)))
             .await
         {
@@ -34,14 +51,17 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Asks for a path from the mounted directory, which may lead into a snapshot.
-    pub(super) async fn find_path(&self, mut path: &[Name]) -> Result<Attributes, FsError> {
+    pub(crate) async fn find_path(&self, mut path: &[Name]) -> Result<Attributes, FsError> {
         let mut from = self.options.root;
         while let Some(at) = path.iter().position(|name| self.is_name_of_snapshots(name)) {
-            let directory = self.ask(Query::resolve(from, path[..at].to_vec())).await?;
+            let directory = self
+                .metadata
+                .ask(Query::resolve(from, path[..at].to_vec()))
+                .await?;
             from = self.find_name(directory.inode, path[at].clone()).await?.inode;
             path = &path[at + 1..];
         }
-        self.ask(Query::resolve(from, path.to_vec())).await
+        self.metadata.ask(Query::resolve(from, path.to_vec())).await
     }
 
     /// Whether mkdir and rmdir in `directory` make and delete snapshots. Those concern the whole cluster, so a mount of a
@@ -70,12 +90,16 @@ impl<C: Cluster> Filesystem<C> {
         let mut is_above_root = false;
         while inode.in_present() != InodeNumber::ROOT {
             is_above_root |= inode.in_present() == self.options.root;
-            let above = match self.ask(Query::attributes(parent.in_snapshot(snapshot))).await {
+            let above = match self
+                .metadata
+                .ask(Query::attributes(parent.in_snapshot(snapshot)))
+                .await
+            {
                 // It was in a tree that was being removed.
                 Err(FsError::NotFound | FsError::Stale) => return Err(FsError::AccessDenied),
                 above => above?,
             };
-            let may_pass = self.may_search(&above, uid, &is_in_group).await?
+            let may_pass = self.metadata.may_search(&above, uid, &is_in_group).await?
                 || (is_above_root
                     && self
                         .is_bypassed(above.inode.in_present(), uid, &is_in_group)
@@ -95,14 +119,14 @@ impl<C: Cluster> Filesystem<C> {
         uid: u32,
         is_in_group: &(impl Fn(u32) -> bool + Sync),
     ) -> Result<bool, FsError> {
-        let mut above = self.ask(Query::attributes(self.options.root)).await?;
+        let mut above = self.metadata.ask(Query::attributes(self.options.root)).await?;
         while above.inode != directory {
             if above.parent == above.inode {
                 return Ok(false);
             }
-            above = self.ask(Query::attributes(above.parent)).await?;
+            above = self.metadata.ask(Query::attributes(above.parent)).await?;
         }
-        Ok(!self.may_search(&above, uid, is_in_group).await?)
+        Ok(!self.metadata.may_search(&above, uid, is_in_group).await?)
     }
 
     /// Checks that `inode` may be executed. A program in a snapshot must not gain privileges: it may have been removed because it
@@ -114,7 +138,7 @@ impl<C: Cluster> Filesystem<C> {
         if !inode.is_past() {
             return Ok(());
         }
-        let program = self.ask(Query::attributes(inode)).await?;
+        let program = self.metadata.ask(Query::attributes(inode)).await?;
         // Without the group's permission to execute, the set-group-ID bit has no effect.
         let sets_id = program.mode & 0o4000 != 0 || program.mode & 0o2010 == 0o2010;
         match sets_id || program.has_capability {
@@ -125,9 +149,15 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Changes the snapshots of the whole cluster. Returns the one that was made or deleted.
     pub async fn change_snapshots(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
-        self.writable()?;
+        self.options.writable()?;
         Ok(
-            match self.mutate(Operation::Snapshot(action)).await?.results.pop() {
+            match self
+                .metadata
+                .mutate(Operation::Snapshot(action))
+                .await?
+                .results
+                .pop()
+            {
                 Some(OperationResult::Snapshot(snapshot)) => Some(*snapshot),
                 _ => None,
             },

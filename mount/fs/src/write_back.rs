@@ -1,316 +1,495 @@
-//! The journal, or write-back queue: changes that programs of this mount have seen, and the cluster has not.
+//! Committing the journal: in order, and many entries in one command, because a command costs much more than what it does.
 //!
-//! A call runs its operation on what the mount knows (`prediction`), appends it, and answers from there. Entries are changes of
-//! names and attributes (`holding`), and the sealed bytes of closed files (`content`). They are committed in order, many in one command
-//! (`commits`). [`Durability`](crate::Durability) decides only which calls may return before that.
-//!
-//! Invariants:
-//! - An entry changes only what is this mount's own: what it has a write lease on, or has created since the last recall. So a
-//!   commit waits for no other journal, and whoever asks for any of it recalls a lease first.
-//! - Each recall commits all entries that were made before it, whatever it names.
-//! - The journal holds no more than the leases allow, and no more than the mount commits in about a second (`drain_limit`).
-//! - What [`LeaseView`] keeps of an inode is the state of the cluster with all entries, or nothing.
-//! - A crash leaves a prefix of the entries.
-//! - No entry is dropped. Without space it stays, and so do the later ones. If the cluster rejects it, which takes an eviction, its
-//!   data is saved and the later entries destroy nothing (`rejection`).
-//!
-//! This file is pure, and does not know what the content of an entry is.
+//! That happens when somebody asks for what is in it: `fsync`, a change that cannot be held back, another mount. Otherwise after
+//! [`crate::FsOptions::dirty_age_ms`], or when much has come together.
 
-mod commits;
 mod content;
-mod drain_limit;
-mod holding;
+mod deferral;
 mod numbers;
 mod piggyback;
 mod prediction;
 mod recovery;
 mod rejection;
-mod removing;
 mod reports;
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
-use quorumfs_proto::lease::Allowance;
-use quorumfs_proto::{InodeNumber, Name, Operation, Outcome, Query, Timestamp};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, OptionFuture, join_all};
+use parking_lot::Mutex;
+use quorumfs_client::WriteBackHolder;
+use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
+use quorumfs_proto::{FsError, InodeNumber};
 
-pub(crate) use self::commits::{Commits, Entries, Holder};
 pub(crate) use self::content::Waiting;
-pub(crate) use self::numbers::Numbers;
-use crate::caches::lease_view::LeaseView;
-use crate::counted::Counted;
+use self::numbers::Numbers;
+pub use self::recovery::RecoveryDirectory;
+use self::rejection::Incident;
+use self::reports::Reports;
+use crate::call_time::{Awaited, Uploads, spawn_commit};
+use crate::commit_lock::lock_after_append;
+use crate::dirty::DirtyData;
+use crate::handles::OpenFiles;
+use crate::interrupt::interruptible;
+use crate::leased::{Leased, Leases};
+use crate::lock_table::LockTable;
+use crate::queue::{Change, Entry};
+use crate::send::{Entries, Part, Sender};
+use crate::write_buffer::Pack;
+use crate::{Cluster, Durability, FsOptions, OpenInode, Put};
 
-/// The innermost directory whose quota counts an inode; `None` outside all quotas.
-type Quota = Option<InodeNumber>;
+/// Maximum number of chunks in one command of several files.
+const CHUNKS_TOGETHER_MAX: usize = 128;
+/// Maximum number of entries in one command. Each takes two operations, and the leader may add one.
+const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 1) / 2;
+/// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a log entry.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// A change of names or attributes.
-#[derive(Debug)]
-struct Change {
-    /// The statement that the operation was deferred, and the operation.
-    operations: [Operation; 2],
-    inodes: Vec<InodeNumber>,
-    names: Vec<(InodeNumber, Name)>,
-    /// The inode that it creates, moves, links, removes or changes.
-    subject: InodeNumber,
-    /// The new inode.
-    created: Option<(InodeNumber, Quota)>,
-    /// The inode that it removes or replaces.
-    removed: Option<InodeNumber>,
-    /// The files that it removes, replaces or moves, with their content versions.
-    versions: Vec<(InodeNumber, u64)>,
+/// What only the committing task uses.
+#[derive(Debug, Default)]
+struct Turn {
+    incident: Incident,
+    /// When the last attempt failed for lack of space.
+    stalled_at: Option<Instant>,
 }
 
-/// A new file before its first close.
-#[derive(Clone, Copy, Debug)]
-struct Unclosed {
-    /// The number of its creation, and its quota.
-    creation: (u64, Quota),
-    /// Its directory; `None` once it has had a name in another one too.
-    directory: Option<InodeNumber>,
+/// The journal as the cluster sees it. Weak, because the filesystem has the cluster.
+pub(crate) struct Holder<C: Cluster>(pub(crate) Weak<WriteBack<C>>, pub(crate) Durability);
+
+impl<C: Cluster> WriteBackHolder for Holder<C> {
+    fn holds_all_changes(&self) -> bool {
+        self.1 == Durability::Fsync
+    }
+
+    fn commit(&self) -> BoxFuture<'static, ()> {
+        let committing = self.0.upgrade().map(|write_back| write_back.drain_queue());
+        OptionFuture::from(committing).map(drop).boxed()
+    }
+
+    fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()> {
+        let committing = self.0.upgrade().map(|write_back| {
+            let last = {
+                let Leased { view, queue, .. } = &mut *write_back.leases.lock();
+                write_back.queue_other_appends(queue, None);
+                queue.expose_below(view, idle);
+                (!queue.is_empty()).then(|| queue.last())
+            };
+            write_back.drain_through(last)
+        });
+        OptionFuture::from(committing).map(drop).boxed()
+    }
 }
 
-/// Something to commit.
-#[derive(Clone, Debug)]
-enum Entry<File> {
-    Change(Arc<Change>),
-    /// The bytes of a file, up to the pack `last`. `bytes` counts those that no earlier entry has.
-    Content {
-        file: File,
+/// Defers changes and commits them in order.
+pub struct WriteBack<C: Cluster> {
+    cluster: Arc<C>,
+    options: Arc<FsOptions>,
+    open: Arc<OpenFiles<Put<C>>>,
+    lock_table: Arc<LockTable>,
+    dirty: Arc<DirtyData<C>>,
+    leases: Arc<Leases<C>>,
+    sender: Arc<Sender<C>>,
+    recovery: Arc<RecoveryDirectory<C>>,
+    /// Held while entries are committed. It is taken before any commit lock.
+    turn: tokio::sync::Mutex<Turn>,
+    is_stalled: AtomicBool,
+    /// The number of entries that were rejected so far.
+    rejections: AtomicU64,
+    reports: Mutex<Reports>,
+    /// Locked after [`Leased`], if both are needed.
+    numbers: Mutex<Numbers>,
+    /// When an application last removed a name, deferred or not.
+    removed_at: Mutex<Option<Instant>>,
+    /// The puts that the committing task is waiting for, which may belong to later entries or to the recovery directory.
+    uploads: Uploads,
+}
+
+impl<C: Cluster> WriteBack<C> {
+    pub(crate) fn new(
+        cluster: &Arc<C>,
+        options: &Arc<FsOptions>,
+        open: &Arc<OpenFiles<Put<C>>>,
+        lock_table: &Arc<LockTable>,
+        dirty: &Arc<DirtyData<C>>,
+        leases: &Arc<Leases<C>>,
+        sender: &Arc<Sender<C>>,
+    ) -> Arc<Self> {
+        Arc::new(WriteBack {
+            cluster: Arc::clone(cluster),
+            options: Arc::clone(options),
+            open: Arc::clone(open),
+            lock_table: Arc::clone(lock_table),
+            dirty: Arc::clone(dirty),
+            leases: Arc::clone(leases),
+            sender: Arc::clone(sender),
+            recovery: RecoveryDirectory::new(cluster, leases, sender),
+            turn: tokio::sync::Mutex::default(),
+            is_stalled: AtomicBool::default(),
+            rejections: AtomicU64::default(),
+            reports: Mutex::default(),
+            numbers: Mutex::default(),
+            removed_at: Mutex::default(),
+            uploads: Uploads::default(),
+        })
+    }
+
+    pub(crate) fn recovery(&self) -> &Arc<RecoveryDirectory<C>> {
+        &self.recovery
+    }
+
+    /// Commits the entries up to `last` in a task. Programs have seen them: whoever waits may give up, but the commit does not. What
+    /// is not decided is tried again later.
+    pub(crate) fn start_commits(
+        self: &Arc<Self>,
         last: u64,
-        bytes: u64,
-    },
-}
-
-/// See the module documentation. Entries have numbers, from 1 on.
-#[derive(Debug)]
-pub(crate) struct WriteBackQueue<File> {
-    /// Oldest first, with the time of the call.
-    entries: VecDeque<(Instant, Entry<File>)>,
-    /// The number of the last entry that the cluster has decided.
-    decided: u64,
-    /// Entries up to this one may have taken effect: they were sent, and nobody answered.
-    sent: u64,
-    /// Entries up to this one were given up by a call that waited for them. No later change may overtake them.
-    overdue: u64,
-    /// Others may know what was created up to this entry: a lease was recalled since, or it may have got a name elsewhere.
-    exposed: u64,
-    inodes: Counted<InodeNumber>,
-    names: Counted<(InodeNumber, Name)>,
-    /// With the number of the creation.
-    created: HashMap<InodeNumber, (u64, Quota)>,
-    /// The same for new files until their first close, also after the commit of their creation.
-    unclosed: HashMap<InodeNumber, Unclosed>,
-    /// The content versions that files with a deferred removal or rename have if no other session has written to them.
-    versions: HashMap<InodeNumber, u64>,
-    /// Files with deferred appends that are not entries yet, with their bytes. One entry for each append would make a chunk of each
-    /// line of a log.
-    appending: HashMap<InodeNumber, (File, u64)>,
-    /// Bytes of the entries and of the deferred appends.
-    content_bytes: u64,
-    /// When a program last removed a name, deferred or not.
-    removed_at: Option<Instant>,
-    /// The time of the last change.
-    last_at: Timestamp,
-    /// [`LeaseView::clears`] when the last entry was made: after another one the leases may have lapsed.
-    clears: u64,
-    /// Until then nothing is held back: the mount is about to be unmounted.
-    closed_until: Option<Instant>,
-}
-
-impl<File> Default for WriteBackQueue<File> {
-    fn default() -> WriteBackQueue<File> {
-        WriteBackQueue {
-            entries: VecDeque::new(),
-            decided: 0,
-            sent: 0,
-            overdue: 0,
-            exposed: 0,
-            inodes: Counted::default(),
-            names: Counted::default(),
-            created: HashMap::new(),
-            unclosed: HashMap::new(),
-            versions: HashMap::new(),
-            appending: HashMap::new(),
-            content_bytes: 0,
-            removed_at: None,
-            last_at: Timestamp::default(),
-            clears: 0,
-            closed_until: None,
-        }
-    }
-}
-
-impl<File> WriteBackQueue<File> {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+    ) -> impl Future<Output = Result<(), FsError>> + use<C> {
+        let write_back = Arc::clone(self);
+        spawn_commit(async move { write_back.commit_through(last).await })
     }
 
-    /// Returns the number of the last entry.
-    fn last(&self) -> u64 {
-        self.decided + self.entries.len() as u64
+    /// Commits all deferred changes in a task, however often that must be tried. The future resolves when they are decided.
+    pub fn drain_queue(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<C> {
+        let last = self.expose(&mut self.leases.lock().queue);
+        self.drain_through(last)
     }
 
-    /// Whether an entry creates `inode`, or changes its names or attributes.
-    pub(crate) fn changes(&self, inode: InodeNumber) -> bool {
-        self.inodes.contains(&inode)
+    /// Like [`WriteBack::drain_queue`], for the entries up to `last`.
+    fn drain_through(self: &Arc<Self>, last: Option<u64>) -> impl Future<Output = ()> + Send + use<C> {
+        let own = Arc::downgrade(self);
+        let draining = last.map(|last| {
+            spawn_commit(async move {
+                while own
+                    .upgrade()
+                    .ok_or(FsError::Io)?
+                    .commit_through(last)
+                    .await
+                    .is_err()
+                {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Ok(())
+            })
+        });
+        OptionFuture::from(draining).map(drop)
     }
 
-    /// Whether no other session can know of `inode`.
-    pub(crate) fn is_private(&self, inode: InodeNumber) -> bool {
-        self.quota_of_private(inode).is_some()
-    }
-
-    /// Returns the quota of `inode`, if no other session can know of it.
-    fn quota_of_private(&self, inode: InodeNumber) -> Option<Quota> {
-        let (number, quota) = self
-            .created
-            .get(&inode)
-            .or_else(|| Some(&self.unclosed.get(&inode)?.creation))?;
-        (*number > self.exposed).then_some(*quota)
-    }
-
-    /// Notes that others may get to know all that was created so far.
-    pub(crate) fn expose_all(&mut self) {
-        self.exposed = self.last();
-    }
-
-    /// Notes that others may get to know what can be reached through `idle` without passing another write lease.
+    /// Waits until all entries are decided that were made before this call. The caller holds no commit lock. Failures of content
+    /// are recorded for the handles of its file.
     ///
-    /// A new directory gets a lease of its own with its commit. So what is created below it stays private, unless that commit is
-    /// still to come.
-    fn expose_below(&mut self, view: &LeaseView, idle: &[InodeNumber]) {
-        if self.clears != view.clears() || idle.iter().any(|inode| self.changes(*inode)) {
-            self.expose_all();
-        }
-        self.unclosed
-            .retain(|_, file| file.directory.is_some_and(|directory| !idle.contains(&directory)));
-    }
-
-    /// Notes that a file was closed.
-    pub(crate) fn closed(&mut self, inode: InodeNumber) {
-        self.unclosed.remove(&inode);
-    }
-
-    /// Whether something may be deferred that was decided on `view` and adds `growth`. The journal may have `entries_max` entries, and
-    /// grow the filesystem by `allowance`.
-    fn accepts(
-        &mut self,
-        view: &LeaseView,
-        growth: Allowance,
-        (allowance, entries_max): (Allowance, usize),
-    ) -> bool {
-        if self.clears != view.clears() {
-            self.expose_all();
-        }
-        let queued = Allowance {
-            bytes: self.content_bytes,
-            inodes: self.created.len() as u64,
+    /// # Errors
+    /// Why it is not known whether they are committed: [`FsError::TimedOut`], after which that goes on, or [`FsError::Io`].
+    /// [`FsError::NoSpace`] if they wait for disk space.
+    pub(crate) async fn commit_queue(self: &Arc<Self>) -> Result<(), FsError> {
+        let last = {
+            let queue = &mut self.leases.lock().queue;
+            self.queue_other_appends(queue, None);
+            if queue.is_empty() {
+                return Ok(());
+            }
+            queue.last()
         };
-        ((self.is_empty() && self.appending.is_empty()) || self.clears == view.clears())
-            && self.entries.len() < entries_max
-            && allowance.covers(queued.with(growth, u64::saturating_add))
-            && self.closed_until.is_none_or(|until| until <= Instant::now())
+        self.wait_for_commit(last, self.start_commits(last)).await
     }
 
-    fn append(&mut self, entry: Entry<File>) {
-        match &entry {
-            Entry::Change(change) => {
-                self.inodes.add(change.inodes.iter().copied());
-                self.names.add(change.names.iter().cloned());
-                let number = self.last() + 1;
-                self.created
-                    .extend(change.created.map(|(inode, quota)| (inode, (number, quota))));
-                // Not only the subject: an exchange moves two files.
-                for inode in &change.inodes {
-                    if let Some(file) = self.unclosed.get_mut(inode) {
-                        file.directory
-                            .take_if(|known| change.names.iter().any(|(directory, _)| directory != known));
-                    }
+    /// Waits for `commit` of the entries up to `last` as long as a call may take. It continues after that, and later changes wait for it.
+    async fn wait_for_commit<T>(
+        &self,
+        last: u64,
+        commit: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
+        let committed = self
+            .within_call_time(|| self.awaited_by_queue(), interruptible(commit))
+            .await;
+        if committed.is_err() {
+            self.leases.lock().queue.note_overdue(last);
+        }
+        committed
+    }
+
+    /// Waits for `work` as long as a call may take; see [`crate::call_time`].
+    pub(crate) fn within_call_time<T>(
+        &self,
+        awaited: impl FnOnce() -> Awaited,
+        work: impl Future<Output = Result<T, FsError>>,
+    ) -> impl Future<Output = Result<T, FsError>> {
+        crate::call_time::within_call_time(&*self.cluster, self.options.call_timeout, awaited, work)
+    }
+
+    /// Returns the puts that a commit of the current entries depends on.
+    pub(crate) fn awaited_by_queue(&self) -> Awaited {
+        let queue = &self.leases.lock().queue;
+        let files = queue.entries().iter().filter_map(|(_, entry)| match entry {
+            Entry::Content { file, .. } => Some(file),
+            Entry::Change(_) => None,
+        });
+        let files = files.chain(queue.appending().values().map(|(file, _)| file));
+        let uploads = files.map(|file| &file.uploads).chain([&self.uploads]);
+        Awaited::Only(uploads.cloned().collect())
+    }
+
+    /// Commits the journal if it has an entry from before `time`.
+    pub(crate) async fn commit_old_entries(self: &Arc<Self>, time: Instant) {
+        let is_old = |(at, _): &(Instant, _)| *at < time;
+        if self.leases.lock().queue.entries().front().is_some_and(is_old) {
+            // What is not decided is tried again later.
+            let _ = self.commit_queue().await;
+        }
+    }
+
+    /// Returns [`FsError::Io`] if a deferred change of `inode` was rejected, for a sync of it.
+    pub(crate) fn report_to_sync(&self, inode: InodeNumber) -> Result<(), FsError> {
+        self.reports.lock().sync(inode, Instant::now())
+    }
+
+    /// Returns [`FsError::Io`] if any deferred change was rejected since the last call.
+    pub(crate) fn report_to_unmount(&self) -> Result<(), FsError> {
+        self.reports.lock().unmount()
+    }
+
+    async fn commit_through(&self, last: u64) -> Result<(), FsError> {
+        let turn = &mut *self.turn.lock().await;
+        loop {
+            let (entries, decided, was_sent, oldest_at) = {
+                let queue = &self.leases.lock().queue;
+                if queue.decided() >= last {
+                    return Ok(());
                 }
-                for (inode, version) in &change.versions {
-                    self.versions.entry(*inode).or_insert(*version);
+                // Those that came later are in order, too.
+                let entries = queue.entries().iter().take(ENTRIES_TOGETHER_MAX);
+                let entries = Vec::from_iter(entries.map(|(_, entry)| entry.clone()));
+                (
+                    entries,
+                    queue.decided(),
+                    queue.decided() < queue.sent(),
+                    queue.entries()[0].0,
+                )
+            };
+            if turn.stalled_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE) {
+                return Err(FsError::NoSpace);
+            }
+            turn.incident.end_after(decided);
+            let began = Instant::now();
+            let committed = self
+                .commit_entries(&entries, decided, was_sent, &mut turn.incident)
+                .await;
+            self.note_space(turn, committed == Err(FsError::NoSpace));
+            let count = match committed {
+                // The session has ended meanwhile. The entries are now sent one by one, which shows whether they took effect.
+                Err(FsError::Io) if !was_sent && decided < self.leases.lock().queue.sent() => continue,
+                committed => committed?,
+            };
+            self.leases.lock().queue.forget(decided + count as u64);
+            let mut inline_bytes = 0;
+            for entry in &entries[..count] {
+                if let Entry::Content { file, bytes, .. } = entry {
+                    self.open.remove_if_idle(file);
+                    // Larger ones were put before, and measured then.
+                    inline_bytes += Some(*bytes)
+                        .filter(|bytes| *bytes <= INLINE_BYTES_MAX.into())
+                        .unwrap_or(0);
                 }
             }
-            Entry::Content { bytes, .. } => self.content_bytes += bytes,
+            let dirty_age = Duration::from_millis(self.options.dirty_age_ms);
+            self.dirty
+                .drain_limit()
+                .committed_after(oldest_at.elapsed().saturating_sub(dirty_age));
+            self.dirty
+                .drain_limit()
+                .measured(inline_bytes, count as u64, began.elapsed());
         }
-        self.entries.push_back((Instant::now(), entry));
     }
 
-    /// Forgets that a file has deferred appends without an entry, and returns it.
-    fn take_appending(&mut self, inode: InodeNumber) -> Option<File> {
-        let (file, bytes) = self.appending.remove(&inode)?;
-        self.content_bytes -= bytes;
-        Some(file)
+    /// Notes whether the last attempt has failed for lack of space.
+    fn note_space(&self, turn: &mut Turn, is_full: bool) {
+        turn.stalled_at = is_full.then(Instant::now);
+        match (self.is_stalled.swap(is_full, Relaxed), is_full) {
+            (false, true) => tracing::error!(
+                "there is no space for deferred changes; this mount keeps them and retries, and its other changes fail with \
+                 ENOSPC meanwhile. Free space on the nodes, raise a full quota of the root directory, or delete files through \
+                 another mount or with `quorumfs rm`"
+            ),
+            (true, false) => tracing::info!("deferred changes are being committed again"),
+            _ => {}
+        }
     }
 
-    /// Returns the operations with which `change` is sent.
-    fn operations_of(&self, change: &Change) -> [Operation; 2] {
-        let mut operations = change.operations.clone();
-        if let Operation::DeferredRemoval { seen, .. } = &mut operations[0] {
-            for seen in seen {
-                seen.content_version = *self.versions.get(&seen.inode).unwrap_or(&seen.content_version);
+    /// Commits the first of `entries`, which follow the one with the number `decided`, and as many after it as one command has room
+    /// for; returns how many are decided.
+    async fn commit_entries(
+        &self,
+        entries: &[Entry<OpenInode<C>>],
+        decided: u64,
+        was_sent: bool,
+        incident: &mut Incident,
+    ) -> Result<usize, FsError> {
+        let _lock = match &entries[0] {
+            Entry::Change(_) => None,
+            Entry::Content { file, .. } => Some(lock_after_append(file).await?),
+        };
+        if !was_sent && !incident.is_open() && !self.is_stalled() && entries.len() > 1 {
+            match self.commit_together(entries, decided).await {
+                Err(error) if error.is_undecided() => return Err(error),
+                // Sent alone, to find out which was refused.
+                Ok(0) | Err(_) => {}
+                committed => return committed,
             }
         }
-        operations
-    }
-
-    /// Notes the `outcome` of a command of this mount that has changed the content of the files `written`, once for each mention.
-    pub(crate) fn content_changed(&mut self, written: &[InodeNumber], outcome: &Outcome) {
-        for inode in written {
-            if let Some(expected) = self.versions.get_mut(inode)
-                && let Some(after) = outcome.attributes_of(*inode)
-                && after.content_version
-                    <= *expected + written.iter().filter(|other| *other == inode).count() as u64
-            {
-                *expected = after.content_version.max(*expected);
+        let number = decided + 1;
+        match &entries[0] {
+            Entry::Change(change) => self.commit_change(change, number, was_sent, incident).await?,
+            Entry::Content { file, last, .. } => {
+                self.commit_content(file, *last, (number, was_sent), incident)
+                    .await?;
             }
         }
+        Ok(1)
     }
 
-    /// Forgets the entries up to the number `through`: the cluster has decided them.
-    pub(crate) fn forget(&mut self, through: u64) {
-        while self.decided < through
-            && let Some((_, entry)) = self.entries.pop_front()
-        {
-            self.decided += 1;
+    /// Sends as many of `entries` as one command has room for, and returns their number. The caller holds the commit lock of the first.
+    async fn commit_together(&self, entries: &[Entry<OpenInode<C>>], decided: u64) -> Result<usize, FsError> {
+        let (mut changes, mut locks) = (Vec::new(), Vec::new());
+        let mut content: Vec<(&OpenInode<C>, Vec<Arc<Pack>>)> = Vec::new();
+        let (mut count, mut chunks, mut inline_bytes) = (0, 0, 0);
+        for entry in entries {
             match entry {
-                Entry::Change(change) => {
-                    self.inodes.subtract(&change.inodes);
-                    self.names.subtract(&change.names);
-                    change.created.and_then(|(inode, _)| self.created.remove(&inode));
-                    if !self.versions.is_empty() {
-                        for inode in change.inodes.iter().filter(|inode| !self.inodes.contains(inode)) {
-                            self.versions.remove(inode);
-                        }
+                Entry::Change(change) => changes.push(change),
+                Entry::Content { file, last, .. } => {
+                    // Repeated closes of one file share its write.
+                    let earlier = content.iter().position(|(other, _)| Arc::ptr_eq(other, file));
+                    if count > 0 && earlier.is_none() {
+                        let Ok(lock) = file.commit_lock.try_lock() else {
+                            break;
+                        };
+                        locks.push(lock);
+                    }
+                    let state = file.state.lock();
+                    let packs = state.buffer.next_batch(*last);
+                    let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
+                    chunks += new.len();
+                    let inline = new.iter().filter(|pack| pack.is_inline());
+                    inline_bytes += inline.map(|pack| pack.payload.len()).sum::<usize>();
+                    if state.held_append.is_some()
+                        || packs.last().is_some_and(|youngest| youngest.sequence < *last)
+                        || chunks > CHUNKS_TOGETHER_MAX
+                        || inline_bytes > COMMAND_INLINE_BYTES_MAX
+                    {
+                        break;
+                    }
+                    match earlier {
+                        Some(at) => content[at].1 = packs,
+                        None => content.push((file, packs)),
                     }
                 }
-                Entry::Content { bytes, .. } => self.content_bytes -= bytes,
             }
+            count += 1;
+        }
+        let parts = Vec::from_iter(content.iter().map(|(node, packs)| Part { node, packs }));
+        if changes.is_empty() && parts.iter().all(|part| part.packs.is_empty()) {
+            return Ok(count);
+        }
+        let together = self.entries_of(changes.into_iter().map(Arc::as_ref), decided + count as u64);
+        for part in &parts {
+            let puts = Vec::from_iter(
+                part.packs
+                    .iter()
+                    .filter_map(|pack| part.node.state.lock().puts.get(&pack.sequence).cloned()),
+            );
+            let _upload = (!puts.is_empty()).then(|| self.uploads.begin());
+            join_all(puts).await;
+        }
+        // Content comes last: its file may be created by the same command, and a change of its attributes counts.
+        match self.sender.send_together(&parts, &together, &|_| {}).await {
+            Ok(_) => Ok(count),
+            // This mount has refused it, for the sake of one file: the other entries can be committed.
+            Err(FsError::Io) if parts.iter().any(|part| self.sender.may_commit(part).is_err()) => Ok(0),
+            Err(error) => Err(self.note_sent(together.through, error)),
         }
     }
 
-    /// Whether an answer of the cluster to `query` may lack entries. That of a name that `view` does not know may also lack those of
-    /// the inode that it finds.
-    pub(crate) fn concerns(&self, view: &LeaseView, query: &Query) -> bool {
-        !self.is_empty()
-            && (self.clears != view.clears()
-                || self.changes_reply(view, query)
-                || (query.subject().is_none() && !matches!(query, Query::Locks { .. })))
+    fn entries_of<'a>(&self, changes: impl IntoIterator<Item = &'a Change>, through: u64) -> Entries {
+        let queue = &self.leases.lock().queue;
+        let operations = changes.into_iter().flat_map(|change| queue.operations_of(change));
+        Entries {
+            operations: operations.collect(),
+            through,
+        }
     }
 
-    /// Whether an entry changes the very name or inode that `query` asks about.
-    pub(crate) fn changes_reply(&self, view: &LeaseView, query: &Query) -> bool {
-        match query {
-            Query::Lookup { parent, name } => {
-                self.created.contains_key(parent)
-                    || self.names.contains(&(*parent, name.clone()))
-                    || view
-                        .inode_of(*parent, name)
-                        .is_some_and(|inode| self.changes(inode))
-            }
-            Query::Locks { inode } => self.changes(*inode),
-            _ => query.subject().is_some_and(|inode| self.changes(inode)),
+    /// Notes that the entries up to `through` may have taken effect, if `error` leaves that open.
+    fn note_sent(&self, through: u64, error: FsError) -> FsError {
+        if error.is_undecided() {
+            self.leases.lock().queue.note_sent(through);
         }
+        error
+    }
+
+    /// Commits the oldest entry, which has this `number`.
+    async fn commit_change(
+        &self,
+        change: &Change,
+        number: u64,
+        was_sent: bool,
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        let error = if incident.is_open() && change.removed.is_some() {
+            None
+        } else {
+            match self
+                .sender
+                .send_together(&[], &self.entries_of([change], number), &|_| {})
+                .await
+            {
+                Ok(_) => {
+                    self.follow_diversion(change, incident);
+                    return Ok(());
+                }
+                Err(error) if error.is_undecided() => return Err(self.note_sent(number, error)),
+                Err(FsError::NoSpace) if self.options.durability == Durability::Fsync => {
+                    return Err(FsError::NoSpace);
+                }
+                Err(error) => Some(error),
+            }
+        };
+        let rejected = self.reject_change(change, error, was_sent, incident).await;
+        rejected.map_err(|error| self.note_sent(number, error))
+    }
+
+    /// Commits the packs of `file` up to `last`, which are the oldest entry. The caller holds the commit lock.
+    async fn commit_content(
+        &self,
+        file: &OpenInode<C>,
+        last: u64,
+        (number, was_sent): (u64, bool),
+        incident: &mut Incident,
+    ) -> Result<(), FsError> {
+        loop {
+            let packs = file.state.lock().buffer.next_batch(last);
+            let Some(oldest) = packs.first() else {
+                return Ok(());
+            };
+            if incident.forbids(file, &packs) {
+                return self.reject_content(file, None, was_sent, incident).await;
+            }
+            let Err(error) = self.sender.send(file, &packs, &|_| {}).await else {
+                continue;
+            };
+            let is_acknowledged = file.state.lock().is_acknowledged(oldest);
+            if is_acknowledged && (error.is_undecided() || error == FsError::NoSpace) {
+                return Err(self.note_sent(number, error));
+            }
+            if is_acknowledged || (error == FsError::Stale && self.options.durability == Durability::Fsync) {
+                return self.reject_content(file, Some(error), was_sent, incident).await;
+            }
+            // Its program waits for the result, and hears of the failure.
+            self.sender.discard_failed(file, &packs, error);
+        }
+    }
+
+    /// Whether the oldest entry is waiting for disk space, which blocks all later changes.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Relaxed)
     }
 }

@@ -29,7 +29,7 @@ async fn committed_content_counts_although_the_clock_of_the_mount_was_ahead() {
     let (_, handle) = create(&fs, ROOT, "file").await;
     let mut predicted = fs.known_attributes(handle).unwrap();
     predicted.ctime.seconds += 3600;
-    fs.update_open_files(&[predicted]);
+    fs.open.update(&[predicted]);
     write(&fs, handle, b"content").await;
     fs.fsync(handle).await.unwrap();
     assert_eq!(fs.known_attributes(handle).unwrap().size, 7);
@@ -38,8 +38,8 @@ async fn committed_content_counts_although_the_clock_of_the_mount_was_ahead() {
 #[tokio::test]
 async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
     let fs = mount_with(&MemoryCluster::new(), 1, Durability::Fsync);
-    let queue = Holder(Arc::downgrade(&fs), Durability::Fsync);
-    let is_private = |inode| fs.leased.lock().queue.is_private(inode);
+    let queue = Holder(Arc::downgrade(fs.write_back()), Durability::Fsync);
+    let is_private = |inode| fs.leases().lock().queue.is_private(inode);
     let (idle, busy) = (directory_of(&fs, "idle").await, directory_of(&fs, "busy").await);
     let (in_idle, _) = create(&fs, idle, "file").await;
     let (moved, _) = create(&fs, busy, "moved").await;
@@ -56,7 +56,7 @@ async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
     assert!(is_private(exchanged));
     let (in_busy, _) = create(&fs, busy, "file").await;
     queue.commit_for_idle(&[idle]).await;
-    assert!(fs.leased.lock().queue.is_empty());
+    assert!(fs.leases().lock().queue.is_empty());
     assert_eq!(
         [in_idle, moved, exchanged, in_busy].map(is_private),
         [false, false, false, true]
@@ -65,7 +65,7 @@ async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
     // The new directory has no lease of its own before its commit.
     assert_eq!(fs.lookup(busy, b"new").await.err(), Some(FsError::NotFound));
     let new = fs
-        .make_node(busy, b"new", new_inode(NewKind::Directory), 0)
+        .make_node(busy, b"new", new_inode(NewKind::Directory), 0, &[])
         .await
         .unwrap();
     let (in_new, _) = create(&fs, new.inode, "file").await;
@@ -91,7 +91,7 @@ async fn a_tree_is_made_and_removed_in_a_few_commands() {
             fs.lookup(top, name.as_bytes()).await.err(),
             Some(FsError::NotFound)
         );
-        let directory = fs.make_node(top, name.as_bytes(), new_inode(NewKind::Directory), 0);
+        let directory = fs.make_node(top, name.as_bytes(), new_inode(NewKind::Directory), 0, &[]);
         let directory = directory.await.unwrap().inode;
         for number in 0..FILES {
             let (_, handle) = create(&fs, directory, &format!("new-{number}")).await;
@@ -221,12 +221,12 @@ async fn make(fs: &Mount, at: Place, change: &Change) -> Result<(), FsError> {
     }
     match change {
         Change::MakeDirectory => {
-            let made = fs.make_node(parent, &name, new_inode(NewKind::Directory), 0);
+            let made = fs.make_node(parent, &name, new_inode(NewKind::Directory), 0, &[]);
             made.await.map(drop)
         }
         Change::Symlink => {
             let target = SymlinkTarget::new(b"somewhere".to_vec()).unwrap();
-            let made = fs.make_node(parent, &name, new_inode(NewKind::Symlink(target)), 0);
+            let made = fs.make_node(parent, &name, new_inode(NewKind::Symlink(target)), 0, &[]);
             made.await.map(drop)
         }
         Change::Create { bytes } => {
@@ -329,7 +329,7 @@ async fn is_like_strict(steps: Vec<(usize, Place, Change, bool)>) {
     for fs in [&mounts[0], &strict] {
         for name in [b"top-1", b"top-2"] {
             assert!(fs.lookup(ROOT, name).await.is_err());
-            fs.make_node(ROOT, name, new_inode(NewKind::Directory), 0)
+            fs.make_node(ROOT, name, new_inode(NewKind::Directory), 0, &[])
                 .await
                 .unwrap();
         }
@@ -356,7 +356,7 @@ async fn is_like_strict(steps: Vec<(usize, Place, Change, bool)>) {
     }
     for fs in &mounts {
         fs.flush_all().await.unwrap();
-        assert!(fs.leased.lock().queue.is_empty());
+        assert!(fs.leases().lock().queue.is_empty());
         assert_eq!(tree(fs).await, expected, "after everything is committed");
     }
 }

@@ -139,7 +139,7 @@ async fn a_late_chmod_takes_effect_unless_another_mount_has_changed_the_permissi
                 .await
                 .unwrap();
         }
-        assert!(one.leased.lock().queue.changes(file));
+        assert!(one.leases().lock().queue.changes(file));
         cluster.evict(1).await;
         other.set_attributes(file, None, newer).await.unwrap();
         let handle = one.open(file, libc::O_RDONLY.into()).await.unwrap().handle;
@@ -218,7 +218,7 @@ async fn p9_a_path_recalls_the_directories_that_it_passes_and_no_others() {
         other.resolve(&path(["elsewhere", "new"])).await,
         Err(FsError::NotFound)
     );
-    assert!(!one.leased.lock().queue.is_empty());
+    assert!(!one.leases().lock().queue.is_empty());
     assert_eq!(other.resolve(&path(["d", "new"])).await.unwrap().inode, file);
 }
 
@@ -227,11 +227,11 @@ async fn nothing_is_held_back_before_an_unmount() {
     let (_cluster, one, _) = two_mounts();
     let file = leased_file(&one).await;
     assert!(overwrite(&one, file, b"before").await);
-    one.prepare_to_leave().await.unwrap();
+    one.write_back().prepare_to_leave().await.unwrap();
     assert_eq!(one.dirty_bytes(), 0);
     assert!(!overwrite(&one, file, b"after").await);
     one.unlink(ROOT, b"file").await.unwrap();
-    assert!(one.leased.lock().queue.is_empty());
+    assert!(one.leases().lock().queue.is_empty());
 }
 
 #[tokio::test]
@@ -276,7 +276,7 @@ async fn a_request_to_commit_is_not_answered_when_the_timeout_of_calls_ends() {
     let (_, handle) = create(&one, directory, "new").await;
     write(&one, handle, &pattern(100_000, 1)).await;
     close(&one, handle).await.unwrap();
-    let mut answer = crate::leased::Holder(Arc::downgrade(&one)).commit_all();
+    let mut answer = crate::filesystem::Recalls(Arc::downgrade(&one)).commit_all();
     assert!(tokio::time::timeout(5 * CALL_TIMEOUT, &mut answer).await.is_err());
     drop(slow);
     answer.await;

@@ -48,7 +48,7 @@ async fn it_can_be_opened_after_it_was_unlinked() {
     other.flush_all().await.unwrap();
     cluster.reclaim();
     assert_eq!(looked_up(&fs).await, Ok(inode));
-    fs.release_unlinked().await;
+    fs.reclaimer.release_unlinked().await;
     cluster.reclaim();
     let opened = fs.open_for(THREAD, inode, read_write()).await.unwrap();
     close(&fs, opened.handle).await;

@@ -66,7 +66,7 @@ async fn a_closed_file_waits_for_space_and_is_not_lost() {
         "not all earlier changes are durable"
     );
     *cluster.put_fault.lock() = None;
-    fs.drain_queue().await;
+    fs.write_back().drain_queue().await;
     assert_eq!(fs.fsync(other).await, Ok(()));
     assert_eq!(contents(&mount(&cluster, 2), "kept").await, pattern(100_000, 1));
 }
@@ -116,7 +116,8 @@ async fn a_late_commit_of_an_earlier_open_does_not_hide_new_bytes() {
     assert!(fs.open.is_empty());
     let second = fs.open(inode, read_write()).await.unwrap().handle;
     write(&fs, second, 0, b"new").await;
-    fs.commit(&earlier, crate::handles::Scope::Everything)
+    fs.committer
+        .commit(&earlier, crate::handles::Scope::Everything)
         .await
         .unwrap();
     fs.flush_all().await.unwrap();

@@ -59,7 +59,7 @@ pub(super) async fn close(mount: &Mount, handle: Handle) -> Result<(), FsError> 
 
 /// Whether the creation of `inode` is held back.
 fn is_held(mount: &Mount, inode: InodeNumber) -> bool {
-    mount.leased.lock().queue.changes(inode)
+    mount.leases().lock().queue.changes(inode)
 }
 
 /// Makes a directory and creates files in it until their names are held back.
@@ -71,7 +71,7 @@ pub(super) async fn directory_of(mount: &Mount, name: &str) -> InodeNumber {
         gid: 0,
     };
     let made = mount
-        .make_node(ROOT, name.as_bytes(), directory, 0)
+        .make_node(ROOT, name.as_bytes(), directory, 0, &[])
         .await
         .unwrap();
     for number in 0.. {

@@ -19,9 +19,13 @@ async fn attributes_of_a_listing_are_as_new_as_the_request() {
     for at in 0..400 {
         handles.push(create(&fs, &format!("{at:03}")).await.1);
     }
-    let directory = fs.open_directory(ROOT).await.unwrap();
+    let directory = fs.directories().open_directory(ROOT).await.unwrap();
     let detail = EntryDetail::Attributes;
-    let first = fs.read_directory(directory, 0, detail, 8 << 10).await.unwrap();
+    let first = fs
+        .directories()
+        .read_directory(directory, 0, detail, 8 << 10)
+        .await
+        .unwrap();
     let listed: Vec<&[u8]> = first.iter().map(|item| item.name.as_ref()).collect();
     let (mut removed, mut grown) = (0, 0);
     for (at, handle) in handles.iter().enumerate() {
@@ -45,6 +49,7 @@ async fn attributes_of_a_listing_are_as_new_as_the_request() {
     let mut offset = first.last().unwrap().cookie;
     loop {
         let page = fs
+            .directories()
             .read_directory(directory, offset, detail, 8 << 10)
             .await
             .unwrap();
@@ -220,25 +225,33 @@ async fn the_pages_of_all_open_directories_are_bounded() {
     let detail = EntryDetail::Name;
     let mut listings = Vec::new();
     for _ in 0..100 {
-        let handle = fs.open_directory(root).await.unwrap();
-        let first = fs.read_directory(handle, 0, detail, 320).await.unwrap();
+        let handle = fs.directories().open_directory(root).await.unwrap();
+        let first = fs
+            .directories()
+            .read_directory(handle, 0, detail, 320)
+            .await
+            .unwrap();
         listings.push((handle, first));
-        assert!(fs.directories.pages() <= 64);
+        assert!(fs.directories().cached_pages() <= 64);
     }
-    assert_eq!(fs.directories.pages(), 64);
+    assert_eq!(fs.directories().cached_pages(), 64);
     for (handle, mut listed) in listings {
         loop {
             let after = listed.last().unwrap().cookie;
-            let more = fs.read_directory(handle, after, detail, 320).await.unwrap();
+            let more = fs
+                .directories()
+                .read_directory(handle, after, detail, 320)
+                .await
+                .unwrap();
             if more.is_empty() {
                 break;
             }
             listed.extend(more);
         }
         assert_eq!(listed.len(), 32, "dots too");
-        fs.release_directory(handle).unwrap();
+        fs.directories().release_directory(handle).unwrap();
     }
-    assert_eq!(fs.directories.pages(), 0);
+    assert_eq!(fs.directories().cached_pages(), 0);
 }
 
 /// Records the calls of the page cache, in order.
@@ -273,7 +286,7 @@ async fn p3_a_larger_size_is_reported_after_readers_have_copied_the_dropped_page
         mount_with(&cluster, 2, without_commits_by_age()),
     );
     let calls = std::sync::Arc::new(RecordedCalls::default());
-    fs.set_page_cache(calls.clone());
+    fs.pages().set_page_cache(calls.clone());
     let (inode, handle) = create(&other, "log").await;
     write(&other, handle, 0, b"one").await;
     other.fsync(handle).await.unwrap();

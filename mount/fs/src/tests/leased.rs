@@ -98,7 +98,7 @@ async fn counted<C: Cluster>(
     query: Query,
 ) -> (Result<Reply, FsError>, u64) {
     let before = cluster.queries.load(Ordering::SeqCst);
-    let answer = leased.query(query).await;
+    let answer = leased.metadata().query(query).await;
     (answer, cluster.queries.load(Ordering::SeqCst) - before)
 }
 
@@ -124,7 +124,7 @@ async fn nothing_is_cached_from_a_timed_out_change_until_it_is_settled() {
 
     timing_out.times_out.store(true, Ordering::SeqCst);
     assert_eq!(
-        leased.mutate_all(chmod(ROOT, 0o700), &[]).await,
+        leased.metadata().mutate_all(chmod(ROOT, 0o700), &[]).await,
         Err(FsError::TimedOut)
     );
     for _ in 0..3 {
@@ -186,7 +186,8 @@ async fn a_listing_answers_its_files_and_absent_names() {
     let cluster = MemoryCluster::new();
     let (one, other) = (with_leases(cluster.connect(1)), with_leases(cluster.connect(2)));
     for text in ["a", "b", "c"] {
-        one.mutate_all(create(ROOT, text, NewKind::File), &[])
+        one.metadata()
+            .mutate_all(create(ROOT, text, NewKind::File), &[])
             .await
             .unwrap();
     }
@@ -207,7 +208,8 @@ async fn a_listing_answers_its_files_and_absent_names() {
     let absent = (Err(FsError::NotFound), 0);
     assert_eq!(counted(&other, &cluster, lookup(ROOT, "d")).await, absent);
 
-    one.mutate_all(create(ROOT, "d", NewKind::File), &[])
+    one.metadata()
+        .mutate_all(create(ROOT, "d", NewKind::File), &[])
         .await
         .unwrap();
     let (found, queries) = counted(&other, &cluster, lookup(ROOT, "d")).await;
@@ -217,7 +219,7 @@ async fn a_listing_answers_its_files_and_absent_names() {
 
 /// Answers a query; a listing to its end, because a page may have any number of entries.
 async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Result<Reply, FsError> {
-    let mut answer = cluster.query(query.clone()).await?;
+    let mut answer = cluster.metadata().query(query.clone()).await?;
     while let (Query::ReadDirectory { inode, .. }, Reply::Entries(page)) = (query, &mut answer) {
         let Some(last) = page.entries.last().filter(|_| !page.end) else {
             break;
@@ -228,7 +230,7 @@ async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Resu
         else {
             break;
         };
-        let rest = cluster.query(Query::ReadDirectory {
+        let rest = cluster.metadata().query(Query::ReadDirectory {
             inode: *inode,
             after: last.cookie,
             bytes_max,
@@ -251,6 +253,7 @@ async fn what_one_session_changes_the_others_see_at_once() {
         let truth = super::support::mount(&cluster, 9);
         let leased = [1, 2].map(|session| with_leases(cluster.connect(session)));
         let made = leased[0]
+            .metadata()
             .mutate_all(create(ROOT, "directory", NewKind::Directory), &[])
             .await;
         let directories = [ROOT, made.unwrap().touched.last().unwrap().inode];
@@ -281,7 +284,7 @@ async fn what_one_session_changes_the_others_see_at_once() {
                     mode: [RenameMode::Replace, RenameMode::Exchange][random(2) as usize],
                     held: Held::NotOpen,
                 })),
-                4 => match truth.query(lookup(parent, &text)).await {
+                4 => match truth.metadata().query(lookup(parent, &text)).await {
                     Ok(Reply::Attributes(found)) => Some(chmod(found.inode, random(0o1000) as u16)),
                     _ => None,
                 },
@@ -289,7 +292,7 @@ async fn what_one_session_changes_the_others_see_at_once() {
             };
             if let Some(change) = change {
                 // A refusal changes nothing.
-                let _ = who.mutate_all(change, &[]).await;
+                let _ = who.metadata().mutate_all(change, &[]).await;
             }
             let query = match random(3) {
                 0 => list(parent),

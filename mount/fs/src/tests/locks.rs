@@ -36,31 +36,48 @@ async fn a_mount_that_is_alone_locks_without_a_command() {
     let cluster = MemoryCluster::new();
     let [(one, first), (other, second)] = open_on_two(&cluster).await;
     let process = LockOwner::Process(1);
-    one.lock(first, exclusive(process), false).await.unwrap();
-    one.unlock(first, process, LockRange::WHOLE).await.unwrap();
+    one.locks().lock(first, exclusive(process), false).await.unwrap();
+    one.locks()
+        .unlock(first, process, LockRange::WHOLE)
+        .await
+        .unwrap();
     let commands = cluster.commands.lock().len();
     for number in 0..50 {
         let wanted = exclusive(LockOwner::Process(number));
-        one.lock(first, wanted, false).await.unwrap();
-        let conflict = one.lock(first, exclusive(LockOwner::Process(100)), false).await;
+        one.locks().lock(first, wanted, false).await.unwrap();
+        let conflict = one
+            .locks()
+            .lock(first, exclusive(LockOwner::Process(100)), false)
+            .await;
         assert_eq!(conflict, Err(FsError::WouldBlock));
-        one.unlock(first, wanted.owner, wanted.range).await.unwrap();
+        one.locks()
+            .unlock(first, wanted.owner, wanted.range)
+            .await
+            .unwrap();
     }
     assert_eq!(cluster.commands.lock().len(), commands);
     // The other mount is told what is locked, and by whom.
-    one.lock(first, exclusive(process), false).await.unwrap();
+    one.locks().lock(first, exclusive(process), false).await.unwrap();
     let found = other
+        .locks()
         .find_lock(second, exclusive(process))
         .await
         .unwrap()
         .unwrap();
     assert_eq!((found.session.0, found.owner, found.process), (1, process, 7));
-    let taken = other.lock(second, exclusive(process), false).await;
+    let taken = other.locks().lock(second, exclusive(process), false).await;
     assert_eq!(taken, Err(FsError::WouldBlock));
     let flock = exclusive(LockOwner::Flock(second));
-    other.lock(second, flock, false).await.unwrap();
-    one.unlock(first, process, LockRange::WHOLE).await.unwrap();
-    other.lock(second, exclusive(process), false).await.unwrap();
+    other.locks().lock(second, flock, false).await.unwrap();
+    one.locks()
+        .unlock(first, process, LockRange::WHOLE)
+        .await
+        .unwrap();
+    other
+        .locks()
+        .lock(second, exclusive(process), false)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -71,13 +88,16 @@ async fn what_is_written_under_a_lock_is_seen_under_the_next() {
         tokio::spawn(async move {
             let wanted = exclusive(LockOwner::Process(at as u64));
             for _ in 0..50 {
-                fs.lock(handle, wanted, true).await.unwrap();
+                fs.locks().lock(handle, wanted, true).await.unwrap();
                 let count = match &read(&fs, handle, 0, 8).await[..] {
                     [] => 0,
                     bytes => u64::from_be_bytes(bytes.try_into().unwrap()),
                 };
                 write(&fs, handle, 0, &(count + 1).to_be_bytes()).await;
-                fs.unlock(handle, wanted.owner, wanted.range).await.unwrap();
+                fs.locks()
+                    .unlock(handle, wanted.owner, wanted.range)
+                    .await
+                    .unwrap();
             }
         })
     });
@@ -85,7 +105,8 @@ async fn what_is_written_under_a_lock_is_seen_under_the_next() {
         turn.await.unwrap();
     }
     let (fs, handle) = &mounts[0];
-    fs.lock(*handle, exclusive(LockOwner::Process(9)), true)
+    fs.locks()
+        .lock(*handle, exclusive(LockOwner::Process(9)), true)
         .await
         .unwrap();
     assert_eq!(read(fs, *handle, 0, 8).await[..], 100u64.to_be_bytes());
@@ -95,12 +116,13 @@ async fn what_is_written_under_a_lock_is_seen_under_the_next() {
 async fn locks_of_an_open_file_end_with_its_handle() {
     let cluster = MemoryCluster::new();
     let [(one, first), (other, second)] = open_on_two(&cluster).await;
-    one.lock(first, exclusive(LockOwner::Flock(first)), false)
+    one.locks()
+        .lock(first, exclusive(LockOwner::Flock(first)), false)
         .await
         .unwrap();
     let waiting = {
         let (other, wanted) = (other.clone(), exclusive(LockOwner::Flock(second)));
-        tokio::spawn(async move { other.lock(second, wanted, true).await })
+        tokio::spawn(async move { other.locks().lock(second, wanted, true).await })
     };
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(!waiting.is_finished());
@@ -115,12 +137,12 @@ async fn who_does_not_wait_gets_a_lock_whose_release_is_on_its_way() {
         let cluster = MemoryCluster::new();
         let [(one, first), (other, second)] = open_on_two(&cluster).await;
         let [mine, theirs] = [first, second].map(|handle| exclusive(LockOwner::Flock(handle)));
-        one.lock(first, mine, false).await.unwrap();
+        one.locks().lock(first, mine, false).await.unwrap();
         let release = async {
             tokio::time::sleep(Duration::from_millis(late_ms)).await;
             one.release(first).await.unwrap();
         };
-        let (taken, ()) = tokio::join!(other.lock(second, theirs, false), release);
+        let (taken, ()) = tokio::join!(other.locks().lock(second, theirs, false), release);
         assert_eq!(taken, expected, "{late_ms} ms late");
     }
 }
@@ -130,10 +152,14 @@ async fn a_handle_that_lost_its_lock_is_of_no_use_and_cannot_overwrite() {
     let cluster = MemoryCluster::new();
     let [(one, first), (other, second)] = open_on_two(&cluster).await;
     let process = LockOwner::Process(1);
-    one.lock(first, exclusive(process), false).await.unwrap();
+    one.locks().lock(first, exclusive(process), false).await.unwrap();
     write(&one, first, 0, b"under a lock that is lost").await;
     cluster.end_session(1);
-    other.lock(second, exclusive(process), true).await.unwrap();
+    other
+        .locks()
+        .lock(second, exclusive(process), true)
+        .await
+        .unwrap();
     write(&other, second, 0, b"new").await;
     other.fsync(second).await.unwrap();
     // The mount has a new session.
@@ -168,18 +194,25 @@ async fn what_was_written_under_a_lock_that_is_lost_cannot_overwrite_after_its_r
         );
         let (inode, first) = create_with(&one, "file", b"---").await;
         let wanted = exclusive(LockOwner::Process(1));
-        one.lock(first, wanted, false).await.unwrap();
+        one.locks().lock(first, wanted, false).await.unwrap();
         write(&one, first, 0, b"old").await;
-        one.unlock(first, wanted.owner, wanted.range).await.unwrap();
+        one.locks()
+            .unlock(first, wanted.owner, wanted.range)
+            .await
+            .unwrap();
         cluster.end_session(1);
         let other = mount(&cluster, 2);
         let second = other.open(inode, read_write()).await.unwrap().handle;
-        other.lock(second, wanted, true).await.unwrap();
+        other.locks().lock(second, wanted, true).await.unwrap();
         write(&other, second, 0, b"new").await;
         other.fsync(second).await.unwrap();
-        other.unlock(second, wanted.owner, wanted.range).await.unwrap();
+        other
+            .locks()
+            .unlock(second, wanted.owner, wanted.range)
+            .await
+            .unwrap();
         one.cluster().renew(3);
-        one.lock(first, wanted, true).await.unwrap();
+        one.locks().lock(first, wanted, true).await.unwrap();
         assert_eq!(read(&one, first, 0, 3).await, "new", "{durability:?}");
         assert_eq!(one.fsync(first).await, Err(FsError::Io));
         assert_eq!(contents(&other, "file").await, b"new");
@@ -192,11 +225,11 @@ async fn a_mount_whose_session_has_ended_grants_no_lock_by_itself() {
         let cluster = MemoryCluster::new();
         let [(one, first), (other, second)] = open_on_two(&cluster).await;
         let (mine, theirs) = (exclusive(kind(first)), exclusive(kind(second)));
-        one.lock(first, mine, false).await.unwrap();
-        one.unlock(first, mine.owner, mine.range).await.unwrap();
+        one.locks().lock(first, mine, false).await.unwrap();
+        one.locks().unlock(first, mine.owner, mine.range).await.unwrap();
         cluster.end_session(1);
-        other.lock(second, theirs, true).await.unwrap();
-        let twice = one.lock(first, mine, false).await;
+        other.locks().lock(second, theirs, true).await.unwrap();
+        let twice = one.locks().lock(first, mine, false).await;
         assert!(twice.is_err(), "{mine:?} is held on the other mount");
     }
 }
@@ -208,9 +241,10 @@ async fn a_lock_on_a_new_file_that_found_no_space_fails_with_enospc() {
     let directory = held::directory_of(&mount, "d").await;
     let (_, handle) = held::create(&mount, directory, "new").await;
     cluster.is_full.store(true, SeqCst);
-    mount.drain_queue().await;
+    mount.write_back().drain_queue().await;
     cluster.is_full.store(false, SeqCst);
     let locked = mount
+        .locks()
         .lock(handle, exclusive(LockOwner::Flock(handle)), true)
         .await;
     assert_eq!(locked, Err(FsError::NoSpace));

@@ -24,7 +24,9 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
     let (data, data_handle) = create_with(&fs, "data", b"old").await;
     let (done, done_handle) = create_with(&fs, "done", b"old").await;
     // As if earlier commits had shown a fast network.
-    fs.commits.limit.measured(8 * MIB, 0, Duration::from_secs(1));
+    fs.dirty
+        .drain_limit()
+        .measured(8 * MIB, 0, Duration::from_secs(1));
     let before = cluster.commands.lock().len();
     let slow = cluster.put_gate.write().await;
     write(&fs, data_handle, 0, &pattern(3 * MIB as usize, 1)).await;
@@ -45,7 +47,7 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
                 gid: 0,
             };
             // Its name was not looked up, so it is not held back.
-            fs.make_node(ROOT, b"directory", inode, 0).await
+            fs.make_node(ROOT, b"directory", inode, 0, &[]).await
         }
     });
     tokio::time::sleep(Duration::from_millis(50)).await;

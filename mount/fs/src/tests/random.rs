@@ -259,7 +259,8 @@ impl World {
                 } else {
                     Scope::Sealed
                 };
-                fs.commit_in_background(&fs.open.get(open.handle).unwrap().node, scope);
+                fs.committer
+                    .commit_in_background(&fs.open.get(open.handle).unwrap().node, scope);
             }
             Step::Close { handle } => {
                 if handle < self.open.len() {
@@ -470,8 +471,9 @@ impl World {
                 assert!(read == self.files[*file], "{name} is the same everywhere");
                 fs.release(opened.handle).await.unwrap();
             }
-            let root = fs.open_directory(ROOT).await.unwrap();
+            let root = fs.directories().open_directory(ROOT).await.unwrap();
             let listed = fs
+                .directories()
                 .read_directory(root, 0, quorumfs_proto::query::EntryDetail::Name, 1 << 20)
                 .await
                 .unwrap();

@@ -93,7 +93,7 @@ async fn the_default_list_of_a_directory_replaces_the_umask() {
         gid: 0,
     };
     let top = fs
-        .make_node(ROOT, b"top", directory.clone(), 0o022)
+        .make_node(ROOT, b"top", directory.clone(), 0o022, &[])
         .await
         .unwrap();
     assert_eq!(top.mode, 0o755);
@@ -113,7 +113,10 @@ async fn the_default_list_of_a_directory_replaces_the_umask() {
     let (file, opened) = made.unwrap();
     assert_eq!(file.mode, 0o660);
     close(&fs, opened.handle).await;
-    let below = fs.make_node(top.inode, b"below", directory, 0o077).await.unwrap();
+    let below = fs
+        .make_node(top.inode, b"below", directory, 0o077, &[])
+        .await
+        .unwrap();
     assert_eq!(below.mode, 0o770);
     assert_eq!(fs.get_xattr(below.inode, default.as_bytes()).await.unwrap(), list);
     assert_eq!(fs.list_xattrs(file.inode).await.unwrap(), [access]);

@@ -26,7 +26,7 @@ async fn make_directory(mount: &Mount, parent: InodeNumber, name: &str) -> Inode
         gid: 8,
     };
     mount
-        .make_node(parent, name.as_bytes(), directory, 0)
+        .make_node(parent, name.as_bytes(), directory, 0, &[])
         .await
         .unwrap()
         .inode
@@ -47,7 +47,12 @@ async fn text_at(mount: &Mount, path: &str) -> String {
 /// Returns the path of the only incident.
 async fn incident(mount: &Mount) -> String {
     let recovered = find(mount, RECOVERY_DIRECTORY).await.unwrap();
-    let entries = mount.list_directory(recovered.inode, 0).await.unwrap().entries;
+    let entries = mount
+        .directories()
+        .list_directory(recovered.inode, 0)
+        .await
+        .unwrap()
+        .entries;
     let [entry] = &entries[..] else {
         panic!("one incident is expected: {entries:?}");
     };
@@ -57,7 +62,7 @@ async fn incident(mount: &Mount) -> String {
 }
 
 fn has_entries(mount: &Mount) -> bool {
-    !mount.leased.lock().queue.is_empty()
+    !mount.leases().lock().queue.is_empty()
 }
 
 #[tokio::test]
@@ -94,8 +99,8 @@ async fn p1_a_late_removal_spares_what_another_mount_has_written() {
                 "saved"
             );
         }
-        assert_eq!(one.prepare_to_leave().await, Err(FsError::Io));
-        assert_eq!(one.prepare_to_leave().await, Ok(()));
+        assert_eq!(one.write_back().prepare_to_leave().await, Err(FsError::Io));
+        assert_eq!(one.write_back().prepare_to_leave().await, Ok(()));
     }
 }
 
@@ -209,7 +214,7 @@ async fn p1_after_a_rejection_no_later_close_overwrites_anything() {
     assert!(overwrite(&one, index, b"later").await);
     cluster.evict(1).await;
     save(&other, directory, "taken", b"of the other").await;
-    one.drain_queue().await;
+    one.write_back().drain_queue().await;
     let incident = incident(&other).await;
     assert_eq!(text_at(&other, "file").await, "first");
     assert_eq!(text_at(&other, &format!("{incident}/file")).await, "later");
@@ -231,7 +236,7 @@ async fn p1_without_space_no_source_is_removed_before_its_copy_is_committed() {
     assert_eq!(text_at(&other, "d/source").await, "only copy");
     assert_eq!(content(&one, elsewhere).await, "readable");
     cluster.is_full.store(false, SeqCst);
-    one.drain_queue().await;
+    one.write_back().drain_queue().await;
     assert_eq!(one.fsync_directory(directory).await, Ok(()));
     assert_eq!(text_at(&other, "d/copy").await, "only copy");
     assert_eq!(find(&other, "d/source").await, Err(FsError::NotFound));

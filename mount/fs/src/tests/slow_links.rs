@@ -61,7 +61,7 @@ async fn an_unrelated_upload_does_not_extend_the_timeout() {
     let (_, upload) = create_with(&fs, "upload", b"old").await;
     let (_, blocked) = create_with(&fs, "blocked", &pattern(100_000, 1)).await;
     contents(&other, "blocked").await;
-    other.share_leases_with(Box::new(Stopped));
+    other.leases().share_leases_with(Box::new(Stopped));
     let _slow = cluster.put_gate.write().await;
     write(&fs, upload, 0, &pattern(MIB as usize, 1)).await;
     write(&fs, blocked, 0, b"new").await;

@@ -75,7 +75,7 @@ async fn a_tmpfile_inherits_the_group_and_the_default_acl() {
         uid: 0,
         gid: 99,
     };
-    let directory = fs.make_node(ROOT, b"shared", new, 0).await.unwrap().inode;
+    let directory = fs.make_node(ROOT, b"shared", new, 0, &[]).await.unwrap().inode;
     // Owner, user 5, group, mask, others.
     let mut acl = 2u32.to_le_bytes().to_vec();
     for (tag, rights, id) in [(1, 6, !0), (2, 6, 5u32), (4, 4, !0), (16, 6, !0), (32, 0, !0)] {

@@ -62,7 +62,7 @@ async fn an_unlinked_file_lives_as_long_as_it_is_open_anywhere() {
     let (inode, handle) = create(&fs, "doomed").await;
     write(&fs, handle, 0, b"still here").await;
     other.unlink(ROOT, b"doomed").await.unwrap();
-    other.release_unlinked().await;
+    other.reclaimer.release_unlinked().await;
     cluster.reclaim();
     fs.fsync(handle).await.unwrap();
     assert_eq!(
@@ -166,7 +166,7 @@ async fn an_open_during_an_unlink_succeeds_or_fails_cleanly() {
         cluster.reclaim();
         let Ok(opened) = opened else { continue };
         good += 1;
-        fs.release_unlinked().await;
+        fs.reclaimer.release_unlinked().await;
         assert_eq!(
             fs.read(opened.handle, 0, 100, Order::default(), Reader::default())
                 .await

@@ -376,11 +376,12 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
         fs.release(handle).await.unwrap();
     }
     for (detail, bytes_max) in [(EntryDetail::Name, 1000), (EntryDetail::Attributes, 4096)] {
-        let handle = fs.open_directory(ROOT).await.unwrap();
+        let handle = fs.directories().open_directory(ROOT).await.unwrap();
         let mut all = Vec::new();
         loop {
             let offset = all.last().map_or(0, |item: &crate::DirectoryItem| item.cookie);
             let page = fs
+                .directories()
                 .read_directory(handle, offset, detail, bytes_max)
                 .await
                 .unwrap();
@@ -402,6 +403,7 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
         // Back to the middle, and to the start.
         let middle = all[1200].cookie;
         let again = fs
+            .directories()
             .read_directory(handle, middle, detail, bytes_max)
             .await
             .unwrap();
@@ -411,7 +413,11 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
         let mut names = Vec::new();
         let mut offset = 0;
         while let Some(last) = {
-            let page = fs.read_directory(handle, offset, detail, 1 << 20).await.unwrap();
+            let page = fs
+                .directories()
+                .read_directory(handle, offset, detail, 1 << 20)
+                .await
+                .unwrap();
             names.extend(page.iter().map(|item| item.name.clone()));
             page.last().map(|item| item.cookie)
         } {
@@ -422,7 +428,7 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
             "a rewound listing has the new entries"
         );
         fs.unlink(ROOT, b"new").await.unwrap();
-        fs.release_directory(handle).unwrap();
+        fs.directories().release_directory(handle).unwrap();
     }
 }
 
@@ -437,12 +443,18 @@ async fn names_directories_links_and_xattrs() {
         gid: 2,
     };
     let directory = fs
-        .make_node(ROOT, b"dir", new(NewKind::Directory), 0)
+        .make_node(ROOT, b"dir", new(NewKind::Directory), 0, &[])
         .await
         .unwrap();
     let target = SymlinkTarget::new(&b"somewhere"[..]).unwrap();
     let symlink = fs
-        .make_node(directory.inode, b"sym", new(NewKind::Symlink(target.clone())), 0)
+        .make_node(
+            directory.inode,
+            b"sym",
+            new(NewKind::Symlink(target.clone())),
+            0,
+            &[],
+        )
         .await
         .unwrap();
     assert_eq!(symlink.kind, FileKind::Symlink);
@@ -455,7 +467,7 @@ async fn names_directories_links_and_xattrs() {
     assert_eq!(fs.lookup(ROOT, b"..").await.unwrap().inode, ROOT);
     assert_eq!(fs.lookup(ROOT, b"none").await, Err(FsError::NotFound));
     assert_eq!(
-        fs.make_node(ROOT, b"dir", new(NewKind::Directory), 0).await,
+        fs.make_node(ROOT, b"dir", new(NewKind::Directory), 0, &[]).await,
         Err(FsError::Exists)
     );
     let (inode, handle) = create(&fs, "file").await;

@@ -15,11 +15,12 @@ use quorumfs_proto::lease::{Allowance, Tenure};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{FsError, InodeNumber};
 
-use super::holding::ENOUGH;
-use super::{Entry, WriteBackQueue};
+use super::WriteBack;
+use super::deferral::ENOUGH;
 use crate::handles::{InodeState, Queued, Scope, SharedInode};
 use crate::leased::Leased;
-use crate::{Cluster, Durability, Filesystem, OpenInode, Put};
+use crate::queue::WriteBackQueue;
+use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum length of an append that is deferred. The commit of a longer one costs little beside its transfer.
 const APPEND_BYTES_MAX: usize = 128 << 10;
@@ -48,23 +49,23 @@ impl<C: Cluster> Drop for DirectCommit<'_, C> {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl<C: Cluster> WriteBack<C> {
     /// Defers the bytes written to `node`, if its close may return before their commit. Returns false if they must be committed.
-    pub(crate) fn defer_content(&self, node: &OpenInode<C>) -> bool {
+    pub(crate) fn defer_content(self: &Arc<Self>, node: &OpenInode<C>) -> bool {
         self.options.durability == Durability::Fsync && self.append_content(node, Waiting::Nobody)
     }
 
     /// Appends the bytes written to `node`, if there are any; returns false if the journal does not take them.
-    pub(crate) fn append_content(&self, node: &OpenInode<C>, waiting: Waiting) -> bool {
+    pub(crate) fn append_content(self: &Arc<Self>, node: &OpenInode<C>, waiting: Waiting) -> bool {
         if node.state.lock().is_clean() {
             return true;
         }
-        let lease = self.lease_number();
-        let leased = &mut *self.leased.lock();
+        let lease = self.leases.lease_number();
+        let leased = &mut *self.leases.lock();
         self.queue_other_appends(&mut leased.queue, Some(node.inode));
         let state = &mut *node.state.lock();
         // Under both locks, so that no append is deferred between this and the entry.
-        let last = self.seal_locked(node, state);
+        let last = self.dirty.seal_locked(node, state);
         // A commit may have ended meanwhile; and the end of a handle follows its close.
         let is_queued = state.queued_through >= last
             && state.held_append.is_none()
@@ -95,7 +96,7 @@ impl<C: Cluster> Filesystem<C> {
             .is_some_and(|queued| queued.are_appends && queued.through >= last);
         state.queue(tenure, last, waiting == Waiting::Nobody, are_appends);
         let queue = &mut leased.queue;
-        queue.clears = leased.view.clears();
+        queue.based_on(&leased.view);
         queue.take_appending(node.inode);
         add_entry(queue, node, state, last);
         let is_due =
@@ -107,17 +108,22 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Adds `data` at the end of `node` without a commit, if this mount is the only writer. Returns whether it did.
-    pub(crate) fn defer_append(&self, node: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
+    pub(crate) fn defer_append(
+        self: &Arc<Self>,
+        node: &OpenInode<C>,
+        data: &Bytes,
+        privileges: Privileges,
+    ) -> bool {
         let may_defer = self.options.durability == Durability::Fsync
             && data.len() <= APPEND_BYTES_MAX
             && self
                 .cluster
                 .write_terms()
                 .is_some_and(|terms| terms.defers_appends);
-        let Some(lease) = may_defer.then(|| self.lease_number()).flatten() else {
+        let Some(lease) = may_defer.then(|| self.leases.lease_number()).flatten() else {
             return false;
         };
-        let leased = &mut *self.leased.lock();
+        let leased = &mut *self.leases.lock();
         let state = &mut *node.state.lock();
         let length = data.len() as u64;
         let Some(tenure) = self.admit(leased, lease, (node, state), length, Waiting::Nobody) else {
@@ -134,18 +140,18 @@ impl<C: Cluster> Filesystem<C> {
                     || (queued.through >= last && state.buffer.is_sealed());
                 queued.are_appends && has_all
             });
-        self.add_to_buffer(node, state, offset, data.clone(), privileges);
+        self.dirty
+            .add_to_buffer(node, state, offset, data.clone(), privileges);
         state.queue(tenure, Queued::UNSEALED, true, are_appends);
         let (queue, bytes) = (&mut leased.queue, state.buffer.bytes_after(state.queued_through));
-        queue.clears = leased.view.clears();
+        queue.based_on(&leased.view);
         queue.take_appending(node.inode);
         if self.is_half_full(queue, bytes) && bytes > APPEND_BYTES_MAX as u64 / 4 {
-            let last = self.seal_locked(node, state);
+            let last = self.dirty.seal_locked(node, state);
             add_entry(queue, node, state, last);
             drop(self.start_commits(queue.last()));
         } else {
-            queue.content_bytes += bytes;
-            queue.appending.insert(node.inode, (Arc::clone(node), bytes));
+            queue.add_appending(node.inode, Arc::clone(node), bytes);
         }
         true
     }
@@ -161,13 +167,13 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Option<Tenure> {
         let terms = self.cluster.write_terms()?;
         state.update_attributes(&view.attributes(lease, node.inode)?);
-        let counted = queue.appending.get(&node.inode).map_or(0, |(_, bytes)| *bytes);
+        let counted = queue.appending().get(&node.inode).map_or(0, |(_, bytes)| *bytes);
         let growth = Allowance {
             bytes: (state.buffer.bytes_after(state.queued_through) + more).saturating_sub(counted),
             inodes: 0,
         };
         // Bytes that were written under a lock are given up if its session ends, so their program must see the result.
-        let is_locked = || state.locked_in.is_some() || self.locks.is_locked(node.inode);
+        let is_locked = || state.locked_in.is_some() || self.lock_table.is_locked(node.inode);
         let is_taken = queue.accepts(view, growth, self.queue_limits(&terms)?)
             && state.held_append.is_none()
             && state.direct_commits == 0
@@ -182,12 +188,12 @@ impl<C: Cluster> Filesystem<C> {
             .cluster
             .write_terms()
             .and_then(|terms| self.queue_limits(&terms));
-        limits.is_some_and(|(allowance, _)| queue.content_bytes + bytes > allowance.bytes / 2)
+        limits.is_some_and(|(allowance, _)| queue.content_bytes() + bytes > allowance.bytes / 2)
     }
 
     /// Makes an entry of the deferred appends of `node`. Returns the number of the last entry, if there were any.
     pub(crate) fn queue_appends(&self, node: &OpenInode<C>) -> Option<u64> {
-        let queue = &mut self.leased.lock().queue;
+        let queue = &mut self.leases.lock().queue;
         let file = queue.take_appending(node.inode)?;
         self.add_appends(queue, &file);
         Some(queue.last())
@@ -209,7 +215,7 @@ impl<C: Cluster> Filesystem<C> {
     ) {
         let others = Vec::from_iter(
             queue
-                .appending
+                .appending()
                 .keys()
                 .copied()
                 .filter(|inode| Some(*inode) != but),
@@ -223,7 +229,7 @@ impl<C: Cluster> Filesystem<C> {
 
     fn add_appends(&self, queue: &mut WriteBackQueue<OpenInode<C>>, file: &OpenInode<C>) {
         let state = &mut *file.state.lock();
-        self.seal_locked(file, state);
+        self.dirty.seal_locked(file, state);
         if let Some(queued) = state.queued {
             add_entry(queue, file, state, queued.through);
         }
@@ -232,9 +238,9 @@ impl<C: Cluster> Filesystem<C> {
     /// Begins a commit of the bytes of `node` in `scope`, and commits what must precede it. The caller holds no commit lock.
     ///
     /// # Errors
-    /// As [`Filesystem::commit_queue`].
+    /// As [`WriteBack::commit_queue`].
     pub(crate) async fn begin_direct_commit<'a>(
-        &self,
+        self: &Arc<Self>,
         node: &'a OpenInode<C>,
         scope: Scope,
     ) -> Result<DirectCommit<'a, C>, FsError> {
@@ -244,7 +250,7 @@ impl<C: Cluster> Filesystem<C> {
         Ok(direct)
     }
 
-    /// Like [`Filesystem::begin_direct_commit`]; the caller waits for the journal.
+    /// Like [`WriteBack::begin_direct_commit`]; the caller waits for the journal.
     pub(crate) fn announce_direct_commit<'a>(
         &self,
         node: &'a OpenInode<C>,
@@ -252,14 +258,14 @@ impl<C: Cluster> Filesystem<C> {
     ) -> DirectCommit<'a, C> {
         node.state.lock().direct_commits += 1;
         self.queue_appends(node);
-        let last = self.seal(node, scope);
+        let last = self.dirty.seal(node, scope);
         DirectCommit { node, scope, last }
     }
 
     /// Returns the last pack that `direct` commits; the caller holds the commit lock. Bytes that were written during the wait are
     /// included, unless they would overtake an entry.
     pub(crate) fn last_in_order(&self, node: &OpenInode<C>, direct: &DirectCommit<'_, C>) -> u64 {
-        let last = self.seal(node, direct.scope);
+        let last = self.dirty.seal(node, direct.scope);
         if last > direct.last && self.follows_queue(node.inode) {
             node.state.lock().commit_later();
             direct.last
@@ -279,7 +285,6 @@ fn add_entry<Put>(
     if last > state.queued_through {
         let bytes = state.buffer.bytes_after(state.queued_through) - state.buffer.bytes_after(last);
         state.queued_through = last;
-        let file = Arc::clone(node);
-        queue.append(Entry::Content { file, last, bytes });
+        queue.append_content(Arc::clone(node), last, bytes);
     }
 }

@@ -6,53 +6,60 @@
 //! Invariant: the command waits for no other journal, like every commit of this one. The leader drops the piggybacked operation if it
 //! would have to wait, and the caller then sends it alone.
 
+use std::sync::Arc;
+
 use quorumfs_proto::{FsError, Operation, Outcome};
 
-use super::{Entries, Entry, WriteBackQueue};
-use crate::commit::spawn_commit;
-use crate::send::Part;
-use crate::{Cluster, Filesystem, OpenInode};
+use super::WriteBack;
+use crate::call_time::spawn_commit;
+use crate::queue::{Entry, WriteBackQueue};
+use crate::send::{Entries, Part};
+use crate::{Cluster, OpenInode};
 
-impl<C: Cluster> Filesystem<C> {
+impl<C: Cluster> WriteBack<C> {
     /// Commits the journal and `operation` together, if that is possible. Returns `None` if the operation has had no effect.
     ///
     /// # Errors
     /// Why it is not known whether the operation has taken effect.
-    pub(crate) async fn piggyback(&self, operation: &Operation) -> Result<Option<Outcome>, FsError> {
+    pub(crate) async fn piggyback(
+        self: &Arc<Self>,
+        operation: &Operation,
+    ) -> Result<Option<Outcome>, FsError> {
         if !operation.may_be_piggybacked() {
             return Ok(None);
         }
         let last = {
-            let queue = &self.leased.lock().queue;
+            let queue = &self.leases.lock().queue;
             self.carrier(queue).map(|_| queue.last())
         };
-        let (Some(last), Some(filesystem)) = (last, self.own.upgrade()) else {
+        let Some(last) = last else {
             return Ok(None);
         };
-        let operation = operation.clone();
-        let committed = spawn_commit(async move { filesystem.commit_with_piggyback(operation).await });
+        let (write_back, operation) = (Arc::clone(self), operation.clone());
+        let committed = spawn_commit(async move { write_back.commit_with_piggyback(operation).await });
         self.wait_for_commit(last, committed).await
     }
 
     /// Returns the file and the last pack of the only entry, if that is the first content of a file with a write lease.
     fn carrier(&self, queue: &WriteBackQueue<OpenInode<C>>) -> Option<(OpenInode<C>, u64)> {
-        let (_, Entry::Content { file, last, .. }) = queue.entries.front()? else {
+        let (_, Entry::Content { file, last, .. }) = queue.entries().front()? else {
             return None;
         };
-        let may_carry = queue.entries.len() == 1
-            && queue.appending.is_empty()
-            && queue.sent <= queue.decided
+        let may_carry = queue.entries().len() == 1
+            && queue.appending().is_empty()
+            && queue.sent() <= queue.decided()
             && file.state.lock().is_unwritten()
             && self.cluster.write_lease(file.inode).is_some();
         may_carry.then(|| (file.clone(), *last))
     }
 
     async fn commit_with_piggyback(&self, operation: Operation) -> Result<Option<Outcome>, FsError> {
-        let Some(_turn) = self.commits.take_free_turn() else {
+        let turn = self.turn.try_lock().ok();
+        let Some(_turn) = turn.filter(|turn| !turn.incident.is_open() && !self.is_stalled()) else {
             return Ok(None);
         };
         let ((file, last), through) = {
-            let queue = &mut self.leased.lock().queue;
+            let queue = &mut self.leases.lock().queue;
             let Some(carrier) = self.carrier(queue) else {
                 return Ok(None);
             };
@@ -82,7 +89,7 @@ impl<C: Cluster> Filesystem<C> {
             node: &file,
             packs: &packs,
         };
-        let sent = self.send_together(&[part], &first, &|_| {}).await;
+        let sent = self.sender.send_together(&[part], &first, &|_| {}).await;
         drop(lock);
         self.open.remove_if_idle(&file);
         match sent {

@@ -10,10 +10,10 @@ use quorumfs_proto::{
 use quorumfs_rules::attributes::stamp;
 use quorumfs_rules::{Accounting, Entry, Rows};
 
-use super::{Change, Quota};
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::leased::Changing;
+use crate::queue::{Change, Quota};
 
 /// What a mount knows.
 pub(super) struct Known<'a> {

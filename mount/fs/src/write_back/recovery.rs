@@ -8,6 +8,7 @@
 
 use std::collections::HashMap;
 use std::slice;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
@@ -21,11 +22,11 @@ use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
 };
 
-use super::Change;
-use crate::namespace::entry_of;
-use crate::send::{ChunkRetries, name_chunks};
+use crate::leased::Leases;
+use crate::queue::Change;
+use crate::send::{ChunkRetries, Sender, entry_of, name_chunks};
 use crate::write_buffer::Pack;
-use crate::{Cluster, Filesystem, FreshContent as _, OpenInode};
+use crate::{Cluster, FreshContent as _, OpenInode};
 
 /// Maximum number of files whose names are remembered, about 3 MiB.
 const FILE_NAMES_MAX: usize = 32 << 10;
@@ -42,29 +43,6 @@ const PRIVATE_DIRECTORY: NewInode = NewInode {
 /// A name in a directory.
 pub(super) type ParentAndName = (InodeNumber, Name);
 
-/// The names under which programs have recently found files. The cluster cannot tell: a file does not know its directory.
-#[derive(Debug)]
-pub(crate) struct FileNames(Mutex<Cache<InodeNumber, ParentAndName>>);
-
-impl Default for FileNames {
-    fn default() -> FileNames {
-        FileNames(Mutex::new(Cache::new(FILE_NAMES_MAX)))
-    }
-}
-
-impl FileNames {
-    /// Notes that `name` in `parent` refers to `found`.
-    pub(crate) fn note(&self, found: &Attributes, parent: InodeNumber, name: &Name) {
-        if found.kind == FileKind::File {
-            self.0.lock().insert(found.inode, (parent, name.clone()));
-        }
-    }
-
-    pub(super) fn get(&self, inode: InodeNumber) -> Option<ParentAndName> {
-        self.0.lock().get(&inode).cloned()
-    }
-}
-
 /// An inode in the recovery directory, and its path for the log.
 type Stored = (InodeNumber, String);
 
@@ -77,11 +55,29 @@ pub(super) struct Recovery {
     copy: Option<(InodeNumber, Stored)>,
 }
 
-impl<C: Cluster> Filesystem<C> {
+/// Saves the files of rejected changes.
+pub struct RecoveryDirectory<C: Cluster> {
+    cluster: Arc<C>,
+    leases: Arc<Leases<C>>,
+    sender: Arc<Sender<C>>,
+    /// The names under which files were recently found. The cluster cannot supply them: a file does not record its directory.
+    file_names: Mutex<Cache<InodeNumber, ParentAndName>>,
+}
+
+impl<C: Cluster> RecoveryDirectory<C> {
+    pub(crate) fn new(cluster: &Arc<C>, leases: &Arc<Leases<C>>, sender: &Arc<Sender<C>>) -> Arc<Self> {
+        Arc::new(RecoveryDirectory {
+            cluster: Arc::clone(cluster),
+            leases: Arc::clone(leases),
+            sender: Arc::clone(sender),
+            file_names: Mutex::new(Cache::new(FILE_NAMES_MAX)),
+        })
+    }
+
     /// Notes the name under which the file `inode` is opened for writing. The kernel opens a file that it knows from a listing without
     /// a lookup, and a copy in the recovery directory should have its name.
     pub fn note_name(&self, inode: InodeNumber, parent: InodeNumber, name: Name) {
-        self.commits.file_names.0.lock().insert(inode, (parent, name));
+        self.file_names.lock().insert(inode, (parent, name));
     }
 
     /// Makes the creation `change` in the recovery directory instead of at `place`. The inode keeps its number, so that its data and
@@ -146,7 +142,6 @@ impl<C: Cluster> Filesystem<C> {
                     .map_or(0, |original| original.size.min(seen.size));
                 self.share_content(inode, copy, shared_bytes).await?;
                 for pack in &packs {
-                    let _upload = self.commits.uploads.begin();
                     self.write_pack(copy, pack).await?;
                 }
                 let changes = AttributeChanges {
@@ -216,6 +211,7 @@ impl<C: Cluster> Filesystem<C> {
 
     async fn write_pack(&self, inode: InodeNumber, pack: &std::sync::Arc<Pack>) -> Result<(), FsError> {
         let chunk = self
+            .sender
             .put_new_chunk(pack, None, &mut ChunkRetries::default())
             .await?;
         let write = Operation::Write {
@@ -226,7 +222,8 @@ impl<C: Cluster> Filesystem<C> {
         };
         let (chunks, stored) = name_chunks::<C>(slice::from_ref(pack), slice::from_ref(&chunk));
         let operations = vec![write];
-        self.send_command(Command { chunks, operations }, &stored, 0)
+        self.leases
+            .send_command(Command { chunks, operations }, &stored, 0)
             .await
             .map(drop)
     }
@@ -275,7 +272,7 @@ impl<C: Cluster> Filesystem<C> {
                 name = format!("{RECOVERY_DIRECTORY}-{name}");
                 (InodeNumber::ROOT, String::new())
             }
-            outcome => (entry_of(&outcome?)?.0.inode, format!("/{RECOVERY_DIRECTORY}")),
+            outcome => (entry_of(&outcome?)?.inode, format!("/{RECOVERY_DIRECTORY}")),
         };
         self.create_beside(&parent, &Name::new(name)?, &PRIVATE_DIRECTORY, None)
             .await
@@ -322,13 +319,13 @@ impl<C: Cluster> Filesystem<C> {
                 chunks: Vec::new(),
                 operations: statement.cloned().into_iter().chain([create]).collect(),
             };
-            match self.send_command(command, &[], 0).await {
+            match self.leases.send_command(command, &[], 0).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
                     // A deferred creation is taken to be in the cache already, and this one is not.
-                    self.leased.lock().view.forget(*parent);
+                    self.leases.lock().view.forget(*parent);
                     let path = format!("{path}/{}", String::from_utf8_lossy(free.as_bytes()));
-                    return Ok((entry_of(&outcome?)?.0.inode, path));
+                    return Ok((entry_of(&outcome?)?.inode, path));
                 }
             }
             let suffix = format!(".~{taken}~");
@@ -338,7 +335,18 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     async fn send_alone(&self, operation: Operation) -> Result<Outcome, FsError> {
-        self.send_command(Command::single(operation), &[], 0).await
+        self.leases.send_command(Command::single(operation), &[], 0).await
+    }
+
+    /// Records that `name` in `parent` refers to `found`.
+    pub(crate) fn note_found(&self, found: &Attributes, parent: InodeNumber, name: &Name) {
+        if found.kind == FileKind::File {
+            self.note_name(found.inode, parent, name.clone());
+        }
+    }
+
+    pub(super) fn name_of(&self, inode: InodeNumber) -> Option<ParentAndName> {
+        self.file_names.lock().get(&inode).cloned()
     }
 }
 

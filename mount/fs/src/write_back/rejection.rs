@@ -15,11 +15,12 @@ use quorumfs_proto::command::{NameUse, Target};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Command, FsError, InodeNumber, Name, Operation, Query};
 
-use super::Change;
+use super::WriteBack;
 use super::recovery::{Recovery, verdict};
 use crate::commit_lock::lock_after_append;
+use crate::queue::Change;
 use crate::write_buffer::Pack;
-use crate::{Cluster, Durability, Filesystem, OpenInode};
+use crate::{Cluster, Durability, OpenInode};
 
 /// The state from the first rejection until the entries that followed it are decided.
 #[derive(Debug, Default)]
@@ -55,7 +56,7 @@ impl Incident {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl<C: Cluster> WriteBack<C> {
     /// Handles a change that the cluster has rejected with `error`, or that was not sent because it destroys something.
     ///
     /// # Errors
@@ -82,7 +83,10 @@ impl<C: Cluster> Filesystem<C> {
             // With `durability=close` the file is not closed yet, and its close fails.
             _ if self.options.durability == Durability::Close => None,
             (Some(place), Operation::Create { .. }) => {
-                let path = self.divert(change, place, &mut incident.recovery).await?;
+                let path = self
+                    .recovery
+                    .divert(change, place, &mut incident.recovery)
+                    .await?;
                 incident.diverted.extend(path.as_ref().map(|_| change.subject));
                 path
             }
@@ -92,7 +96,9 @@ impl<C: Cluster> Filesystem<C> {
                     Some(file) => Some(lock_after_append(file).await?),
                     None => None,
                 };
-                self.store_copy(change.subject, file.as_ref(), Some(place), &mut incident.recovery)
+                let _upload = self.uploads.begin();
+                self.recovery
+                    .store_copy(change.subject, file.as_ref(), Some(place), &mut incident.recovery)
                     .await?
             }
             _ => None,
@@ -155,10 +161,12 @@ impl<C: Cluster> Filesystem<C> {
             return Ok(());
         }
         self.open_incident(incident);
-        let place = self.commits.file_names.get(file.inode);
+        let place = self.recovery.name_of(file.inode);
         // Later writes build on the rejected ones, so they must not reach the file either.
-        let last = self.seal_locked(file, &mut file.state.lock());
+        let last = self.dirty.seal_locked(file, &mut file.state.lock());
+        let _upload = self.uploads.begin();
         let stored_as = self
+            .recovery
             .store_copy(file.inode, Some(file), place.clone(), &mut incident.recovery)
             .await?;
         tracing::warn!(
@@ -175,9 +183,9 @@ impl<C: Cluster> Filesystem<C> {
             if is_open {
                 state.failures.record(FsError::Io);
             }
-            self.remove_packs_to(file, &mut state, last);
+            self.dirty.remove_packs_to(file, &mut state, last);
         }
-        self.page_versions.forget(file.inode);
+        self.open.page_versions.forget(file.inode);
         self.report(place.map(|(parent, _)| parent).into_iter().chain([file.inode]));
         Ok(())
     }
@@ -207,8 +215,10 @@ impl<C: Cluster> Filesystem<C> {
             data.chunks(CHUNK_BYTES_MAX as usize)
                 .map(|piece| data.slice_ref(piece)),
         );
-        match self.append_once(file, &pieces, privileges).await {
-            Ok(()) => self.remove_packs_to(file, &mut file.state.lock(), youngest.sequence),
+        match self.sender.append_once(file, &pieces, privileges).await {
+            Ok(()) => self
+                .dirty
+                .remove_packs_to(file, &mut file.state.lock(), youngest.sequence),
             Err(FsError::NoSpace) => return Err(FsError::NoSpace),
             Err(_) => return Ok(false),
         }
@@ -240,24 +250,24 @@ impl<C: Cluster> Filesystem<C> {
     /// Forgets what the entries have shown to programs. No further entry is accepted until all are decided.
     fn forget_predictions(&self) {
         {
-            let mut leased = self.leased.lock();
+            let mut leased = self.leases.lock();
             leased.view.clear();
-            leased.numbers.give_up();
+            self.numbers.lock().give_up();
         }
-        if let Some(edge) = self.edge.get() {
-            quorumfs_runtime::spawn(edge.forget_all());
+        if let Some(kernel) = self.leases.kernel() {
+            quorumfs_runtime::spawn(kernel.forget_all());
         }
     }
 
     fn open_incident(&self, incident: &mut Incident) {
         self.forget_predictions();
-        let queue = &mut self.leased.lock().queue;
+        let queue = &mut self.leases.lock().queue;
         incident.through = self.expose(queue).unwrap_or(0);
-        self.commits.rejections.fetch_add(1, Relaxed);
+        self.rejections.fetch_add(1, Relaxed);
     }
 
     fn report(&self, inodes: impl IntoIterator<Item = InodeNumber>) {
-        self.commits.reports.lock().add(inodes, Instant::now());
+        self.reports.lock().add(inodes, Instant::now());
     }
 }
 

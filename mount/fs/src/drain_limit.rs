@@ -37,11 +37,11 @@ impl Default for DrainLimit {
 }
 
 impl DrainLimit {
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }
 
-    pub(super) fn entries(&self) -> usize {
+    pub(crate) fn entries(&self) -> usize {
         self.entries.load(Relaxed) as usize
     }
 
@@ -55,7 +55,7 @@ impl DrainLimit {
     }
 
     /// Notes that an entry was committed `delay` after its commit was due.
-    pub(super) fn committed_after(&self, delay: Duration) {
+    pub(crate) fn committed_after(&self, delay: Duration) {
         if delay > DRAIN_TIME {
             self.bytes.store((self.bytes() / 2).max(BYTES_MIN), Relaxed);
             self.entries

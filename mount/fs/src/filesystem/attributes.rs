@@ -2,10 +2,15 @@
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Target, XattrMode};
-use quorumfs_proto::{AclKind, Attributes, Command, FsError, InodeNumber, Operation, Query, XattrName};
+use quorumfs_proto::quota::{Quota, QuotaLimits};
+use quorumfs_proto::{Acl, AclKind, Attributes, Command, FsError, InodeNumber, Operation, Query, XattrName};
 
-use super::namespace::entry_of;
-use super::{Cluster, Filesystem, Handle};
+use super::Filesystem;
+use crate::Cluster;
+use crate::handles::Handle;
+use crate::queue::Deferral;
+use crate::quota::FreeSpace;
+use crate::send::entry_of;
 
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_EXECUTE: u16 = 0o0010;
@@ -19,8 +24,8 @@ impl<C: Cluster> Filesystem<C> {
         inode: InodeNumber,
         _handle: Option<Handle>,
     ) -> Result<Attributes, FsError> {
-        let attributes = self.ask(Query::attributes(inode)).await?;
-        Ok(self.present(attributes).await)
+        let attributes = self.metadata.ask(Query::attributes(inode)).await?;
+        Ok(self.pages.present(attributes).await)
     }
 
     /// Changes mode, owner, size or times, in one command with the commit of earlier writes.
@@ -30,7 +35,7 @@ impl<C: Cluster> Filesystem<C> {
         _handle: Option<Handle>,
         changes: AttributeChanges,
     ) -> Result<Attributes, FsError> {
-        self.writable()?;
+        self.options.writable()?;
         if changes == AttributeChanges::default() {
             return self.attributes(inode, None).await;
         }
@@ -42,10 +47,11 @@ impl<C: Cluster> Filesystem<C> {
             changes,
         };
         if let Some(attributes) = self
-            .defer(&set)
+            .write_back
+            .defer(&set, Deferral::IfAllowed)
             .and_then(|held| held.attributes_of(inode).cloned())
         {
-            return Ok(self.present(attributes).await);
+            return Ok(self.pages.present(attributes).await);
         }
         self.change(inode, set).await
     }
@@ -90,19 +96,19 @@ impl<C: Cluster> Filesystem<C> {
     async fn change(&self, inode: InodeNumber, operation: Operation) -> Result<Attributes, FsError> {
         let resizes = operation.signature().reshapes();
         // Before the wait for the journal: what is held back from then on must know that this may overtake it.
-        let changing = self.announce_change(inode);
+        let changing = self.leases.announce_change(inode);
         let outcome = match self.open.find(inode) {
-            Some(node) => self.commit_with(&node, operation).await?,
-            None => self.mutate_all(Command::single(operation), &[]).await?,
+            Some(node) => self.committer.commit_with(&node, operation).await?,
+            None => self.metadata.mutate_all(Command::single(operation), &[]).await?,
         };
         drop(changing);
         let attributes = match outcome.attributes_of(inode) {
             Some(attributes) => attributes.clone(),
-            None => entry_of(&outcome)?.0,
+            None => entry_of(&outcome)?,
         };
         match resizes {
-            true => Ok(self.present_resized(attributes)),
-            false => Ok(self.present(attributes).await),
+            true => Ok(self.pages.present_resized(attributes)),
+            false => Ok(self.pages.present(attributes).await),
         }
     }
 
@@ -116,7 +122,7 @@ impl<C: Cluster> Filesystem<C> {
         {
             return Err(FsError::NoAttribute);
         }
-        self.ask(Query::xattr(inode, name)).await
+        self.metadata.ask(Query::xattr(inode, name)).await
     }
 
     /// Sets an extended attribute.
@@ -127,7 +133,7 @@ impl<C: Cluster> Filesystem<C> {
         value: Bytes,
         mode: XattrMode,
     ) -> Result<(), FsError> {
-        self.writable()?;
+        self.options.writable()?;
         let name = XattrName::new(name.to_vec())?;
         if let Some(mode) = self.mode_for_acl(inode, &name, &value).await? {
             let changes = AttributeChanges {
@@ -149,20 +155,100 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the names of all extended attributes.
     pub async fn list_xattrs(&self, inode: InodeNumber) -> Result<Vec<XattrName>, FsError> {
-        self.ask(Query::xattr_names(inode)).await
+        self.metadata.ask(Query::xattr_names(inode)).await
     }
 
     /// Removes an extended attribute.
     pub async fn remove_xattr(&self, inode: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        self.writable()?;
+        self.options.writable()?;
         let name = XattrName::new(name.to_vec())?;
         if AclKind::of(&name).is_some() && self.attributes(inode, None).await?.xattr_count == 0 {
             // An access control list that is not there can be removed.
             return Ok(());
         }
         let inode = Target::Inode(inode);
-        self.mutate(Operation::RemoveXattr { inode, name })
+        self.metadata
+            .mutate(Operation::RemoveXattr { inode, name })
             .await
             .map(|_| ())
+    }
+
+    /// Returns the extended attributes of an inode, with their values.
+    pub async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, FsError> {
+        let mut found = Vec::new();
+        for name in self.metadata.ask(Query::xattr_names(inode)).await? {
+            match self.metadata.ask(Query::xattr(inode, name.clone())).await {
+                Ok(value) => found.push((name, value)),
+                // It was removed in between.
+                Err(FsError::NoAttribute) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the mode that says the same as the access control list `value`, if `name` is that of one, the mode can, and the
+    /// inode has none. `cp -p` sets such a list on every file, and a change of the mode can be held back.
+    async fn mode_for_acl(
+        &self,
+        inode: InodeNumber,
+        name: &XattrName,
+        value: &[u8],
+    ) -> Result<Option<u16>, FsError> {
+        if AclKind::of(name) != Some(AclKind::Access) {
+            return Ok(None);
+        }
+        let Some(acl) = Acl::decode(value)?.filter(Acl::is_plain) else {
+            return Ok(None);
+        };
+        let attributes = self.attributes(inode, None).await?;
+        Ok((attributes.xattr_count == 0).then(|| acl.merged_into(attributes.mode)))
+    }
+
+    /// Returns the quota of a directory.
+    ///
+    /// # Errors
+    /// [`FsError::NoAttribute`] if it has none of its own.
+    pub async fn quota(&self, directory: InodeNumber) -> Result<Quota, FsError> {
+        let quotas = self.metadata.ask(Query::quotas(directory)).await?;
+        let innermost = quotas.into_iter().next();
+        innermost
+            .filter(|quota| quota.directory == directory)
+            .ok_or(FsError::NoAttribute)
+    }
+
+    /// Limits what a directory may hold, or no longer.
+    ///
+    /// # Errors
+    /// [`FsError::NotDirectory`]; [`FsError::NoAttribute`] if there is no quota to remove; [`FsError::NoSpace`] if there are
+    /// too many.
+    pub async fn set_quota(
+        &self,
+        directory: InodeNumber,
+        limits: Option<QuotaLimits>,
+    ) -> Result<(), FsError> {
+        self.options.writable()?;
+        let set = Operation::SetQuota { directory, limits };
+        self.metadata.mutate(set).await.map(|_| ())
+    }
+
+    /// Returns the space that an inode and its neighbours have.
+    pub async fn room(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
+        let (space, quotas) = futures::join!(
+            self.metadata.ask(Query::space()),
+            self.metadata.ask(Query::quotas(inode))
+        );
+        let space = space?;
+        let mut room = FreeSpace {
+            capacity_bytes: space.capacity_bytes,
+            free_bytes: space.available_bytes,
+            available_bytes: space.available_bytes,
+            inodes: space.inodes,
+            free_inodes: None,
+        };
+        // A leader of an earlier version does not know the question.
+        let quotas = quotas.unwrap_or_default();
+        quotas.iter().for_each(|quota| room.limit(quota));
+        Ok(room)
     }
 }

@@ -3,13 +3,14 @@
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, NewKind, Target, XattrMode};
-use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, Query, XattrName};
+use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, Query};
 
-use super::{Cluster, Filesystem};
+use super::Metadata;
+use crate::Cluster;
 
 /// Sets the permissions of `inode`, which is about to be created in a directory with the list `default`. Returns the operations that
 /// give it its lists, once it is `created`.
-pub(super) fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> Vec<Operation> {
+pub(crate) fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> Vec<Operation> {
     let access = default.inherited(inode.mode);
     inode.mode = access.merged_into(inode.mode);
     let set = |kind: AclKind, acl: &Acl| Operation::SetXattr {
@@ -25,10 +26,10 @@ pub(super) fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> V
     lists
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl<C: Cluster> Metadata<C> {
     /// Sets the permissions of `inode`, which is about to be created in `parent`. Returns the operations that must follow
     /// the creation, the first of its command, if it inherits access control lists.
-    pub(super) async fn inherit_permissions(
+    pub(crate) async fn inherit_permissions(
         &self,
         parent: InodeNumber,
         inode: &mut NewInode,
@@ -44,26 +45,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(inherit(&default, inode, Target::Created(0)))
     }
 
-    /// Returns the mode that says the same as the access control list `value`, if `name` is that of one, the mode can, and the
-    /// inode has none. `cp -p` sets such a list on every file, and a change of the mode can be held back.
-    pub(super) async fn mode_for_acl(
-        &self,
-        inode: InodeNumber,
-        name: &XattrName,
-        value: &[u8],
-    ) -> Result<Option<u16>, FsError> {
-        if AclKind::of(name) != Some(AclKind::Access) {
-            return Ok(None);
-        }
-        let Some(acl) = Acl::decode(value)?.filter(Acl::is_plain) else {
-            return Ok(None);
-        };
-        let attributes = self.attributes(inode, None).await?;
-        Ok((attributes.xattr_count == 0).then(|| acl.merged_into(attributes.mode)))
-    }
-
     /// Whether the user `uid` may search `directory`, by the rules of the kernel for a program without capabilities.
-    pub(super) async fn may_search(
+    pub(crate) async fn may_search(
         &self,
         directory: &Attributes,
         uid: u32,

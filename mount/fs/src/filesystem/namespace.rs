@@ -4,14 +4,21 @@
 //! (`Held::Open`); it is released soon after if it is not in use (`unlinked`). Deciding before the command would be too
 //! early: which inode the name refers to, and who opens it meanwhile, is only certain after the command.
 
+use std::sync::Arc;
+
 use quorumfs_proto::command::{Held, IfExists, NewInode, RenameMode, Target};
+use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::{
-    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
+    Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
     SymlinkTarget,
 };
 
-use super::unlinked::UnlinkedBy;
-use super::{Cluster, Filesystem, ThreadId};
+use super::Filesystem;
+use crate::Cluster;
+use crate::queue::Deferral;
+use crate::recent_lookups::ThreadId;
+use crate::send::entry_of;
+use crate::unlinked::UnlinkedBy;
 
 /// The directories that a rename moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,6 +27,32 @@ pub struct MovedDirectories {
     pub renamed: Option<InodeNumber>,
     /// The directory that it was exchanged with.
     pub exchanged: Option<InodeNumber>,
+}
+
+/// A directory without a name that this filesystem fills. It is removed when this is dropped, unless it has got its name.
+pub struct Detached<C: Cluster> {
+    filesystem: Arc<Filesystem<C>>,
+    /// Its number.
+    pub inode: InodeNumber,
+    has_name: bool,
+}
+
+impl<C: Cluster> Detached<C> {
+    /// Notes that a command has named the directory.
+    pub fn named(mut self) {
+        self.has_name = true;
+    }
+}
+
+impl<C: Cluster> Drop for Detached<C> {
+    fn drop(&mut self) {
+        let unlinked = &self.filesystem.unlinked;
+        if !self.has_name {
+            // It is released soon.
+            unlinked.add(self.inode, UnlinkedBy::ThisMount);
+        }
+        unlinked.remove_detached(self.inode);
+    }
 }
 
 impl<C: Cluster> Filesystem<C> {
@@ -36,12 +69,12 @@ impl<C: Cluster> Filesystem<C> {
                 let attributes = {
                     // Must live until the inode is recorded; before that, its use here is not reported.
                     let _pending = self.unlinked.begin_call();
-                    let attributes = self.find_name(parent, name.clone()).await?;
-                    self.commits.file_names.note(&attributes, parent, &name);
+                    let attributes = self.snapshots.find_name(parent, name.clone()).await?;
+                    self.recovery().note_found(&attributes, parent, &name);
                     self.recent_lookups.add(attributes.inode);
                     attributes
                 };
-                Ok(self.present(attributes).await)
+                Ok(self.pages.present(attributes).await)
             }
         }
     }
@@ -50,11 +83,11 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn resolve(&self, path: &[Name]) -> Result<Attributes, FsError> {
         let attributes = {
             let _pending = self.unlinked.begin_call();
-            let attributes = self.find_path(path).await?;
+            let attributes = self.snapshots.find_path(path).await?;
             self.recent_lookups.add(attributes.inode);
             attributes
         };
-        Ok(self.present(attributes).await)
+        Ok(self.pages.present(attributes).await)
     }
 
     /// Like [`Filesystem::lookup`], for a thread whose creation may just have failed because the file exists.
@@ -65,32 +98,22 @@ impl<C: Cluster> Filesystem<C> {
         name: &[u8],
     ) -> Result<Attributes, FsError> {
         match self.recent_lookups.take_existing(caller, parent, name) {
-            Some(found) => Ok(self.present(found).await),
+            Some(found) => Ok(self.pages.present(found).await),
             None => self.lookup(parent, name).await,
         }
     }
 
     /// Returns the parent directory of `inode`; the mounted directory is its own parent.
-    pub(super) async fn parent_of(&self, inode: InodeNumber) -> Result<InodeNumber, FsError> {
+    async fn parent_of(&self, inode: InodeNumber) -> Result<InodeNumber, FsError> {
         if inode == self.options.root {
             return Ok(inode);
         }
-        Ok(self.ask(Query::attributes(inode)).await?.parent)
+        Ok(self.metadata.ask(Query::attributes(inode)).await?.parent)
     }
 
-    /// Creates a directory, a special file or a symbolic link. `umask` counts as in [`NewFile`](super::NewFile).
+    /// Creates a directory, a special file or a symbolic link, provided that `conditions` ([`Operation::Require`]) hold. `umask` applies as
+    /// in [`crate::NewFile`].
     pub async fn make_node(
-        &self,
-        parent: InodeNumber,
-        name: &[u8],
-        inode: NewInode,
-        umask: u16,
-    ) -> Result<Attributes, FsError> {
-        self.make_node_if(parent, name, inode, umask, &[]).await
-    }
-
-    /// Like [`Filesystem::make_node`], if `conditions` are met ([`Operation::Require`]).
-    pub async fn make_node_if(
         &self,
         parent: InodeNumber,
         name: &[u8],
@@ -98,8 +121,11 @@ impl<C: Cluster> Filesystem<C> {
         umask: u16,
         conditions: &[Operation],
     ) -> Result<Attributes, FsError> {
-        self.writable()?;
-        let mut then = self.inherit_permissions(parent, &mut inode, umask).await?;
+        self.options.writable()?;
+        let mut then = self
+            .metadata
+            .inherit_permissions(parent, &mut inode, umask)
+            .await?;
         then.extend_from_slice(conditions);
         let make = Operation::Create {
             parent: Target::Inode(parent),
@@ -107,15 +133,18 @@ impl<C: Cluster> Filesystem<C> {
             inode,
             existing: IfExists::Refuse,
         };
-        let outcome = self.mutate_with(make, &then, Self::defer).await?;
-        let (made, _) = entry_of(&outcome)?;
+        let outcome = self
+            .metadata
+            .mutate_with(make, &then, Deferral::IfAllowed)
+            .await?;
+        let made = entry_of(&outcome)?;
         self.recent_lookups.add(made.inode);
         Ok(made)
     }
 
     /// Returns the target of a symbolic link.
     pub async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, FsError> {
-        let target = self.ask(Query::read_link(inode)).await?;
+        let target = self.metadata.ask(Query::read_link(inode)).await?;
         Ok(target)
     }
 
@@ -126,7 +155,7 @@ impl<C: Cluster> Filesystem<C> {
         parent: InodeNumber,
         name: &[u8],
     ) -> Result<Attributes, FsError> {
-        self.writable()?;
+        self.options.writable()?;
         let link = Operation::Link {
             inode: Target::Inode(inode),
             parent: Target::Inode(parent),
@@ -136,27 +165,28 @@ impl<C: Cluster> Filesystem<C> {
         let node = self.open.find(inode);
         if let Some(unnamed) = node.as_ref().filter(|node| node.state.lock().is_unlinked()) {
             // The first name publishes the file, so it must not appear if data was lost without the application knowing.
-            self.commit_before_change(unnamed).await?;
+            self.committer.commit_before_change(unnamed).await?;
             unnamed.state.lock().failures.unreported()?;
         }
-        let outcome = match node.filter(|node| !self.defer_content(node)) {
-            Some(node) => self.commit_with(&node, link).await?,
-            None => self.mutate(link).await?,
+        let outcome = match node.filter(|node| !self.write_back.defer_content(node)) {
+            Some(node) => self.committer.commit_with(&node, link).await?,
+            None => self.metadata.mutate(link).await?,
         };
         self.recent_lookups.add(inode);
         self.unlinked.linked(inode);
         match outcome.attributes_of(inode) {
-            Some(attributes) => Ok(self.present(attributes.clone()).await),
+            Some(attributes) => Ok(self.pages.present(attributes.clone()).await),
             None => self.attributes(inode, None).await,
         }
     }
 
     /// Removes the name of a file.
     pub async fn unlink(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        self.writable()?;
+        self.options.writable()?;
         let name = Name::new(name.to_vec())?;
         let _pending = self.unlinked.begin_call();
         let outcome = self
+            .metadata
             .mutate(Operation::Unlink {
                 parent: Target::Inode(parent),
                 name,
@@ -169,11 +199,14 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Removes an empty directory.
     pub async fn remove_directory(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        self.writable()?;
+        self.options.writable()?;
         let name = Name::new(name.to_vec())?;
         let parent = Target::Inode(parent);
         let _pending = self.unlinked.begin_call();
-        let outcome = self.mutate(Operation::RemoveDirectory { parent, name }).await?;
+        let outcome = self
+            .metadata
+            .mutate(Operation::RemoveDirectory { parent, name })
+            .await?;
         self.record_removal(&outcome);
         Ok(())
     }
@@ -188,7 +221,7 @@ impl<C: Cluster> Filesystem<C> {
         to_name: &[u8],
         mode: RenameMode,
     ) -> Result<MovedDirectories, FsError> {
-        self.writable()?;
+        self.options.writable()?;
         let from_name = Name::new(from_name.to_vec())?;
         let to_name = Name::new(to_name.to_vec())?;
         self.commit_named(from_parent, &from_name).await?;
@@ -197,6 +230,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         let _pending = self.unlinked.begin_call();
         let outcome = self
+            .metadata
             .mutate(Operation::Rename {
                 from_parent: Target::Inode(from_parent),
                 from_name,
@@ -210,7 +244,7 @@ impl<C: Cluster> Filesystem<C> {
             return Ok(MovedDirectories::default());
         };
         if let Some(moved) = outcome.attributes_of(*inode) {
-            self.commits.file_names.note(moved, to_parent, &to_name);
+            self.recovery().note_found(moved, to_parent, &to_name);
         }
         if let Some(other) = other
             && mode != RenameMode::Exchange
@@ -238,7 +272,7 @@ impl<C: Cluster> Filesystem<C> {
         if self.dirty.is_empty() {
             return Ok(());
         }
-        let node = match self.ask(Query::lookup(parent, name.clone())).await {
+        let node = match self.metadata.ask(Query::lookup(parent, name.clone())).await {
             Ok(attributes) => self.open.find(attributes.inode),
             Err(FsError::TimedOut) => return Err(FsError::TimedOut),
             // The rename reports the error.
@@ -247,8 +281,8 @@ impl<C: Cluster> Filesystem<C> {
         let Some(node) = node else {
             return Ok(());
         };
-        if !self.defer_content(&node) {
-            self.commit_before_change(&node).await?;
+        if !self.write_back.defer_content(&node) {
+            self.committer.commit_before_change(&node).await?;
         }
         // A file that has lost bytes must not replace a good one before its program has heard of that.
         node.state.lock().failures.unreported()
@@ -256,14 +290,14 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Records the inode whose last name was removed, if any.
     fn record_removal(&self, outcome: &Outcome) {
-        self.note_removal();
+        self.write_back.note_removal();
         if let Some(OperationResult::Removed { inode, last: true }) = outcome.results.first() {
             self.record_unlinked(*inode);
         }
     }
 
     /// Records that `inode` has no name and is kept by the cluster for this mount.
-    pub(super) fn record_unlinked(&self, inode: InodeNumber) {
+    fn record_unlinked(&self, inode: InodeNumber) {
         // Before the answer is sent: it may let the last user of the inode go on and release it.
         self.unlinked.add(inode, UnlinkedBy::ThisMount);
         if let Some(node) = self.open.find(inode)
@@ -272,17 +306,63 @@ impl<C: Cluster> Filesystem<C> {
             committed.links = 0;
         }
     }
-}
 
-/// Returns the attributes of the inode of the last entry of `outcome`, and whether it was created.
-pub(super) fn entry_of(outcome: &Outcome) -> Result<(Attributes, bool), FsError> {
-    let entry = outcome.results.iter().rev().find_map(|result| match result {
-        OperationResult::Entry { inode, created } => Some((*inode, *created)),
-        _ => None,
-    });
-    let found = entry.and_then(|(inode, created)| Some((outcome.attributes_of(inode)?.clone(), created)));
-    found.ok_or_else(|| {
-        tracing::error!(?outcome, "the outcome of a creation has no entry");
-        FsError::Io
-    })
+    /// Makes `operations` take effect in one command.
+    ///
+    /// # Errors
+    /// The first verdict; then none of them takes effect.
+    pub async fn together(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
+        self.options.writable()?;
+        let _pending = self.unlinked.begin_call();
+        let command = Command {
+            chunks: Vec::new(),
+            operations,
+        };
+        let outcome = self.metadata.mutate_all(command, &[]).await?;
+        for result in &outcome.results {
+            match result {
+                OperationResult::Removed { inode, last: true } => self.record_unlinked(*inode),
+                OperationResult::Renamed {
+                    other: Some(other), ..
+                } if outcome
+                    .attributes_of(*other)
+                    .is_none_or(|attributes| attributes.links == 0) =>
+                {
+                    self.record_unlinked(*other);
+                }
+                _ => {}
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Makes a directory that has no name yet, and is to have one in `parent`.
+    ///
+    /// # Errors
+    /// [`FsError::NotSupported`] while some nodes run an earlier program.
+    pub async fn create_detached(
+        self: &Arc<Self>,
+        parent: InodeNumber,
+        inode: NewInode,
+    ) -> Result<Detached<C>, FsError> {
+        self.options.writable()?;
+        let _pending = self.unlinked.begin_call();
+        let create = Operation::CreateDetached {
+            parent: Target::Inode(parent),
+            inode,
+        };
+        let outcome = self.metadata.mutate_all(Command::single(create), &[]).await?;
+        let made = entry_of(&outcome)?;
+        self.unlinked.add_detached(made.inode);
+        Ok(Detached {
+            filesystem: Arc::clone(self),
+            inode: made.inode,
+            has_name: false,
+        })
+    }
+
+    /// Returns the locks that concern the path with these names from the root.
+    pub async fn path_locks(&self, path: Vec<Name>) -> Result<Vec<LockedPath>, FsError> {
+        self.metadata.ask(Query::path_locks(path)).await
+    }
 }

@@ -21,21 +21,16 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::{Bytes, BytesMut};
-use futures::FutureExt as _;
-use quorumfs_proto::chunk::Extent;
-use quorumfs_proto::command::{Privileges, Target};
-use quorumfs_proto::limits::{CHUNK_BYTES_MAX, INLINE_BYTES_MAX};
-use quorumfs_proto::{Command, FsError, Operation, OperationResult};
+use bytes::Bytes;
+use quorumfs_proto::FsError;
+use quorumfs_proto::command::Privileges;
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
-use super::{Cluster, Filesystem, FreshContent, OpenInode};
-use crate::call_time::Awaited;
+use super::Committer;
 use crate::commit_lock::lock_commits;
-use crate::handles::{AppendStage, HeldAppend, LastByte, Scope, SharedInode};
+use crate::handles::{AppendStage, HeldAppend, Scope, SharedInode};
 use crate::interrupt::{interruptible, uninterruptible};
-
-/// Most attempts at one append whose chunk the cluster declares dead.
-const APPEND_CHUNK_ATTEMPTS_MAX: usize = 3;
+use crate::{Cluster, OpenInode};
 
 /// Most bytes that the first part of a write of 1 MiB may lack: less than two pages of 4 KiB for each of up to eight
 /// buffers. With pages of 64 KiB it is more for several buffers, and the same for one.
@@ -56,9 +51,9 @@ pub fn may_be_first_part(bytes: usize) -> bool {
     (APPEND_BYTES_MAX - SECOND_PART_BYTES_MAX..APPEND_BYTES_MAX).contains(&bytes)
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl<C: Cluster> Committer<C> {
     /// Appends `data` in commands of at most [`APPEND_BYTES_MAX`].
-    pub(super) async fn append(
+    pub(crate) async fn append(
         self: &Arc<Self>,
         node: &OpenInode<C>,
         mut data: Bytes,
@@ -67,7 +62,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(), FsError> {
         if self.join_held_append(node, &data, privileges) {
             // Not interruptible: the first part may be acknowledged to another caller.
-            uninterruptible(self.make_way_for(node.inode)).await?;
+            uninterruptible(self.write_back.make_way_for(node.inode)).await?;
             let _lock = node.commit_lock.lock().await;
             return match held_stage(node) {
                 Some(AppendStage::Closed) => self.commit_held_append(node).await,
@@ -75,18 +70,19 @@ impl<C: Cluster> Filesystem<C> {
                 Some(AppendStage::Open) | None => Ok(()),
             };
         }
-        let direct = self.begin_direct_commit(node, Scope::Everything).await?;
+        let direct = self
+            .write_back
+            .begin_direct_commit(node, Scope::Everything)
+            .await?;
         let may_continue = may_continue(data.len(), more_bytes);
         if may_continue {
-            self.within_call_time(
-                || Awaited::All,
-                interruptible(self.dirty.wait_for_space(node, || self.write_back_all()).map(Ok)),
-            )
-            .await?;
+            self.wait_for_space(node).await?;
         }
         let _lock = lock_commits(node).await?;
         // Earlier writes may determine the end of the file. A failure is recorded for the handles.
-        let _recorded = self.commit_up_to(node, self.last_in_order(node, &direct)).await;
+        let _recorded = self
+            .commit_up_to(node, self.write_back.last_in_order(node, &direct))
+            .await;
         if may_continue {
             let mut state = node.state.lock();
             state.held_append = Some(HeldAppend {
@@ -103,7 +99,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         while !data.is_empty() {
             let part = data.split_to(data.len().min(APPEND_BYTES_MAX));
-            interruptible(self.append_once(node, &[part], privileges)).await?;
+            interruptible(self.sender.append_once(node, &[part], privileges)).await?;
         }
         Ok(())
     }
@@ -133,14 +129,6 @@ impl<C: Cluster> Filesystem<C> {
         true
     }
 
-    /// Restarts the wait for the second part; called just before the answer to the first.
-    pub(super) fn restart_second_part_wait(&self, node: &OpenInode<C>) {
-        let mut state = node.state.lock();
-        if let Some(held) = &mut state.held_append {
-            held.since = Instant::now();
-        }
-    }
-
     /// Commits the held append, if any; the caller holds the commit lock.
     pub(super) async fn commit_held_append(&self, node: &OpenInode<C>) -> Result<(), FsError> {
         let held = {
@@ -155,9 +143,9 @@ impl<C: Cluster> Filesystem<C> {
         let bytes = held.bytes();
         let data = match held.second.is_empty() {
             true => held.first,
-            false => joined(&held.first, &held.second),
+            false => Bytes::from([held.first, held.second].concat()),
         };
-        let appended = self.append_once(node, &[data], held.privileges).await;
+        let appended = self.sender.append_once(node, &[data], held.privileges).await;
         if let Err(error) = appended {
             tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit appended bytes; they are lost");
             let mut state = node.state.lock();
@@ -167,85 +155,8 @@ impl<C: Cluster> Filesystem<C> {
         }
         appended
     }
-
-    /// Appends `pieces`, each of which fits into a chunk, in one command, and ends the held append. The caller holds the commit lock.
-    pub(super) async fn append_once(
-        &self,
-        node: &OpenInode<C>,
-        pieces: &[Bytes],
-        privileges: Privileges,
-    ) -> Result<(), FsError> {
-        'attempts: for _ in 0..APPEND_CHUNK_ATTEMPTS_MAX {
-            self.keeps_locks(node)?;
-            let (mut chunks, mut stored, mut extents, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-            for piece in pieces {
-                let (chunk, length) = (self.cluster.new_chunk(piece.clone(), None), piece.len() as u32);
-                extents.push(Extent {
-                    file_offset: bytes,
-                    length,
-                    chunk: chunk.id(),
-                    chunk_offset: 0,
-                });
-                bytes += u64::from(length);
-                if length <= INLINE_BYTES_MAX {
-                    chunks.push(chunk.inline());
-                } else {
-                    let _upload = node.uploads.begin();
-                    match self.cluster.put_chunk(&chunk).await {
-                        Err(FsError::ChunkDead) => continue 'attempts,
-                        put => put?,
-                    }
-                    chunks.push(chunk.stored());
-                    stored.push(chunk);
-                }
-            }
-            let command = Command {
-                chunks,
-                operations: vec![Operation::Append {
-                    inode: Target::Inode(node.inode),
-                    extents: extents.clone(),
-                    privileges,
-                }],
-            };
-            let outcome = match self.send_command(command, &stored, 0).await {
-                Err(FsError::ChunkDead) => continue,
-                other => other?,
-            };
-            {
-                let mut state = node.state.lock();
-                if let Some(OperationResult::Appended { offset }) = outcome.results.first()
-                    && let Some(attributes) = outcome.attributes_of(node.inode)
-                {
-                    extents.iter_mut().for_each(|extent| extent.file_offset += offset);
-                    state.extents.patch(attributes.content_version, &extents);
-                    // In the same step as the held bytes are removed, which would otherwise count twice.
-                    state.content_committed(attributes);
-                    state.last_appended = pieces.last().and_then(|piece| piece.last()).map(|byte| LastByte {
-                        version: attributes.content_version,
-                        at: *offset + bytes - 1,
-                        byte: *byte,
-                    });
-                }
-                if state.held_append.take().is_some() {
-                    self.dirty.update(node, &mut state);
-                }
-            }
-            self.update_open_files(&outcome.touched);
-            // The kernel may have cached the bytes at another offset.
-            self.page_versions.forget(node.inode);
-            return Ok(());
-        }
-        Err(FsError::Io)
-    }
 }
 
 fn held_stage<Put>(node: &SharedInode<Put>) -> Option<AppendStage> {
     node.state.lock().held_append.as_ref().map(|held| held.stage)
-}
-
-fn joined(first: &Bytes, second: &Bytes) -> Bytes {
-    let mut joined = BytesMut::with_capacity(first.len() + second.len());
-    joined.extend_from_slice(first);
-    joined.extend_from_slice(second);
-    joined.freeze()
 }

@@ -19,14 +19,17 @@ use quorumfs_proto::{
     Sha256, Timestamp, XattrName,
 };
 
-use super::acl::inherit;
-use super::namespace::entry_of;
-use super::send::{ChunkRetries, name_chunks};
-use super::{Cluster, Filesystem, FreshContent, Handle, NewFile, OpenFlags, Opened};
+use super::Filesystem;
+use super::open::{NewFile, Opened};
 use crate::commit_lock::lock_after_append;
-use crate::handles::Scope;
+use crate::handles::{Handle, Scope};
 use crate::interrupt::check_interrupted;
+use crate::metadata::inherit;
+use crate::open_flags::OpenFlags;
+use crate::queue::Deferral;
+use crate::send::{ChunkRetries, entry_of, name_chunks};
 use crate::write_buffer::{Pack, PackRange};
+use crate::{Cluster, FreshContent as _};
 
 /// Directories created by one command, which holds at most 256 operations. Longer paths take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;
@@ -128,34 +131,42 @@ impl<C: Cluster> Filesystem<C> {
         new: NewFile,
         flags: OpenFlags,
     ) -> Result<(Attributes, Opened), FsError> {
-        self.writable()?;
+        self.options.writable()?;
         if parent.is_past() {
             return Err(FsError::ReadOnly);
         }
         let mut inode = new_inode(NewKind::File, NewFile { umask: 0, ..new });
-        let acls = self.inherit_permissions(parent, &mut inode, new.umask).await?;
+        let acls = self
+            .metadata
+            .inherit_permissions(parent, &mut inode, new.umask)
+            .await?;
         // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
         let _pending = self.unlinked.begin_call();
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
             inode: inode.clone(),
         };
-        let outcome = match self.mutate_with(create, &acls, |_, _| None).await {
+        let outcome = match self
+            .metadata
+            .mutate_with(create, &acls, Deferral::IfAllowed)
+            .await
+        {
             // Before feature level 15, an unnamed file cannot belong to a directory. Its quota then applies from the link on.
             Err(FsError::InvalidArgument | FsError::NotSupported) => {
-                let directory = self.ask(Query::attributes(parent)).await?;
+                let directory = self.metadata.ask(Query::attributes(parent)).await?;
                 if directory.kind != FileKind::Directory {
                     return Err(FsError::NotDirectory);
                 }
                 if u32::from(directory.mode) & libc::S_ISGID != 0 {
                     inode.gid = directory.gid;
                 }
-                self.mutate_with(Operation::CreateUnlinked { inode }, &acls, |_, _| None)
+                self.metadata
+                    .mutate_with(Operation::CreateUnlinked { inode }, &acls, Deferral::IfAllowed)
                     .await?
             }
             outcome => outcome?,
         };
-        let (attributes, _) = entry_of(&outcome)?;
+        let attributes = entry_of(&outcome)?;
         let opened = self.open_created(&attributes, flags);
         Ok((attributes, opened))
     }
@@ -166,13 +177,13 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::ReadOnly`].
     pub async fn create_unnamed(&self, new: NewFile) -> Result<Handle, FsError> {
-        self.writable()?;
+        self.options.writable()?;
         // Must live until the inode is acquired; before that, the cluster could be answered that it is not in use.
         let _pending = self.unlinked.begin_call();
         let create = Operation::CreateUnlinked {
             inode: new_inode(NewKind::File, new),
         };
-        let (attributes, _) = entry_of(&self.mutate(create).await?)?;
+        let attributes = entry_of(&self.metadata.mutate(create).await?)?;
         let opened = self.open_created(&attributes, OpenFlags::from(libc::O_RDWR));
         Ok(opened.handle)
     }
@@ -189,21 +200,21 @@ impl<C: Cluster> Filesystem<C> {
         new: NewFile,
         destination: Destination,
     ) -> Result<Attributes, FsError> {
-        self.writable()?;
-        let file = self.file_of_request(handle)?;
+        self.options.writable()?;
+        let file = self.locks.file_of_request(handle)?;
         // Checked before directories are created, because these would remain.
         file.failure()?;
         let node = &file.node;
         let destination = self.make_excess_directories(destination).await?;
-        self.commit_queue().await?;
+        self.write_back.commit_queue().await?;
         let outcome = {
             let _lock = lock_after_append(node).await?;
-            let last = self.seal(node, Scope::Everything);
+            let last = self.dirty.seal(node, Scope::Everything);
             loop {
                 file.failure()?;
                 let packs = node.state.lock().buffer.next_batch(last);
                 if packs.last().is_some_and(|youngest| youngest.sequence < last) {
-                    self.send_or_discard(node, &packs).await?;
+                    self.sender.send_or_discard(node, &packs).await?;
                     continue;
                 }
                 let add = |operations: &mut Vec<Operation>| {
@@ -218,10 +229,10 @@ impl<C: Cluster> Filesystem<C> {
                     destination.add_link(operations, inode);
                 };
                 check_interrupted().await?;
-                break self.send(node, &packs, &add).await?;
+                break self.sender.send(node, &packs, &add).await?;
             }
         };
-        entry_of(&outcome).map(|(attributes, _)| attributes)
+        entry_of(&outcome)
     }
 
     /// Creates a file with `content`, of at most one chunk, in one command.
@@ -234,7 +245,7 @@ impl<C: Cluster> Filesystem<C> {
         content: Bytes,
         destination: Destination,
     ) -> Result<Stored, FsError> {
-        self.writable()?;
+        self.options.writable()?;
         let destination = self.make_excess_directories(destination).await?;
         let length = u32::try_from(content.len()).map_err(|_| FsError::FileTooLarge)?;
         let pack = Pack {
@@ -254,7 +265,7 @@ impl<C: Cluster> Filesystem<C> {
         loop {
             let mut chunks = Vec::with_capacity(packs.len());
             for pack in &packs {
-                chunks.push(self.put_new_chunk(pack, None, &mut retries).await?);
+                chunks.push(self.sender.put_new_chunk(pack, None, &mut retries).await?);
             }
             let (named, stored) = name_chunks::<C>(&packs, &chunks);
             let sha256 = named
@@ -276,9 +287,9 @@ impl<C: Cluster> Filesystem<C> {
                 chunks: named,
                 operations,
             };
-            match self.mutate_all(command, &stored).await {
+            match self.metadata.mutate_all(command, &stored).await {
                 Ok(outcome) => {
-                    let (attributes, _) = entry_of(&outcome)?;
+                    let attributes = entry_of(&outcome)?;
                     return Ok(Stored { attributes, sha256 });
                 }
                 Err(FsError::ChunkDead) if !chunks.is_empty() => {
@@ -309,7 +320,7 @@ impl<C: Cluster> Filesystem<C> {
             let mut state = file.node.state.lock();
             state.buffer.seal_all();
             let last = state.buffer.last_sequence();
-            self.remove_packs_to(&file.node, &mut state, last);
+            self.dirty.remove_packs_to(&file.node, &mut state, last);
         }
         self.release(handle).await
     }
@@ -329,7 +340,7 @@ impl<C: Cluster> Filesystem<C> {
                 chunks: Vec::new(),
                 operations,
             };
-            let outcome = self.mutate_all(command, &[]).await?;
+            let outcome = self.metadata.mutate_all(command, &[]).await?;
             let result = match last {
                 Target::Created(index) => outcome.results.get(usize::from(index)),
                 Target::Inode(_) => None,

@@ -5,51 +5,51 @@
 //! other changes go out at once, unless they depend on it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use quorumfs_proto::command::{NameUse, Signature, Target};
 use quorumfs_proto::lease::{Allowance, WriteTerms};
-use quorumfs_proto::limits::RESERVED_INODES_MAX;
-use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
+use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, REMOVING_MS, RESERVED_INODES_MAX};
+use quorumfs_proto::query::{DirectoryPage, EntryDetail};
+use quorumfs_proto::{Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Outcome, Query};
 
+use super::WriteBack;
 use super::prediction::{Known, predict};
-use super::{Entry, Quota, Unclosed, WriteBackQueue};
+use crate::call_time::Awaited;
+use crate::interrupt::interruptible;
 use crate::leased::Leased;
-use crate::{Cluster, Durability, Filesystem, OpenInode};
+use crate::queue::{Deferral, Quota, WriteBackQueue};
+use crate::{Cluster, Durability, OpenInode};
 
 /// As many entries as one command has room for: they are committed without waiting for more.
 pub(super) const ENOUGH: u64 = 120;
 /// How long nothing is held back after an unmount was announced. It may fail, and then the mount goes on.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 
-impl<C: Cluster> Filesystem<C> {
+impl<C: Cluster> WriteBack<C> {
     /// Lets `operation` take effect here and appends it, if its call may return before the commit, and nobody else can tell.
-    pub(crate) fn defer(&self, operation: &Operation) -> Option<Outcome> {
+    pub(crate) fn defer(self: &Arc<Self>, operation: &Operation, how: Deferral) -> Option<Outcome> {
         let may_return = match (self.options.durability, operation) {
             (Durability::Fsync, _) => true,
             (Durability::Close, Operation::SetAttributes { inode, .. }) => {
-                self.leased.lock().queue.is_private(inode.number()?)
+                self.leases.lock().queue.is_private(inode.number()?)
             }
-            (Durability::Close, _) => false,
+            (Durability::Close, _) => how == Deferral::UntilClose,
         };
-        may_return.then(|| self.append_change(operation, false))?
-    }
-
-    /// Like [`Filesystem::defer`], for the creation of a file that its caller has open from then on.
-    pub(crate) fn defer_until_close(&self, operation: &Operation) -> Option<Outcome> {
-        self.append_change(operation, true)
-    }
-
-    fn append_change(&self, operation: &Operation, opens: bool) -> Option<Outcome> {
-        let (lease, now) = (self.lease_number()?, self.cluster.now());
-        let mut leased = self.leased.lock();
+        if !may_return {
+            return None;
+        }
+        let (lease, now) = (self.leases.lease_number()?, self.cluster.now());
+        let mut leased = self.leases.lock();
         let Leased {
             view,
             changing,
             queue,
-            numbers,
             ..
         } = &mut *leased;
+        let mut numbers = self.numbers.lock();
         let creates = matches!(operation, Operation::Create { .. });
         if creates && numbers.begin_reserving() {
             self.reserve_numbers();
@@ -65,11 +65,11 @@ impl<C: Cluster> Filesystem<C> {
         }
         // After an eviction, another mount could remove the only name that it sees of a file that the cluster has.
         if let Operation::Link { inode, .. } = operation
-            && !queue.created.contains_key(&inode.number()?)
+            && !queue.creates(inode.number()?)
         {
             return None;
         }
-        let now = now.max(queue.last_at.plus_nanoseconds(1));
+        let now = queue.next_time(now);
         let known = Known {
             view,
             lease,
@@ -81,15 +81,8 @@ impl<C: Cluster> Filesystem<C> {
             tenure: terms.tenure,
         };
         let (outcome, change) = predict(known, operation)?;
-        if let Some((created, quota)) = change.created {
+        if change.created.is_some() {
             numbers.used();
-            if opens {
-                let file = Unclosed {
-                    creation: (queue.last() + 1, quota),
-                    directory: change.names.first().map(|(directory, _)| *directory),
-                };
-                queue.unclosed.insert(created, file);
-            }
         }
         if let Operation::SetAttributes { inode, changes } = operation
             && let Some(node) = inode.number().and_then(|inode| self.open.find(inode))
@@ -97,15 +90,14 @@ impl<C: Cluster> Filesystem<C> {
             // Before a commit can find the entry: it puts earlier writes behind it.
             node.state.lock().attributes_set(changes);
         }
-        queue.last_at = now;
-        queue.clears = view.clears();
-        queue.append(Entry::Change(Arc::new(change)));
+        queue.based_on(view);
+        queue.append_change(change, now, how);
         let last = queue.last();
-        drop(leased);
+        drop((numbers, leased));
         if last.is_multiple_of(ENOUGH) && self.options.durability == Durability::Fsync {
             drop(self.start_commits(last));
         }
-        self.update_open_files(&outcome.touched);
+        self.open.update(&outcome.touched);
         Some(outcome)
     }
 
@@ -121,22 +113,20 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns how much the journal may add to the filesystem, and how many entries it may have; `None` while it cannot be committed.
     pub(super) fn queue_limits(&self, terms: &WriteTerms) -> Option<(Allowance, usize)> {
-        let limit = &self.commits.limit;
+        let limit = self.dirty.drain_limit();
         let allowance = Allowance {
             bytes: terms.allowance.bytes.min(limit.bytes()),
             ..terms.allowance
         };
-        (!self.commits.is_stalled()).then(|| (allowance, limit.entries()))
+        (!self.is_stalled()).then(|| (allowance, limit.entries()))
     }
 
-    fn reserve_numbers(&self) {
-        let Some(filesystem) = self.own.upgrade() else {
-            return;
-        };
+    fn reserve_numbers(self: &Arc<Self>) {
+        let write_back = Arc::clone(self);
         quorumfs_runtime::spawn(async move {
             let count = RESERVED_INODES_MAX;
             let reserve = Command::single(Operation::ReserveInodes { count });
-            let outcome = filesystem.cluster.mutate(reserve, &[]).await;
+            let outcome = write_back.cluster.mutate(reserve, &[]).await;
             let first = match outcome.as_ref().map(|outcome| &outcome.results[..]) {
                 Ok([OperationResult::Reserved { first }]) => Some(*first),
                 refused => {
@@ -147,23 +137,23 @@ impl<C: Cluster> Filesystem<C> {
                     None
                 }
             };
-            filesystem.leased.lock().numbers.reserved(first);
+            write_back.numbers.lock().reserved(first);
         });
     }
 
     /// Whether a change of `inode` that is not held back must wait for the journal.
     pub(crate) fn follows_queue(&self, inode: InodeNumber) -> bool {
-        let queue = &self.leased.lock().queue;
+        let queue = &self.leases.lock().queue;
         match self.options.durability {
-            Durability::Fsync => !queue.is_empty() || !queue.appending.is_empty(),
-            Durability::Close => queue.changes(inode) || queue.decided < queue.overdue,
+            Durability::Fsync => !queue.is_empty() || !queue.appending().is_empty(),
+            Durability::Close => queue.changes(inode) || queue.is_overdue(),
         }
     }
 
     /// Whether a commit of the bytes of `inode` goes with the journal: because it must, or to share a command with other new files.
     pub(crate) fn goes_with_queue(&self, inode: InodeNumber) -> bool {
         self.follows_queue(inode) || {
-            let queue = &self.leased.lock().queue;
+            let queue = &self.leases.lock().queue;
             !queue.is_empty() && queue.is_private(inode)
         }
     }
@@ -171,23 +161,23 @@ impl<C: Cluster> Filesystem<C> {
     /// Commits what must precede a change of `inode`. The caller holds no commit lock.
     ///
     /// # Errors
-    /// As [`Filesystem::commit_queue`].
-    pub(crate) async fn make_way_for(&self, inode: InodeNumber) -> Result<(), FsError> {
+    /// As [`WriteBack::commit_queue`].
+    pub(crate) async fn make_way_for(self: &Arc<Self>, inode: InodeNumber) -> Result<(), FsError> {
         match self.follows_queue(inode) {
             true => self.commit_queue().await,
             false => Ok(()),
         }
     }
 
-    /// Like [`Filesystem::make_way_for`], for all that `operations` may change.
-    pub(crate) async fn make_way_for_all(&self, operations: &[Operation]) -> Result<(), FsError> {
+    /// Like [`WriteBack::make_way_for`], for all that `operations` may change.
+    pub(crate) async fn make_way_for_all(self: &Arc<Self>, operations: &[Operation]) -> Result<(), FsError> {
         let signatures = || operations.iter().map(Operation::signature);
         if signatures()
             .flat_map(Signature::names)
             .any(|(.., used)| used == NameUse::Given)
         {
             // The new name may lie where others look.
-            self.expose(&mut self.leased.lock().queue);
+            self.expose(&mut self.leases.lock().queue);
         }
         let follows = |signature: Signature<'_>| {
             let mut targets = signature.inodes().filter_map(Target::number).peekable();
@@ -199,10 +189,10 @@ impl<C: Cluster> Filesystem<C> {
         if !signatures().any(follows) {
             return Ok(());
         }
-        let rejections = self.commits.rejections();
+        let rejections = self.rejections.load(Relaxed);
         self.commit_queue().await?;
         // The call was made in the belief that the entries before it had taken effect, just like a later entry.
-        if rejections != self.commits.rejections() && operations.iter().any(may_destroy) {
+        if rejections != self.rejections.load(Relaxed) && operations.iter().any(may_destroy) {
             return Err(FsError::Io);
         }
         Ok(())
@@ -211,15 +201,55 @@ impl<C: Cluster> Filesystem<C> {
     /// Commits the journal, and holds nothing back for some seconds: the mount is about to be unmounted.
     ///
     /// # Errors
-    /// As [`Filesystem::commit_queue`]; [`FsError::Io`], once, if a deferred change was rejected since the mount began.
-    pub async fn prepare_to_leave(&self) -> Result<(), FsError> {
-        let close = || self.leased.lock().queue.closed_until = Some(Instant::now() + LEAVING_TIME);
+    /// As [`WriteBack::commit_queue`]; [`FsError::Io`], once, if a deferred change was rejected since the mount began.
+    pub async fn prepare_to_leave(self: &Arc<Self>) -> Result<(), FsError> {
+        let close = || {
+            self.leases
+                .lock()
+                .queue
+                .close_until(Instant::now() + LEAVING_TIME)
+        };
         loop {
             close();
-            if self.expose(&mut self.leased.lock().queue).is_none() {
+            if self.expose(&mut self.leases.lock().queue).is_none() {
                 return self.report_to_unmount();
             }
             self.commit_queue().await?;
+        }
+    }
+
+    /// Notes that a program removes a name.
+    pub(crate) fn note_removal(&self) {
+        if self.options.durability == Durability::Fsync {
+            *self.removed_at.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Lists `directory` at the leader, whose first `page` was known here, if that brings write leases for a program that removes names.
+    pub(crate) async fn lease_for_removals(&self, directory: InodeNumber, page: &DirectoryPage) {
+        let (has_own, has_all) = {
+            let queue = &self.leases.lock().queue;
+            let is_removing = |at: Instant| at.elapsed() < Duration::from_millis(REMOVING_MS);
+            if !self.removed_at.lock().is_some_and(is_removing) || directory.is_past() {
+                return;
+            }
+            let is_own = |inode| self.own_quota(queue, inode).is_some();
+            let mut below = page
+                .entries
+                .iter()
+                .filter(|entry| entry.kind == FileKind::Directory);
+            (is_own(directory), below.all(|entry| is_own(entry.inode)))
+        };
+        let cluster = Arc::clone(&self.cluster);
+        let list = Query::read_directory(directory, 0, DIRECTORY_REPLY_BYTES_MAX / 16, EntryDetail::Name);
+        // The leases come with the response. Without them the removals are only slower.
+        let listing = async move { drop(cluster.ask(list).await) };
+        if !has_own {
+            let _ = self
+                .within_call_time(|| Awaited::Only(Vec::new()), interruptible(listing.map(Ok)))
+                .await;
+        } else if !has_all {
+            quorumfs_runtime::spawn(listing);
         }
     }
 }

@@ -7,11 +7,15 @@ use quorumfs_proto::command::{IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
-use super::namespace::entry_of;
-use super::unlinked::UnlinkedBy;
-use super::{Cluster, Durability, Filesystem, Handle, OpenFlags, OpenInode, Put, ThreadId};
+use super::Filesystem;
 use crate::caches::page_versions::DropId;
-use crate::handles::{OpenFile, Scope};
+use crate::handles::{Handle, OpenFile, Scope};
+use crate::open_flags::OpenFlags;
+use crate::queue::Deferral;
+use crate::recent_lookups::ThreadId;
+use crate::send::entry_of;
+use crate::unlinked::UnlinkedBy;
+use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Most extents queried at open: all of most files, and little work for a file that is opened to read its end.
 const EXTENTS_AT_OPEN_MAX: u32 = 64;
@@ -62,7 +66,7 @@ impl<C: Cluster> Filesystem<C> {
     /// files; [`FsError::Stale`] if the inode is unlinked and not kept for this mount.
     pub async fn open(&self, inode: InodeNumber, flags: OpenFlags) -> Result<Opened, FsError> {
         if flags.write {
-            self.writable()?;
+            self.options.writable()?;
             if inode.is_past() {
                 return Err(FsError::ReadOnly);
             }
@@ -80,9 +84,9 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns the id of the page drop that must happen first, if any.
     async fn open_acquired(&self, node: &OpenInode<C>, flags: OpenFlags) -> Result<Option<DropId>, FsError> {
         if flags.read {
-            self.look_up_extents(node, 0, EXTENTS_AT_OPEN_MAX).await?;
+            self.reads.look_up_extents(node, 0, EXTENTS_AT_OPEN_MAX).await?;
         } else {
-            let attributes = self.ask(Query::attributes(node.inode)).await?;
+            let attributes = self.metadata.ask(Query::attributes(node.inode)).await?;
             node.state.lock().update_attributes(&attributes);
         }
         let Some(committed) = node.state.lock().committed.clone() else {
@@ -98,7 +102,10 @@ impl<C: Cluster> Filesystem<C> {
         if committed.links == 0 && self.open.use_count(node.inode) == 1 && !may_open() {
             return Err(FsError::Stale);
         }
-        Ok(self.page_versions.opened(node.inode, committed.content_version))
+        Ok(self
+            .open
+            .page_versions
+            .opened(node.inode, committed.content_version))
     }
 
     fn opened(&self, node: OpenInode<C>, flags: OpenFlags, drop_id: Option<DropId>) -> Opened {
@@ -127,23 +134,6 @@ impl<C: Cluster> Filesystem<C> {
         let file = self.open.get(handle)?;
         let attributes = file.node.state.lock().attributes();
         attributes.ok_or(FsError::Stale)
-    }
-
-    /// Returns the file of a handle that a request uses. Such a request proves that the kernel has received the answer
-    /// to the open and dropped the pages that it had to drop.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if there is no such handle; [`FsError::Io`] if a lock that was taken through it was lost.
-    pub(super) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
-        let file = self.open.get(handle)?;
-        if self.locks.has_lost(handle, || self.cluster.session()) {
-            return Err(FsError::Io);
-        }
-        if let Some(drop_id) = file.drop_id.lock().take() {
-            self.page_versions.dropped(file.node.inode, drop_id);
-            file.node.state.lock().tail.record_drop(Instant::now());
-        }
-        Ok(file)
     }
 
     /// Like [`Filesystem::create_for`], for an unknown thread.
@@ -180,7 +170,7 @@ impl<C: Cluster> Filesystem<C> {
         new: NewFile,
         flags: OpenFlags,
     ) -> Result<(Attributes, Opened), FsError> {
-        self.writable()?;
+        self.options.writable()?;
         self.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
         let mut inode = NewInode {
@@ -189,7 +179,10 @@ impl<C: Cluster> Filesystem<C> {
             uid: new.uid,
             gid: new.gid,
         };
-        let lists = self.inherit_permissions(parent, &mut inode, new.umask).await?;
+        let lists = self
+            .metadata
+            .inherit_permissions(parent, &mut inode, new.umask)
+            .await?;
         let create = Operation::Create {
             parent: Target::Inode(parent),
             name: entry_name.clone(),
@@ -200,7 +193,9 @@ impl<C: Cluster> Filesystem<C> {
         // Another mount may unlink the file before it is acquired here.
         let _pending = self.unlinked.begin_call();
         let made = loop {
-            let making = self.mutate_with(create.clone(), &lists, Self::defer_until_close);
+            let making = self
+                .metadata
+                .mutate_with(create.clone(), &lists, Deferral::UntilClose);
             match making.await {
                 Err(FsError::Exists) if !flags.exclusive => {}
                 made => break made,
@@ -215,10 +210,10 @@ impl<C: Cluster> Filesystem<C> {
                 Err(error) => return Err(error),
             }
         };
-        let (attributes, _) = entry_of(&made?)?;
+        let attributes = entry_of(&made?)?;
         // The kernel may keep the name, and open the file by it later.
         self.recent_lookups.add(attributes.inode);
-        self.commits.file_names.note(&attributes, parent, &entry_name);
+        self.recovery().note_found(&attributes, parent, &entry_name);
         let opened = self.open_created(&attributes, flags);
         Ok((attributes, opened))
     }
@@ -233,7 +228,8 @@ impl<C: Cluster> Filesystem<C> {
                 .extents
                 .store(attributes.content_version, 0..FILE_BYTES_MAX, Vec::new());
         }
-        self.page_versions
+        self.open
+            .page_versions
             .none_before(attributes.inode, attributes.content_version);
         self.opened(node, flags, None)
     }
@@ -242,21 +238,21 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// The failure of an earlier commit, if it has not been reported to this handle.
-    pub async fn flush(self: &Arc<Self>, handle: Handle) -> Result<(), FsError> {
-        let file = self.file_of_request(handle)?;
+    pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
+        let file = self.locks.file_of_request(handle)?;
         let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
         if !file.flags.write {
             // It may have created the file.
-            return match is_strict && self.follows_queue(node.inode) {
-                true => self.commit_queue().await.and(file.take_failure()),
+            return match is_strict && self.write_back.follows_queue(node.inode) {
+                true => self.write_back.commit_queue().await.and(file.take_failure()),
                 false => Ok(()),
             };
         }
-        let committed = match self.defer_content(node) {
+        let committed = match self.write_back.defer_content(node) {
             true => Ok(()),
-            false => self.commit(node, Scope::Everything).await,
+            false => self.committer.commit(node, Scope::Everything).await,
         };
-        self.leased.lock().queue.closed(node.inode);
+        self.leases.lock().queue.closed(node.inode);
         file.take_failure().and(committed)
     }
 
@@ -266,11 +262,11 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// The failure of this commit or of an earlier one that has not been reported to this handle.
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
-        let file = self.file_of_request(handle)?;
-        let committed = self.commit(&file.node, Scope::Everything).await;
+        let file = self.locks.file_of_request(handle)?;
+        let committed = self.committer.commit(&file.node, Scope::Everything).await;
         file.take_failure()
             .and(committed)
-            .and(self.report_to_sync(file.node.inode))
+            .and(self.write_back.report_to_sync(file.node.inode))
     }
 
     /// Ends a handle, after its last descriptor is closed. Its locks count no more when this function returns, before the
@@ -284,21 +280,17 @@ impl<C: Cluster> Filesystem<C> {
         async move { filesystem.finish_release(handle, file?).await }
     }
 
-    async fn finish_release(
-        self: &Arc<Self>,
-        handle: Handle,
-        file: Arc<OpenFile<Put<C>>>,
-    ) -> Result<(), FsError> {
-        self.release_locks_of(handle, file.node.inode).await;
+    async fn finish_release(&self, handle: Handle, file: Arc<OpenFile<Put<C>>>) -> Result<(), FsError> {
+        self.locks.release_locks_of(handle, file.node.inode).await;
         let (is_dirty, is_unlinked) = {
             let state = file.node.state.lock();
             (!state.is_clean(), state.is_unlinked())
         };
         // Bytes written through a mapping may arrive after the close.
-        if is_dirty && !self.defer_content(&file.node) {
-            self.commit_in_background(&file.node, Scope::Everything);
+        if is_dirty && !self.write_back.defer_content(&file.node) {
+            self.committer.commit_in_background(&file.node, Scope::Everything);
         }
-        self.leased.lock().queue.closed(file.node.inode);
+        self.leases.lock().queue.closed(file.node.inode);
         self.open.release(&file.node);
         if is_unlinked && self.open.use_count(file.node.inode) == 0 {
             self.unlinked.add(file.node.inode, UnlinkedBy::Another);
@@ -311,7 +303,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// Why they are not durable; [`FsError::Io`] if a deferred change in this directory was rejected.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
-        self.make_way_for(inode).await?;
-        self.report_to_sync(inode)
+        self.write_back.make_way_for(inode).await?;
+        self.write_back.report_to_sync(inode)
     }
 }

@@ -1,0 +1,354 @@
+//! Builds the components of a filesystem, connects them to the cluster's callbacks, and runs the background tasks.
+//!
+//! The submodules implement the POSIX calls on top of the components. No component refers back to [`Filesystem`].
+
+mod attributes;
+mod data;
+mod namespace;
+mod open;
+mod unnamed;
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, OptionFuture, join};
+use futures::stream::{self, StreamExt as _};
+use quorumfs_client::LeaseHolder;
+use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::statistics::CacheStatistics;
+use quorumfs_proto::{FsError, InodeNumber};
+use quorumfs_runtime::Tasks;
+use tokio::time::{Interval, MissedTickBehavior};
+
+pub use self::data::{Allocation, WritePosition};
+pub use self::namespace::{Detached, MovedDirectories};
+pub use self::open::{NewFile, Opened};
+pub use self::unnamed::{Destination, Stored};
+use crate::access_times::AccessTimes;
+use crate::commit::Committer;
+use crate::directory::Directories;
+use crate::dirty::DirtyData;
+use crate::handles::{OpenFiles, Scope};
+use crate::leased::Leases;
+use crate::locks::FileLocks;
+use crate::metadata::Metadata;
+use crate::pages::KernelPages;
+use crate::read::Reads;
+use crate::recent_lookups::RecentLookups;
+use crate::reclaim::{KernelInodes, Reclaimer};
+use crate::send::Sender;
+use crate::snapshots::Snapshots;
+use crate::unlinked::Unlinked;
+use crate::write_back::{Holder, RecoveryDirectory, WriteBack};
+use crate::{Cluster, FsOptions, Put, Synchronous};
+
+/// Shortest period of the background tasks.
+const TICK_MS_MIN: u64 = 10;
+
+/// Files that [`Filesystem::flush_all`] commits concurrently.
+const CONCURRENT_COMMITS_MAX: usize = 16;
+
+/// A mounted filesystem. The crate documentation describes its components.
+pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
+    cluster: Arc<C>,
+    options: Arc<FsOptions>,
+    pub(crate) open: Arc<OpenFiles<Put<C>>>,
+    unlinked: Arc<Unlinked>,
+    recent_lookups: Arc<RecentLookups>,
+    access_times: Arc<AccessTimes>,
+    pub(crate) dirty: Arc<DirtyData<C>>,
+    leases: Arc<Leases<C>>,
+    sender: Arc<Sender<C>>,
+    write_back: Arc<WriteBack<C>>,
+    pub(crate) committer: Arc<Committer<C>>,
+    metadata: Arc<Metadata<C>>,
+    reads: Arc<Reads<C>>,
+    pages: Arc<KernelPages<C>>,
+    locks: Arc<FileLocks<C>>,
+    directories: Arc<Directories<C>>,
+    snapshots: Arc<Snapshots<C>>,
+    pub(crate) reclaimer: Arc<Reclaimer<C>>,
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Makes a filesystem on `cluster` and starts its background tasks under `tasks`; they end when it is dropped. Must
+    /// be called within a tokio runtime. It takes no leases, so each call asks the cluster.
+    pub fn new(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
+        Filesystem::start(cluster, options, tasks, false)
+    }
+
+    /// Like [`Filesystem::new`], with leases: it answers from memory, and holds changes back.
+    pub fn with_leases(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
+        let filesystem = Filesystem::start(cluster, options, tasks, true);
+        let cluster = &filesystem.cluster;
+        cluster.take_leases(Box::new(Recalls(Arc::downgrade(&filesystem))));
+        if !filesystem.options.read_only && filesystem.options.synchronous == Synchronous::Nothing {
+            let write_back = Arc::downgrade(&filesystem.write_back);
+            cluster.take_writes(Box::new(Holder(write_back, filesystem.options.durability)));
+        }
+        filesystem
+    }
+
+    fn start(cluster: C, options: FsOptions, tasks: &Arc<Tasks>, takes_leases: bool) -> Arc<Filesystem<C>> {
+        let (cluster, options) = (Arc::new(cluster), Arc::new(options));
+        let (open, lock_table, unlinked, access_times) = Default::default();
+        let recent_lookups = Arc::new(RecentLookups::new(options.lookup_grace_ms));
+        let dirty = DirtyData::new(&cluster, &options);
+        let leases = Leases::new(&cluster, takes_leases);
+        let sender = Sender::new(&cluster, &open, &lock_table, &unlinked, &dirty, &leases);
+        let write_back = WriteBack::new(&cluster, &options, &open, &lock_table, &dirty, &leases, &sender);
+        let committer = Committer::new(&options, &open, &dirty, &sender, &write_back);
+        let metadata = Metadata::new(&cluster, &open, &leases, &write_back);
+        let reads = Reads::new(&cluster, &open, &write_back, &committer, &metadata, &options);
+        let pages = KernelPages::new(&open, &access_times, &leases, &reads);
+        let locks = FileLocks::new(&cluster, &open, &lock_table, &committer, &metadata, &pages);
+        let directories = Directories::new(&cluster, &options, &recent_lookups, &metadata, &pages);
+        let snapshots = Snapshots::new(&options, &metadata);
+        let reclaimer = Reclaimer::new(&open, &unlinked, &recent_lookups, &leases, &metadata);
+        let filesystem = Arc::new(Filesystem {
+            cluster,
+            options,
+            open,
+            unlinked,
+            recent_lookups,
+            access_times,
+            dirty,
+            leases,
+            sender,
+            write_back,
+            committer,
+            metadata,
+            reads,
+            pages,
+            locks,
+            directories,
+            snapshots,
+            reclaimer,
+        });
+        let weak = Arc::downgrade(&filesystem);
+        filesystem
+            .cluster
+            .set_unlinked_handler(Box::new(move |inodes| match weak.upgrade() {
+                Some(filesystem) => filesystem.reclaimer.not_held(inodes),
+                None => inodes.to_vec(),
+            }));
+        let weak = Arc::downgrade(&filesystem);
+        filesystem.cluster.on_changed_locks(Box::new(move |inodes| {
+            if let Some(filesystem) = weak.upgrade() {
+                filesystem.locks.locks_changed(inodes);
+            }
+        }));
+        let weak = Arc::downgrade(&filesystem);
+        tasks.supervise_until_done("write-back", weak.clone(), Filesystem::run_write_back);
+        tasks.supervise_until_done("release-unlinked", weak, Filesystem::run_release_unlinked);
+        filesystem
+    }
+
+    /// Returns the cluster.
+    pub fn cluster(&self) -> &C {
+        &self.cluster
+    }
+
+    /// Gives access to metadata queries.
+    pub fn metadata(&self) -> &Arc<Metadata<C>> {
+        &self.metadata
+    }
+
+    /// Gives access to the file locks.
+    pub fn locks(&self) -> &Arc<FileLocks<C>> {
+        &self.locks
+    }
+
+    /// Gives access to the directory listings.
+    pub fn directories(&self) -> &Arc<Directories<C>> {
+        &self.directories
+    }
+
+    /// Gives access to the snapshots.
+    pub fn snapshots(&self) -> &Arc<Snapshots<C>> {
+        &self.snapshots
+    }
+
+    /// Gives access to the cache of leased metadata.
+    pub fn leases(&self) -> &Arc<Leases<C>> {
+        &self.leases
+    }
+
+    /// Gives access to the coordination with the kernel's page cache.
+    pub fn pages(&self) -> &Arc<KernelPages<C>> {
+        &self.pages
+    }
+
+    /// Gives access to the write-back queue.
+    pub fn write_back(&self) -> &Arc<WriteBack<C>> {
+        &self.write_back
+    }
+
+    /// Gives access to the recovery directory.
+    pub fn recovery(&self) -> &Arc<RecoveryDirectory<C>> {
+        self.write_back.recovery()
+    }
+
+    /// Returns the mounted directory.
+    pub fn root(&self) -> InodeNumber {
+        self.options.root
+    }
+
+    /// Returns the counters of the chunk cache.
+    pub fn cache_statistics(&self) -> CacheStatistics {
+        self.reads.chunks().statistics()
+    }
+
+    /// Returns the number of bytes that are written but not committed.
+    pub fn dirty_bytes(&self) -> u64 {
+        self.dirty.bytes()
+    }
+
+    /// Returns the files with bytes that are written but not committed.
+    pub fn unwritten(&self) -> Vec<InodeNumber> {
+        self.dirty.nodes().iter().map(|node| node.inode).collect()
+    }
+
+    /// Commits all written bytes and waits for that. Every file is tried; the first failure is returned.
+    pub async fn flush_all(&self) -> Result<(), FsError> {
+        let committed = self.commit_all().await;
+        self.access_times.commit(self.cluster(), true).await;
+        self.reclaimer.release_unlinked().await;
+        committed.and(self.write_back.report_to_unmount())
+    }
+
+    /// Commits all changes and written bytes, and returns the first failure. Programs are still told of theirs.
+    pub async fn commit_all(&self) -> Result<(), FsError> {
+        let queue = self.write_back.commit_queue().await;
+        let commit = |node| async move { self.committer.commit(&node, Scope::Everything).await }.boxed();
+        // Collected, because the compiler cannot show that a stream with this closure may pass between threads.
+        let commits: Vec<_> = self.dirty.nodes().into_iter().map(commit).collect();
+        let results = stream::iter(commits)
+            .buffer_unordered(CONCURRENT_COMMITS_MAX)
+            .collect::<Vec<_>>()
+            .await;
+        queue.and(results.into_iter().collect())
+    }
+
+    /// Commits entries of the journal and dirty bytes that are older than [`FsOptions::dirty_age_ms`]. Returns when
+    /// the filesystem is dropped.
+    async fn run_write_back(filesystem: Weak<Filesystem<C>>) {
+        let Some(mut ticks) = Ticks::new(filesystem) else {
+            return;
+        };
+        while let Some(filesystem) = ticks.next().await {
+            let dirty_age = Duration::from_millis(filesystem.options.dirty_age_ms);
+            for node in filesystem.dirty.nodes() {
+                let dirty_since = node.state.lock().dirty_since;
+                if dirty_since.is_some_and(|since| since.elapsed() >= dirty_age) {
+                    filesystem
+                        .committer
+                        .commit_in_background(&node, Scope::Everything);
+                }
+            }
+            if let Some(old) = Instant::now().checked_sub(dirty_age) {
+                filesystem.write_back.commit_old_entries(old).await;
+            }
+            filesystem.access_times.commit(filesystem.cluster(), false).await;
+        }
+    }
+
+    /// Releases unlinked inodes that are no longer in use. Returns when the filesystem is dropped.
+    async fn run_release_unlinked(filesystem: Weak<Filesystem<C>>) {
+        let Some(mut ticks) = Ticks::new(filesystem) else {
+            return;
+        };
+        while let Some(filesystem) = ticks.next().await {
+            if !filesystem.unlinked.is_empty() {
+                filesystem.reclaimer.release_unlinked().await;
+            }
+        }
+    }
+
+    /// Sets the kernel that is asked about other uses than open files. Without it only open files count.
+    pub fn set_kernel_inodes(&self, kernel: Arc<dyn KernelInodes>) {
+        self.reclaimer.set_kernel(kernel);
+        self.recent_lookups.allow_opens_without_lookup();
+    }
+}
+
+/// The timer of a background task of one filesystem. Holds no strong reference between two ticks, so the task does not
+/// keep the filesystem alive.
+struct Ticks<C: Cluster> {
+    filesystem: Weak<Filesystem<C>>,
+    interval: Interval,
+}
+
+impl<C: Cluster> Ticks<C> {
+    /// Ticks four times within [`FsOptions::dirty_age_ms`]; `None` if the filesystem is dropped.
+    fn new(filesystem: Weak<Filesystem<C>>) -> Option<Ticks<C>> {
+        let dirty_age_ms = filesystem.upgrade()?.options.dirty_age_ms;
+        let period = Duration::from_millis((dirty_age_ms / 4).max(TICK_MS_MIN));
+        let mut interval = tokio::time::interval(period);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Some(Ticks { filesystem, interval })
+    }
+
+    /// Waits for the next tick; `None` if the filesystem is dropped.
+    async fn next(&mut self) -> Option<Arc<Filesystem<C>>> {
+        self.interval.tick().await;
+        self.filesystem.upgrade()
+    }
+}
+
+/// The cache as the cluster sees it. Weak, because the filesystem has the cluster.
+pub(crate) struct Recalls<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
+
+impl<C: Cluster> LeaseHolder for Recalls<C> {
+    fn recall(&self, index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+        let Some(filesystem) = self.0.upgrade() else {
+            return std::future::ready(Vec::new()).boxed();
+        };
+        let (mut released, is_deferred) = {
+            let leased = &mut *filesystem.leases.lock();
+            let is_deferred = recalled
+                .iter()
+                .any(|recalled| leased.queue.changes(recalled.inode));
+            (leased.view.recall(index, recalled), is_deferred)
+        };
+        // A deferred removal needs no write lease on its file. No other session may get one before it is committed, or the two journals
+        // could wait for each other.
+        let committed = OptionFuture::from(is_deferred.then(|| filesystem.write_back.drain_queue()));
+        let forgotten = OptionFuture::from(
+            filesystem
+                .leases
+                .kernel()
+                .map(|kernel| kernel.recall(index, recalled)),
+        );
+        let both = join(forgotten, committed).map(move |(forgotten, _)| {
+            released.retain(|inode| {
+                forgotten
+                    .as_ref()
+                    .is_none_or(|forgotten| forgotten.contains(inode))
+            });
+            released
+        });
+        both.boxed()
+    }
+
+    fn forget_all(&self) -> BoxFuture<'static, bool> {
+        let forgotten = self.0.upgrade().and_then(|filesystem| {
+            filesystem.leases.lock().view.clear();
+            Some(filesystem.leases.kernel()?.forget_all())
+        });
+        forgotten.unwrap_or_else(|| std::future::ready(true).boxed())
+    }
+
+    fn commit_all(&self) -> BoxFuture<'static, ()> {
+        let filesystem = self.0.upgrade();
+        // In a task of its own: a commit must not be dropped half way.
+        let committing = quorumfs_runtime::spawn(async move {
+            let filesystem = filesystem?;
+            // The response tells the leader that all closed files are committed, so the timeout of calls must not end this wait.
+            filesystem.write_back.drain_queue().await;
+            filesystem.commit_all().await.ok()
+        });
+        committing.map(drop).boxed()
+    }
+}

@@ -1,0 +1,386 @@
+//! Writing: into the buffer, or, with O_APPEND, to the end of the file (`append`).
+//!
+//! Each write states which, because fcntl(2) sets and clears O_APPEND of an open file. Fixed at open is only whether
+//! writes bypass the kernel's page cache. If a handle that was opened without O_APPEND appends, the kernel has put the
+//! bytes into its pages where it believes the end to be. If that is wrong, its size is wrong too, and it drops the
+//! pages when it learns the right one.
+//!
+//! What must ask the cluster is boxed, as in `read`: a write into the buffer is shorter than moving these futures.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use quorumfs_proto::command::{FileRange, Privileges, Target};
+use quorumfs_proto::limits::{CHUNK_BYTES_MAX, EXTENTS_REPLY_MAX, FILE_BYTES_MAX, INLINE_BYTES_MAX};
+use quorumfs_proto::{FsError, Operation, OperationResult, Query};
+
+use super::Filesystem;
+use crate::caches::page_tail::{Order, PageWrite, Reader};
+use crate::handles::{Handle, OpenFile, Scope};
+use crate::open_flags::OpenFlags;
+use crate::readahead::ReadaheadLimits;
+use crate::seek::{Found, Sought, find};
+use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
+
+/// The position of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WritePosition {
+    /// At this offset.
+    At(u64),
+    /// At the end of the file as of the commit.
+    End {
+        /// The end of the file as the kernel believes it to be.
+        offset: u64,
+        /// Bytes of the same write(2) that are still to come, if known.
+        more_bytes: Option<u64>,
+    },
+}
+
+/// What fallocate(2) does to a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allocation {
+    /// Whether the range becomes a hole (FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE).
+    pub clears: bool,
+    /// Whether a file that ends within the range is extended to its end (without FALLOC_FL_KEEP_SIZE).
+    pub extends: bool,
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file. `order` and `reader` are those of the
+    /// kernel's request.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if it is not open
+    /// for reading; [`FsError::Io`] if no node has a chunk that the file names.
+    pub async fn read(
+        &self,
+        handle: Handle,
+        offset: u64,
+        length: u32,
+        order: Order,
+        reader: Reader,
+    ) -> Result<Bytes, FsError> {
+        let file = self.locks.file_of_request(handle)?;
+        if !file.flags.read {
+            return Err(FsError::NotPermitted);
+        }
+        if self.options.access_times && !file.flags.keeps_atime && !file.node.inode.is_past() {
+            self.access_times.note_read(&file.node, self.cluster.now());
+        }
+        let bytes = self
+            .reads
+            .read_current(&file, offset, length, order, reader)
+            .await;
+        self.pages.expire_unleased(&file.node);
+        bytes
+    }
+
+    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the content with this `version`
+    /// ([`quorumfs_proto::Attributes::content_version`]).
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no node has a
+    /// chunk that the file names.
+    pub async fn read_version(
+        &self,
+        handle: Handle,
+        version: u64,
+        offset: u64,
+        length: u32,
+        ahead: ReadaheadLimits,
+    ) -> Result<Bytes, FsError> {
+        let file = self.locks.file_of_request(handle)?;
+        self.reads
+            .read_at_version(&file, version, offset, length, ahead)
+            .await
+    }
+
+    /// Writes `data` and returns its length. An append is committed when this returns, each MiB in one command, unless
+    /// it is deferred or may be the first part of a longer one, and so is a write with O_DIRECT.
+    ///
+    /// # Errors
+    /// [`FsError::ReadOnly`]; [`FsError::Stale`] if there is no such handle; [`FsError::NotPermitted`] if it is not
+    /// open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier writes.
+    pub async fn write(
+        &self,
+        handle: Handle,
+        position: WritePosition,
+        data: Bytes,
+        privileges: Privileges,
+        order: Order,
+    ) -> Result<u32, FsError> {
+        self.options.writable()?;
+        let file = self.locks.file_of_request(handle)?;
+        if !file.flags.write {
+            return Err(FsError::NotPermitted);
+        }
+        let length = u32::try_from(data.len()).map_err(|_| FsError::InvalidArgument)?;
+        let (WritePosition::At(offset) | WritePosition::End { offset, .. }) = position;
+        if offset
+            .checked_add(u64::from(length))
+            .is_none_or(|end| end > FILE_BYTES_MAX)
+        {
+            return Err(FsError::FileTooLarge);
+        }
+        if length == 0 {
+            return Ok(0);
+        }
+        file.take_failure_for_write()?;
+        if self.write_back.is_stalled() {
+            return Err(FsError::NoSpace);
+        }
+        // Only a handle that bypasses the kernel's pages may defer: the kernel puts the bytes of others where it believes the end to be.
+        let may_defer = file.flags.append && !file.flags.direct && !file.flags.sync;
+        match position {
+            WritePosition::End { .. }
+                if may_defer && self.write_back.defer_append(&file.node, &data, privileges) =>
+            {
+                self.open.page_versions.forget(file.node.inode);
+            }
+            WritePosition::End { more_bytes, .. } => {
+                Box::pin(self.committer.append(&file.node, data, privileges, more_bytes)).await?;
+            }
+            WritePosition::At(_) => {
+                let page_write = (!file.flags.append).then_some(PageWrite {
+                    order,
+                    arrived_at: Instant::now(),
+                });
+                self.committer
+                    .buffer(&file.node, offset, data, privileges, page_write)
+                    .await?;
+                if file.flags.direct {
+                    // With O_DIRECT, other mounts see the data when the write returns.
+                    let committed = Box::pin(self.committer.commit(&file.node, Scope::Everything)).await;
+                    file.take_failure().and(committed)?;
+                }
+            }
+        }
+        if position == WritePosition::At(offset) && file.flags.append {
+            // These bytes bypassed the kernel's page cache, where another handle may just have cached the old ones.
+            self.open.page_versions.forget(file.node.inode);
+            self.pages.drop_pages(&file.node, offset).await;
+        }
+        self.prepare_reply(&file, position, offset + u64::from(length), order)
+            .await;
+        if matches!(position, WritePosition::End { .. })
+            && let Some(held) = &mut file.node.state.lock().held_append
+        {
+            // The kernel sends the second part only after this reply, so the wait for it starts now.
+            held.since = Instant::now();
+        }
+        Ok(length)
+    }
+
+    /// Called before the answer to a write up to `end`, from which the kernel concludes that the file has this length.
+    async fn prepare_reply(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
+        if file.flags.append {
+            // The write bypassed the page cache, so the kernel holds no page lock until the answer.
+            return self.pages.prepare_size(&file.node, end).await;
+        }
+        match position {
+            WritePosition::At(_) => Box::pin(self.pages.prepare_write_reply(&file.node, end)).await,
+            WritePosition::End { offset, .. } => {
+                let mut state = file.node.state.lock();
+                // The kernel's pages have the bytes at `offset`.
+                state.tail.record_short_read(offset, order);
+                state.tail.report_write(end);
+            }
+        }
+    }
+
+    /// Takes pages that programs modified through a shared mapping. The kernel writes them back with any handle of the
+    /// file, even one with O_APPEND, and after any close. Never extends the file: bytes beyond its end were truncated
+    /// meanwhile.
+    ///
+    /// # Errors
+    /// [`FsError::ReadOnly`]; [`FsError::Stale`] if there is no such handle.
+    pub async fn write_pages(&self, handle: Handle, offset: u64, mut data: Bytes) -> Result<u32, FsError> {
+        self.options.writable()?;
+        let file = self.locks.file_of_request(handle)?;
+        let length = u32::try_from(data.len()).map_err(|_| FsError::InvalidArgument)?;
+        let size = file
+            .node
+            .state
+            .lock()
+            .attributes()
+            .map_or(0, |attributes| attributes.size);
+        data.truncate(usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX));
+        if !data.is_empty() {
+            self.committer
+                .buffer(&file.node, offset, data, Privileges::Keep, None)
+                .await?;
+        }
+        Ok(length)
+    }
+
+    /// On a mount with `sync`, or if the present `flags` of the file ask for it, commits the write at `position` unless the kernel is
+    /// going to ask for that.
+    ///
+    /// # Errors
+    /// As [`Filesystem::fsync`].
+    pub async fn sync_after_write(
+        &self,
+        handle: Handle,
+        position: WritePosition,
+        flags: OpenFlags,
+    ) -> Result<(), FsError> {
+        if self.options.synchronous != Synchronous::Everything && !flags.sync {
+            return Ok(());
+        }
+        let bypasses_page_cache = self.open.get(handle)?.flags.append;
+        // The call has not returned yet, and an append is atomic only if its parts are committed together.
+        let continues = matches!(
+            position,
+            WritePosition::End {
+                more_bytes: Some(1..),
+                ..
+            }
+        );
+        if bypasses_page_cache && !continues {
+            Box::pin(self.fsync(handle)).await?;
+        }
+        Ok(())
+    }
+
+    /// On a mount with `sync`, commits what was copied to the file of `handle`.
+    ///
+    /// # Errors
+    /// As [`Filesystem::fsync`].
+    pub async fn sync_after_copy(&self, handle: Handle) -> Result<(), FsError> {
+        if self.options.synchronous == Synchronous::Everything {
+            self.fsync(handle).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes which part of an open file is allocated. Without `clears` space is set aside, up to the end of the file.
+    ///
+    /// # Errors
+    /// [`FsError::ReadOnly`]; [`FsError::Stale`] if there is no such handle; [`FsError::NotPermitted`] if it is not open for
+    /// writing; [`FsError::FileTooLarge`]; [`FsError::NoSpace`]; [`FsError::QuotaExceeded`].
+    pub async fn allocate(
+        &self,
+        handle: Handle,
+        range: FileRange,
+        how: Allocation,
+        privileges: Privileges,
+    ) -> Result<(), FsError> {
+        self.options.writable()?;
+        let file = self.locks.file_of_request(handle)?;
+        if !file.flags.write {
+            return Err(FsError::NotPermitted);
+        }
+        let (node, end) = (&file.node, range.end()?);
+        if !how.clears {
+            self.require_space(node, range.length).await?;
+        }
+        let mut offset = range.offset;
+        while offset < end {
+            let allocate = Operation::Allocate {
+                inode: Target::Inode(node.inode),
+                range: FileRange {
+                    offset,
+                    length: end - offset,
+                },
+                clears: how.clears,
+                extends: how.extends,
+                privileges,
+            };
+            offset += self.process(node, allocate).await?;
+        }
+        if how.extends {
+            self.pages.prepare_size(node, end).await;
+        }
+        Ok(())
+    }
+
+    /// Makes part of one open file share the content of another, which is cut at the end of the source. Returns how many
+    /// bytes that were; there may be more.
+    ///
+    /// # Errors
+    /// As [`Filesystem::allocate`]; [`FsError::NotSupported`] if reading and writing is quicker;
+    /// [`FsError::InvalidArgument`] if the ranges overlap.
+    pub async fn copy_range(
+        &self,
+        (from, range): (Handle, FileRange),
+        (to, to_offset): (Handle, u64),
+        privileges: Privileges,
+    ) -> Result<u64, FsError> {
+        self.options.writable()?;
+        let (source, copy) = (self.locks.file_of_request(from)?, self.locks.file_of_request(to)?);
+        if !source.flags.read || !copy.flags.write {
+            return Err(FsError::NotPermitted);
+        }
+        let left = source.node.state.lock().size().saturating_sub(range.offset);
+        // The kernel reads and writes instead. A short copy then is part of the command that names the file; and with
+        // `durability=fsync` writing waits for nothing.
+        let written_bytes_max = match self.options.durability {
+            Durability::Close => INLINE_BYTES_MAX,
+            Durability::Fsync => CHUNK_BYTES_MAX,
+        };
+        if left.min(range.length) <= u64::from(written_bytes_max) {
+            return Err(FsError::NotSupported);
+        }
+        self.committer.commit(&source.node, Scope::Everything).await?;
+        let share = Operation::CopyRange {
+            from: Target::Inode(source.node.inode),
+            range,
+            to: Target::Inode(copy.node.inode),
+            to_offset,
+            privileges,
+        };
+        let bytes = self.process(&copy.node, share).await?;
+        self.pages.prepare_size(&copy.node, to_offset + bytes).await;
+        Ok(bytes)
+    }
+
+    /// Sends `operation`, which changes `node`, and returns how many bytes of its range it has processed.
+    async fn process(&self, node: &OpenInode<C>, operation: Operation) -> Result<u64, FsError> {
+        let outcome = self.committer.commit_with(node, operation).await?;
+        match outcome.results.last() {
+            Some(OperationResult::Processed { bytes }) => Ok(*bytes),
+            _ => {
+                tracing::error!(
+                    ?outcome,
+                    "the outcome of a change of a range does not tell how much is done"
+                );
+                Err(FsError::Io)
+            }
+        }
+    }
+
+    /// Checks that the disks, whatever quotas permit, have space for `bytes` of the file, of which some may be written.
+    async fn require_space(&self, node: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
+        let attributes = node.state.lock().attributes();
+        let written = attributes.map_or(0, |attributes| attributes.allocated_bytes);
+        match bytes.saturating_sub(written) <= self.metadata.ask(Query::space()).await?.available_bytes {
+            true => Ok(()),
+            false => Err(FsError::NoSpace),
+        }
+    }
+
+    /// Returns the first offset from `from` on at which the file has what is sought.
+    ///
+    /// # Errors
+    /// [`FsError::BeyondEnd`] if there is none, or `from` is not in the file.
+    pub async fn seek(&self, handle: Handle, from: u64, sought: Sought) -> Result<u64, FsError> {
+        let node = &self.locks.file_of_request(handle)?.node;
+        // A failure is recorded for the handles.
+        let _recorded = self.committer.commit(node, Scope::Everything).await;
+        let mut at = from;
+        loop {
+            let query = Query::extents(node.inode, at, FILE_BYTES_MAX, EXTENTS_REPLY_MAX);
+            let page = self.metadata.ask(query).await?;
+            let size = page.attributes.size;
+            if from >= size {
+                return Err(FsError::BeyondEnd);
+            }
+            match (find(&page, at, sought), sought) {
+                (Found::At(found), _) if found < size => return Ok(found),
+                (Found::Beyond(next), _) if next < size => at = next,
+                (_, Sought::Hole) => return Ok(size),
+                (_, Sought::Data) => return Err(FsError::BeyondEnd),
+            }
+        }
+    }
+}

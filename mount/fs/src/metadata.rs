@@ -1,0 +1,168 @@
+//! Routes metadata queries and changes to the cache, the write-back queue or the cluster.
+//!
+//! A query is served from the cache if a lease covers it. Otherwise it goes to the cluster, after the deferred changes that
+//! affect it are committed. Under a lease, listings are fetched in large pages with attributes, so that later calls for the
+//! individual files need no request. A change is deferred if possible, and otherwise sent after the entries that must precede it.
+
+mod acl;
+
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use quorumfs_client::take_reply;
+use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
+use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
+use quorumfs_proto::{Command, FsError, Operation, Outcome, Query};
+
+pub(crate) use self::acl::inherit;
+use crate::handles::OpenFiles;
+use crate::interrupt::interruptible;
+use crate::leased::Leases;
+use crate::queue::Deferral;
+use crate::write_back::WriteBack;
+use crate::{Cluster, Put};
+
+/// Queries and changes metadata, consistently with the cache and the deferred changes.
+pub struct Metadata<C: Cluster> {
+    cluster: Arc<C>,
+    open: Arc<OpenFiles<Put<C>>>,
+    leases: Arc<Leases<C>>,
+    write_back: Arc<WriteBack<C>>,
+}
+
+impl<C: Cluster> Metadata<C> {
+    pub(crate) fn new(
+        cluster: &Arc<C>,
+        open: &Arc<OpenFiles<Put<C>>>,
+        leases: &Arc<Leases<C>>,
+        write_back: &Arc<WriteBack<C>>,
+    ) -> Arc<Self> {
+        Arc::new(Metadata {
+            cluster: Arc::clone(cluster),
+            open: Arc::clone(open),
+            leases: Arc::clone(leases),
+            write_back: Arc::clone(write_back),
+        })
+    }
+
+    /// Queries the cluster, or the cache; ends early if the caller is interrupted.
+    pub async fn ask<A>(&self, query: TypedQuery<A>) -> Result<A, FsError> {
+        let (query, take) = query.into_parts();
+        take_reply(take, self.query(query).await?)
+    }
+
+    pub(crate) async fn query(&self, query: Query) -> Result<Reply, FsError> {
+        match self.leases.cached_reply(&query) {
+            Some(known) => {
+                if let (Query::ReadDirectory { inode, after: 0, .. }, Ok(Reply::Entries(page))) =
+                    (&query, &known)
+                {
+                    Box::pin(self.write_back.lease_for_removals(*inode, page)).await;
+                }
+                known
+            }
+            // Boxed, so that an answer from memory does not move it.
+            None => Box::pin(self.query_cluster(query)).await,
+        }
+    }
+
+    async fn query_cluster(&self, mut query: Query) -> Result<Reply, FsError> {
+        let is_concerned = {
+            let leased = self.leases.lock();
+            leased.queue.concerns(&leased.view, &query)
+        };
+        if is_concerned {
+            if let Err(error) = self.write_back.commit_queue().await {
+                let leased = self.leases.lock();
+                // While the journal waits for space, all that it does not change can still be read.
+                if error != FsError::NoSpace || leased.queue.changes_reply(&leased.view, &query) {
+                    return Err(error);
+                }
+            }
+            if let Some(known) = self.leases.cached_reply(&query) {
+                return known;
+            }
+        }
+        let undecided = self.leases.undecided();
+        let mut wanted = None;
+        if let Query::ReadDirectory {
+            bytes_max, detail, ..
+        } = &mut query
+            && self.leases.lease_number().is_some()
+        {
+            wanted = Some((*bytes_max as usize, *detail));
+            (*bytes_max, *detail) = (DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Attributes);
+        }
+        let ask = || interruptible(self.cluster.query_covered(query.clone()).map(Ok));
+        let mut answered = ask().await?;
+        if self.leases.lock().is_ahead_of(&answered.value) {
+            self.write_back.commit_queue().await?;
+            answered = ask().await?;
+        }
+        self.leases.keep_reply(&query, &answered, undecided);
+        Ok(match (answered.value?, wanted) {
+            (Reply::Entries(page), Some((bytes_max, detail))) => {
+                Reply::Entries(shortened(page, bytes_max, detail))
+            }
+            (answer, _) => answer,
+        })
+    }
+
+    /// Makes a change without content: here alone if it can be held back, else in the cluster.
+    pub(crate) async fn mutate(&self, operation: Operation) -> Result<Outcome, FsError> {
+        self.mutate_with(operation, &[], Deferral::IfAllowed).await
+    }
+
+    /// Sends `operation` and the others that follow it in one command, unless it is alone and `defer` takes it.
+    pub(crate) async fn mutate_with(
+        &self,
+        operation: Operation,
+        then: &[Operation],
+        how: Deferral,
+    ) -> Result<Outcome, FsError> {
+        if then.is_empty() {
+            if let Some(outcome) = self.write_back.defer(&operation, how) {
+                return Ok(outcome);
+            }
+            if let Some(outcome) = Box::pin(self.write_back.piggyback(&operation)).await? {
+                return Ok(outcome);
+            }
+        }
+        let mut command = Command::single(operation);
+        command.operations.extend_from_slice(then);
+        Box::pin(self.mutate_all(command, &[])).await
+    }
+
+    /// Sends `command`, whose chunks `stored` were put before, and updates the attributes of open files.
+    pub(crate) async fn mutate_all(&self, command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
+        self.write_back.make_way_for_all(&command.operations).await?;
+        let outcome = interruptible(self.leases.send_command(command, stored, 0)).await?;
+        self.open.update(&outcome.touched);
+        Ok(outcome)
+    }
+}
+
+/// Returns the first entries of `page`, about `bytes_max` bytes of them, without attributes unless they are wanted.
+fn shortened(page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> DirectoryPage {
+    /// Bytes of an entry without its name, with attributes.
+    const ENTRY_BYTES: usize = 128;
+    let mut bytes = 0;
+    let mut last_cookie = None;
+    let count = page.entries.len();
+    let mut entries: Vec<_> = page.entries;
+    let kept = entries.iter().take_while(|entry| {
+        let fits = bytes < bytes_max || last_cookie == Some(entry.cookie);
+        bytes += ENTRY_BYTES + entry.name.as_bytes().len();
+        last_cookie = Some(entry.cookie);
+        fits
+    });
+    let kept = kept.count();
+    entries.truncate(kept);
+    if detail == EntryDetail::Name {
+        entries.iter_mut().for_each(|entry| entry.attributes = None);
+    }
+    DirectoryPage {
+        end: page.end && kept == count,
+        entries,
+    }
+}

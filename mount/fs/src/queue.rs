@@ -1,0 +1,372 @@
+//! The journal, or write-back queue: changes that programs of this mount have seen, and the cluster has not.
+//!
+//! A call runs its operation on what the mount knows (`prediction`), appends it, and answers from there. Entries are changes of
+//! names and attributes (`holding`), and the sealed bytes of closed files (`content`). They are committed in order, many in one command
+//! (`commits`). [`Durability`](crate::Durability) decides only which calls may return before that.
+//!
+//! Invariants:
+//! - An entry changes only what is this mount's own: what it has a write lease on, or has created since the last recall. So a
+//!   commit waits for no other journal, and whoever asks for any of it recalls a lease first.
+//! - Each recall commits all entries that were made before it, whatever it names.
+//! - The journal holds no more than the leases allow, and no more than the mount commits in about a second (`drain_limit`).
+//! - What [`LeaseView`] keeps of an inode is the state of the cluster with all entries, or nothing.
+//! - A crash leaves a prefix of the entries.
+//! - No entry is dropped. Without space it stays, and so do the later ones. If the cluster rejects it, which takes an eviction, its
+//!   data is saved and the later entries destroy nothing (`rejection`).
+//!
+//! This file is pure, and does not know what the content of an entry is.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
+
+use quorumfs_proto::lease::Allowance;
+use quorumfs_proto::{InodeNumber, Name, Operation, Outcome, Query, Timestamp};
+
+use crate::caches::lease_view::LeaseView;
+use crate::counted::Counted;
+
+/// The innermost directory whose quota counts an inode; `None` outside all quotas.
+pub(crate) type Quota = Option<InodeNumber>;
+
+/// A change of names or attributes.
+#[derive(Debug)]
+pub(crate) struct Change {
+    /// The statement that the operation was deferred, and the operation.
+    pub(crate) operations: [Operation; 2],
+    pub(crate) inodes: Vec<InodeNumber>,
+    pub(crate) names: Vec<(InodeNumber, Name)>,
+    /// The inode that it creates, moves, links, removes or changes.
+    pub(crate) subject: InodeNumber,
+    /// The new inode.
+    pub(crate) created: Option<(InodeNumber, Quota)>,
+    /// The inode that it removes or replaces.
+    pub(crate) removed: Option<InodeNumber>,
+    /// The files that it removes, replaces or moves, with their content versions.
+    pub(crate) versions: Vec<(InodeNumber, u64)>,
+}
+
+/// The reason why an operation may be deferred.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Deferral {
+    /// The mount's durability allows the call to return before the commit.
+    IfAllowed,
+    /// The operation creates a file that stays open, so even `durability=close` needs no commit yet.
+    UntilClose,
+}
+
+/// A new file before its first close.
+#[derive(Clone, Copy, Debug)]
+struct Unclosed {
+    /// The number of its creation, and its quota.
+    creation: (u64, Quota),
+    /// Its directory; `None` once it has had a name in another one too.
+    directory: Option<InodeNumber>,
+}
+
+/// Something to commit.
+#[derive(Clone, Debug)]
+pub(crate) enum Entry<File> {
+    Change(Arc<Change>),
+    /// The bytes of a file, up to the pack `last`. `bytes` counts those that no earlier entry has.
+    Content {
+        file: File,
+        last: u64,
+        bytes: u64,
+    },
+}
+
+/// See the module documentation. Entries have numbers, from 1 on.
+#[derive(Debug)]
+pub(crate) struct WriteBackQueue<File> {
+    /// Oldest first, with the time of the call.
+    entries: VecDeque<(Instant, Entry<File>)>,
+    /// The number of the last entry that the cluster has decided.
+    decided: u64,
+    /// Entries up to this one may have taken effect: they were sent, and nobody answered.
+    sent: u64,
+    /// Entries up to this one were given up by a call that waited for them. No later change may overtake them.
+    overdue: u64,
+    /// Others may know what was created up to this entry: a lease was recalled since, or it may have got a name elsewhere.
+    exposed: u64,
+    inodes: Counted<InodeNumber>,
+    names: Counted<(InodeNumber, Name)>,
+    /// With the number of the creation.
+    created: HashMap<InodeNumber, (u64, Quota)>,
+    /// The same for new files until their first close, also after the commit of their creation.
+    unclosed: HashMap<InodeNumber, Unclosed>,
+    /// The content versions that files with a deferred removal or rename have if no other session has written to them.
+    versions: HashMap<InodeNumber, u64>,
+    /// Files with deferred appends that are not entries yet, with their bytes. One entry for each append would make a chunk of each
+    /// line of a log.
+    appending: HashMap<InodeNumber, (File, u64)>,
+    /// Bytes of the entries and of the deferred appends.
+    content_bytes: u64,
+
+    /// The time of the last change.
+    last_at: Timestamp,
+    /// [`LeaseView::clears`] when the last entry was made: after another one the leases may have lapsed.
+    clears: u64,
+    /// Until then nothing is held back: the mount is about to be unmounted.
+    closed_until: Option<Instant>,
+}
+
+impl<File> Default for WriteBackQueue<File> {
+    fn default() -> WriteBackQueue<File> {
+        WriteBackQueue {
+            entries: VecDeque::new(),
+            decided: 0,
+            sent: 0,
+            overdue: 0,
+            exposed: 0,
+            inodes: Counted::default(),
+            names: Counted::default(),
+            created: HashMap::new(),
+            unclosed: HashMap::new(),
+            versions: HashMap::new(),
+            appending: HashMap::new(),
+            content_bytes: 0,
+
+            last_at: Timestamp::default(),
+            clears: 0,
+            closed_until: None,
+        }
+    }
+}
+
+impl<File> WriteBackQueue<File> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(crate) fn entries(&self) -> &VecDeque<(Instant, Entry<File>)> {
+        &self.entries
+    }
+
+    pub(crate) fn appending(&self) -> &HashMap<InodeNumber, (File, u64)> {
+        &self.appending
+    }
+
+    pub(crate) fn content_bytes(&self) -> u64 {
+        self.content_bytes
+    }
+
+    pub(crate) fn decided(&self) -> u64 {
+        self.decided
+    }
+
+    pub(crate) fn sent(&self) -> u64 {
+        self.sent
+    }
+
+    pub(crate) fn note_sent(&mut self, through: u64) {
+        self.sent = self.sent.max(through);
+    }
+
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.decided < self.overdue
+    }
+
+    pub(crate) fn note_overdue(&mut self, through: u64) {
+        self.overdue = self.overdue.max(through);
+    }
+
+    pub(crate) fn close_until(&mut self, time: Instant) {
+        self.closed_until = Some(time);
+    }
+
+    pub(crate) fn creates(&self, inode: InodeNumber) -> bool {
+        self.created.contains_key(&inode)
+    }
+
+    /// Returns the timestamp for the next change, which is later than that of the previous one.
+    pub(crate) fn next_time(&self, now: Timestamp) -> Timestamp {
+        now.max(self.last_at.plus_nanoseconds(1))
+    }
+
+    /// Records that the newest entry was decided on `view`.
+    pub(crate) fn based_on(&mut self, view: &LeaseView) {
+        self.clears = view.clears();
+    }
+
+    /// Returns the number of the last entry.
+    pub(crate) fn last(&self) -> u64 {
+        self.decided + self.entries.len() as u64
+    }
+
+    /// Whether an entry creates `inode`, or changes its names or attributes.
+    pub(crate) fn changes(&self, inode: InodeNumber) -> bool {
+        self.inodes.contains(&inode)
+    }
+
+    /// Whether no other session can know of `inode`.
+    pub(crate) fn is_private(&self, inode: InodeNumber) -> bool {
+        self.quota_of_private(inode).is_some()
+    }
+
+    /// Returns the quota of `inode`, if no other session can know of it.
+    pub(crate) fn quota_of_private(&self, inode: InodeNumber) -> Option<Quota> {
+        let (number, quota) = self
+            .created
+            .get(&inode)
+            .or_else(|| Some(&self.unclosed.get(&inode)?.creation))?;
+        (*number > self.exposed).then_some(*quota)
+    }
+
+    /// Notes that others may get to know all that was created so far.
+    pub(crate) fn expose_all(&mut self) {
+        self.exposed = self.last();
+    }
+
+    /// Notes that others may get to know what can be reached through `idle` without passing another write lease.
+    ///
+    /// A new directory gets a lease of its own with its commit. So what is created below it stays private, unless that commit is
+    /// still to come.
+    pub(crate) fn expose_below(&mut self, view: &LeaseView, idle: &[InodeNumber]) {
+        if self.clears != view.clears() || idle.iter().any(|inode| self.changes(*inode)) {
+            self.expose_all();
+        }
+        self.unclosed
+            .retain(|_, file| file.directory.is_some_and(|directory| !idle.contains(&directory)));
+    }
+
+    /// Notes that a file was closed.
+    pub(crate) fn closed(&mut self, inode: InodeNumber) {
+        self.unclosed.remove(&inode);
+    }
+
+    /// Whether something may be deferred that was decided on `view` and adds `growth`. The journal may have `entries_max` entries, and
+    /// grow the filesystem by `allowance`.
+    pub(crate) fn accepts(
+        &mut self,
+        view: &LeaseView,
+        growth: Allowance,
+        (allowance, entries_max): (Allowance, usize),
+    ) -> bool {
+        if self.clears != view.clears() {
+            self.expose_all();
+        }
+        let queued = Allowance {
+            bytes: self.content_bytes,
+            inodes: self.created.len() as u64,
+        };
+        ((self.is_empty() && self.appending.is_empty()) || self.clears == view.clears())
+            && self.entries.len() < entries_max
+            && allowance.covers(queued.with(growth, u64::saturating_add))
+            && self.closed_until.is_none_or(|until| until <= Instant::now())
+    }
+
+    pub(crate) fn append_change(&mut self, change: Change, at: Timestamp, how: Deferral) {
+        self.last_at = at;
+        self.inodes.add(change.inodes.iter().copied());
+        self.names.add(change.names.iter().cloned());
+        if let Some((inode, quota)) = change.created {
+            let creation = (self.last() + 1, quota);
+            self.created.insert(inode, creation);
+            if how == Deferral::UntilClose {
+                let directory = change.names.first().map(|(directory, _)| *directory);
+                self.unclosed.insert(inode, Unclosed { creation, directory });
+            }
+        }
+        // Not only the subject: an exchange moves two files.
+        for inode in &change.inodes {
+            if let Some(file) = self.unclosed.get_mut(inode) {
+                file.directory
+                    .take_if(|known| change.names.iter().any(|(directory, _)| directory != known));
+            }
+        }
+        for (inode, version) in &change.versions {
+            self.versions.entry(*inode).or_insert(*version);
+        }
+        self.entries
+            .push_back((Instant::now(), Entry::Change(Arc::new(change))));
+    }
+
+    pub(crate) fn append_content(&mut self, file: File, last: u64, bytes: u64) {
+        self.content_bytes += bytes;
+        self.entries
+            .push_back((Instant::now(), Entry::Content { file, last, bytes }));
+    }
+
+    pub(crate) fn add_appending(&mut self, inode: InodeNumber, file: File, bytes: u64) {
+        self.content_bytes += bytes;
+        self.appending.insert(inode, (file, bytes));
+    }
+
+    /// Forgets that a file has deferred appends without an entry, and returns it.
+    pub(crate) fn take_appending(&mut self, inode: InodeNumber) -> Option<File> {
+        let (file, bytes) = self.appending.remove(&inode)?;
+        self.content_bytes -= bytes;
+        Some(file)
+    }
+
+    /// Returns the operations with which `change` is sent.
+    pub(crate) fn operations_of(&self, change: &Change) -> [Operation; 2] {
+        let mut operations = change.operations.clone();
+        if let Operation::DeferredRemoval { seen, .. } = &mut operations[0] {
+            for seen in seen {
+                seen.content_version = *self.versions.get(&seen.inode).unwrap_or(&seen.content_version);
+            }
+        }
+        operations
+    }
+
+    /// Notes the `outcome` of a command of this mount that has changed the content of the files `written`, once for each mention.
+    pub(crate) fn content_changed(&mut self, written: &[InodeNumber], outcome: &Outcome) {
+        for inode in written {
+            if let Some(expected) = self.versions.get_mut(inode)
+                && let Some(after) = outcome.attributes_of(*inode)
+                && after.content_version
+                    <= *expected + written.iter().filter(|other| *other == inode).count() as u64
+            {
+                *expected = after.content_version.max(*expected);
+            }
+        }
+    }
+
+    /// Forgets the entries up to the number `through`: the cluster has decided them.
+    pub(crate) fn forget(&mut self, through: u64) {
+        while self.decided < through
+            && let Some((_, entry)) = self.entries.pop_front()
+        {
+            self.decided += 1;
+            match entry {
+                Entry::Change(change) => {
+                    self.inodes.subtract(&change.inodes);
+                    self.names.subtract(&change.names);
+                    change.created.and_then(|(inode, _)| self.created.remove(&inode));
+                    if !self.versions.is_empty() {
+                        for inode in change.inodes.iter().filter(|inode| !self.inodes.contains(inode)) {
+                            self.versions.remove(inode);
+                        }
+                    }
+                }
+                Entry::Content { bytes, .. } => self.content_bytes -= bytes,
+            }
+        }
+    }
+
+    /// Whether an answer of the cluster to `query` may lack entries. That of a name that `view` does not know may also lack those of
+    /// the inode that it finds.
+    pub(crate) fn concerns(&self, view: &LeaseView, query: &Query) -> bool {
+        !self.is_empty()
+            && (self.clears != view.clears()
+                || self.changes_reply(view, query)
+                || (query.subject().is_none() && !matches!(query, Query::Locks { .. })))
+    }
+
+    /// Whether an entry changes the very name or inode that `query` asks about.
+    pub(crate) fn changes_reply(&self, view: &LeaseView, query: &Query) -> bool {
+        match query {
+            Query::Lookup { parent, name } => {
+                self.created.contains_key(parent)
+                    || self.names.contains(&(*parent, name.clone()))
+                    || view
+                        .inode_of(*parent, name)
+                        .is_some_and(|inode| self.changes(inode))
+            }
+            Query::Locks { inode } => self.changes(*inode),
+            _ => query.subject().is_some_and(|inode| self.changes(inode)),
+        }
+    }
+}
