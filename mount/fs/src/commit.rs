@@ -120,7 +120,7 @@ impl<C: Cluster> Committer<C> {
         self.write_back.commit_queue().await?;
         if self.options.durability == Durability::Close {
             // Attributes that were set meanwhile are durable with this close.
-            self.write_back.make_way_for(node.inode).await?;
+            self.write_back.commit_before(node.inode).await?;
         }
         Ok(true)
     }
@@ -186,9 +186,10 @@ impl<C: Cluster> Committer<C> {
             }
             committer.open.remove_if_idle(&node);
         };
-        match self.keeps_bytes() {
-            true => quorumfs_runtime::spawn(without_time_limit(committing)),
-            false => quorumfs_runtime::spawn(committing),
+        if self.keeps_bytes() {
+            quorumfs_runtime::spawn(without_time_limit(committing))
+        } else {
+            quorumfs_runtime::spawn(committing)
         };
     }
 
@@ -217,7 +218,7 @@ impl<C: Cluster> Committer<C> {
             let direct = self.write_back.announce_direct_commit(node, Scope::Everything);
             let locking = async {
                 self.write_back
-                    .make_way_for_all(std::slice::from_ref(&operation))
+                    .commit_before_operations(std::slice::from_ref(&operation))
                     .await?;
                 self.write_back
                     .within_call_time(|| node.awaited(), lock_after_append(node))
@@ -254,12 +255,13 @@ impl<C: Cluster> Committer<C> {
             }
             let sending = self.sender.send(node, &packs, &add);
             // Written bytes are not dropped when the caller of the operation is interrupted.
-            let sent = match packs.is_empty() {
-                true => interruptible(sending).await,
-                false => sending.await,
+            let sent = if packs.is_empty() {
+                interruptible(sending).await
+            } else {
+                sending.await
             };
             match sent {
-                Err(error) if !packs.is_empty() && is_refusal(error) => {
+                Err(error) if !packs.is_empty() && is_rejection(error) => {
                     // Sent separately, to find out which of the two was refused.
                     let _recorded = self.sender.send_or_discard(node, &packs).await;
                     return self.sender.send(node, &[], &add).await;
@@ -344,6 +346,6 @@ where
 }
 
 /// Whether the cluster refused the command because of what it requests.
-fn is_refusal(error: FsError) -> bool {
+fn is_rejection(error: FsError) -> bool {
     !error.is_undecided() && error != FsError::ChunkDead
 }

@@ -20,7 +20,7 @@ const SECOND_PART_WAIT_BACKGROUND: Duration = Duration::from_millis(200);
 /// The same for both if a second part is known to exist. Bounded, because its program may be killed before it sends it.
 const SECOND_PART_WAIT_KNOWN: Duration = Duration::from_secs(1);
 /// Least number of looks for it by a background commit.
-const BACKGROUND_LOOKS_MIN: u32 = 20;
+const BACKGROUND_POLLS_MIN: u32 = 20;
 /// Interval at which the arrival of the second part is checked.
 const SECOND_PART_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -51,14 +51,14 @@ pub async fn lock_after_append<Put>(node: &SharedInode<Put>) -> Result<MutexGuar
 /// It looks several times even if the time is over: when the whole machine has stopped between the two parts, the writer
 /// still needs a moment to send the second.
 pub async fn lock_in_background<Put>(node: &SharedInode<Put>) -> MutexGuard<'_, ()> {
-    let mut looks = 0;
+    let mut polls = 0;
     loop {
         let lock = node.commit_lock.lock().await;
         match expected_second_part(node, SECOND_PART_WAIT_BACKGROUND) {
-            Some((since, wait)) if since.elapsed() < wait || looks < BACKGROUND_LOOKS_MIN => drop(lock),
+            Some((since, wait)) if since.elapsed() < wait || polls < BACKGROUND_POLLS_MIN => drop(lock),
             _ => return lock,
         }
-        looks += 1;
+        polls += 1;
         tokio::time::sleep(SECOND_PART_POLL_INTERVAL).await;
     }
 }
@@ -68,9 +68,10 @@ pub async fn lock_in_background<Put>(node: &SharedInode<Put>) -> MutexGuard<'_, 
 fn expected_second_part<Put>(node: &SharedInode<Put>, wait: Duration) -> Option<(Instant, Duration)> {
     let state = node.state.lock();
     let held = state.held_append.as_ref()?;
-    let wait = match held.expects_more {
-        true => SECOND_PART_WAIT_KNOWN,
-        false => wait,
+    let wait = if held.expects_more {
+        SECOND_PART_WAIT_KNOWN
+    } else {
+        wait
     };
     (held.stage == AppendStage::Open).then_some((held.since, wait))
 }

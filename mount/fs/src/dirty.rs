@@ -21,7 +21,7 @@ use crate::write_buffer::Pack;
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// This part of the limit is kept for files that have less than it: a large copy does not hold up the writes of others.
-const KEPT_PART: u64 = 16;
+const RESERVE_DIVISOR: u64 = 16;
 
 #[derive(Debug)]
 struct Totals<Put> {
@@ -97,7 +97,7 @@ impl<C: Cluster> DirtyData<C> {
 
     /// Waits until there is room for more dirty bytes of `node`. Calls `write_back_all` each time there is none.
     pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) {
-        let kept = self.options.dirty_bytes_max / KEPT_PART;
+        let kept = self.options.dirty_bytes_max / RESERVE_DIVISOR;
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);

@@ -298,8 +298,11 @@ impl<Put> InodeState<Put> {
 
     /// Size of the file as this mount knows it, with uncommitted writes.
     pub fn size(&self) -> u64 {
-        let committed = self.committed.as_ref().map_or(0, |committed| committed.size);
-        committed.max(self.buffer.end())
+        self.committed_size().max(self.buffer.end())
+    }
+
+    pub fn committed_size(&self) -> u64 {
+        self.committed.as_ref().map_or(0, |committed| committed.size)
     }
 
     /// Attributes with the effect of uncommitted writes of this mount.
@@ -373,9 +376,10 @@ impl<Put> OpenFile<Put> {
     /// The failure that [`OpenFile::take_failure`] would return.
     pub fn failure(&self) -> Result<(), FsError> {
         let state = self.node.state.lock();
-        match *self.failures_seen.lock() == state.failures.count {
-            true => Ok(()),
-            false => Err(state.failures.last),
+        if *self.failures_seen.lock() == state.failures.count {
+            Ok(())
+        } else {
+            Err(state.failures.last)
         }
     }
 }
@@ -434,9 +438,10 @@ impl<Put> OpenFiles<Put> {
     /// Counts a use of `inode`, before it is opened.
     pub fn acquire(&self, inode: InodeNumber) -> Arc<SharedInode<Put>> {
         let mut tables = self.tables.lock();
-        let failures = match tables.inodes.contains_key(&inode) {
-            true => Failures::default(),
-            false => tables.take_unreported(inode),
+        let failures = if tables.inodes.contains_key(&inode) {
+            Failures::default()
+        } else {
+            tables.take_unreported(inode)
         };
         let entry = tables.inodes.entry(inode).or_insert_with(|| Entry {
             node: Arc::new(SharedInode {
@@ -476,11 +481,8 @@ impl<Put> OpenFiles<Put> {
 
     /// Returns the number of handles and opens in progress of `inode`.
     pub fn use_count(&self, inode: InodeNumber) -> u32 {
-        self.tables
-            .lock()
-            .inodes
-            .get(&inode)
-            .map_or(0, |entry| entry.use_count)
+        let tables = self.tables.lock();
+        tables.inodes.get(&inode).map_or(0, |entry| entry.use_count)
     }
 
     /// Ends a use.
@@ -524,12 +526,8 @@ impl<Put> OpenFiles<Put> {
     /// # Errors
     /// [`FsError::Stale`] if there is no such handle.
     pub fn get(&self, handle: Handle) -> Result<Arc<OpenFile<Put>>, FsError> {
-        self.tables
-            .lock()
-            .files
-            .get(&handle)
-            .cloned()
-            .ok_or(FsError::Stale)
+        let tables = self.tables.lock();
+        tables.files.get(&handle).cloned().ok_or(FsError::Stale)
     }
 
     /// Ends a handle; its use lasts until [`OpenFiles::release`].
@@ -544,11 +542,8 @@ impl<Put> OpenFiles<Put> {
 
     /// Returns the open or dirty file of this number.
     pub fn find(&self, inode: InodeNumber) -> Option<Arc<SharedInode<Put>>> {
-        self.tables
-            .lock()
-            .inodes
-            .get(&inode)
-            .map(|entry| Arc::clone(&entry.node))
+        let tables = self.tables.lock();
+        tables.inodes.get(&inode).map(|entry| Arc::clone(&entry.node))
     }
 
     /// Clears the cached extents of files other than `used` if there are too many in memory. The caller holds no file's
@@ -557,16 +552,10 @@ impl<Put> OpenFiles<Put> {
         if !self.extents.is_exceeded() {
             return;
         }
-        let nodes: Vec<Arc<SharedInode<Put>>> = {
-            let tables = self.tables.lock();
-            tables
-                .inodes
-                .values()
-                .map(|entry| Arc::clone(&entry.node))
-                .collect()
-        };
+        let node_of = |entry: &Entry<Put>| Arc::clone(&entry.node);
+        let nodes = Vec::from_iter(self.tables.lock().inodes.values().map(node_of));
         for node in nodes.iter().filter(|node| node.inode != used.inode) {
-            if self.extents.has_room() {
+            if self.extents.is_half_free() {
                 return;
             }
             node.state.lock().extents.clear();

@@ -243,9 +243,10 @@ impl<C: Cluster> Leases<C> {
             }
             _ => false,
         };
-        match leased.changing.concerns(query) && !is_own() {
-            true => None,
-            false => leased.view.answer(number, query),
+        if leased.changing.concerns(query) && !is_own() {
+            None
+        } else {
+            leased.view.answer(number, query)
         }
     }
 
@@ -253,16 +254,16 @@ impl<C: Cluster> Leases<C> {
     pub(crate) fn keep_reply(
         &self,
         query: &Query,
-        answered: &Covered<Result<Reply, FsError>>,
+        replied: &Covered<Result<Reply, FsError>>,
         undecided: Option<u64>,
     ) {
         let mut leased = self.leased.lock();
-        if let Some(lease) = answered.lease
+        if let Some(lease) = replied.lease
             && undecided == Some(leased.undecided)
             && !leased.queue.concerns(&leased.view, query)
-            && !leased.is_ahead_of(&answered.value)
+            && !leased.is_ahead_of(&replied.value)
         {
-            leased.view.keep(lease, answered.as_of, query, &answered.value);
+            leased.view.keep(lease, replied.as_of, query, &replied.value);
         }
     }
 }

@@ -36,7 +36,7 @@ mod dirty;
 mod drain_limit;
 mod failures;
 mod filesystem;
-pub mod handles;
+mod handles;
 pub mod interrupt;
 mod leased;
 mod lock_table;

@@ -29,11 +29,11 @@ use crate::pages::KernelPages;
 use crate::{Cluster, OpenInode, Put};
 
 /// Interval at which a program that waits for a lock asks for it, in case it was not told.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for another mount to release the locks of a file that a program has closed there: close(2) does not wait for it.
 const CLOSE_TIME: Duration = Duration::from_millis(10);
 /// Pause between attempts to tell the cluster which locks there are.
-const STATE_PAUSE: Duration = Duration::from_secs(1);
+const REPORT_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Stands for a handle in a lock that is taken only to learn of others.
 const NO_HANDLE: Handle = Handle::MAX;
@@ -133,20 +133,15 @@ impl<C: Cluster> FileLocks<C> {
             }
             let (lock, mut progress) = taken?;
             while let Progress::Queued = progress {
-                let told = async { Ok(timeout(ASK_INTERVAL, heard.as_mut()).await) };
+                let told = async { Ok(timeout(POLL_INTERVAL, heard.as_mut()).await) };
                 if let Err(interrupted) = interruptible(told).await {
                     self.stop_waiting(&file, lock);
                     return Err(interrupted);
                 }
                 heard.set(file.news.notified());
                 heard.as_mut().enable();
-                progress = match self.ask_for_lock(&file, handle, &lock).await {
-                    Ok(progress) => progress,
-                    Err(error) => {
-                        self.stop_waiting(&file, lock);
-                        return Err(error);
-                    }
-                };
+                let polled = self.poll_lock(&file, handle, &lock).await;
+                progress = polled.inspect_err(|_| self.stop_waiting(&file, lock))?;
             }
             if let Progress::Taken(before) = progress {
                 let refreshed = match before {
@@ -186,10 +181,10 @@ impl<C: Cluster> FileLocks<C> {
             let mut held = state.held.iter();
             held.any(|held| held.owner == wanted.owner && held.mode != wanted.mode)
         };
-        match converts {
-            true => self.release_lock(file, wanted.owner, LockRange::WHOLE).await,
-            false => Ok(()),
+        if converts {
+            self.release_lock(file, wanted.owner, LockRange::WHOLE).await?;
         }
+        Ok(())
     }
 
     /// Releases what `owner` holds in `range`.
@@ -265,7 +260,7 @@ impl<C: Cluster> FileLocks<C> {
                 let mut state = file.state_in(locks.cluster.session()).await;
                 if state.decider != Decider::Cluster {
                     // If that fails, the mount that wants a lock makes the cluster ask again.
-                    let _ = locks.state_locks(&file, &mut state).await;
+                    let _ = locks.report_locks(&file, &mut state).await;
                 }
             });
         }
@@ -285,11 +280,10 @@ impl<C: Cluster> FileLocks<C> {
 
     /// Returns what is known of the locks on a file. If too many files are known, unused ones are given up.
     fn locked_file(self: &Arc<Self>, inode: InodeNumber) -> Arc<LockedFile> {
-        let (file, unused) = self.lock_table.file(inode);
+        let (file, mut unused) = self.lock_table.file(inode);
         if !unused.is_empty() {
             let locks = Arc::clone(self);
             quorumfs_runtime::spawn(async move {
-                let mut unused = unused;
                 for unused in unused.chunks_mut(limits::COMMAND_OPERATIONS_MAX) {
                     unused
                         .iter_mut()
@@ -334,7 +328,7 @@ impl<C: Cluster> FileLocks<C> {
                 return Err(FsError::WouldBlock);
             }
             // It waits in the cluster, which sees deadlocks with programs of other mounts.
-            self.state_locks(file, &mut state).await?;
+            self.report_locks(file, &mut state).await?;
         }
         let before = state.held.clone();
         let result = match self
@@ -348,7 +342,7 @@ impl<C: Cluster> FileLocks<C> {
                     return Ok((lock, Progress::Open));
                 }
                 if error.is_undecided() {
-                    self.state_locks_later(file, &mut state);
+                    self.report_locks_later(file, &mut state);
                 }
                 return Err(for_locks(error));
             }
@@ -374,12 +368,7 @@ impl<C: Cluster> FileLocks<C> {
     }
 
     /// Returns what became of a queued lock.
-    async fn ask_for_lock(
-        &self,
-        file: &LockedFile,
-        handle: Handle,
-        lock: &Lock,
-    ) -> Result<Progress, FsError> {
+    async fn poll_lock(&self, file: &LockedFile, handle: Handle, lock: &Lock) -> Result<Progress, FsError> {
         let mut state = self.certain_state(file).await?;
         if state.session != lock.session {
             return Ok(Progress::Open);
@@ -406,7 +395,7 @@ impl<C: Cluster> FileLocks<C> {
         let (locks, file) = (Arc::clone(self), Arc::clone(file));
         quorumfs_runtime::spawn(async move {
             while let Err(FsError::TimedOut) = locks.try_stop_waiting(&file, lock).await {
-                tokio::time::sleep(STATE_PAUSE).await;
+                tokio::time::sleep(REPORT_RETRY_PAUSE).await;
             }
         });
     }
@@ -453,10 +442,10 @@ impl<C: Cluster> FileLocks<C> {
                     .map(drop),
                 waits => waits,
             },
-            Decider::Unknown => self.state_locks(file, &mut state).await,
+            Decider::Unknown => self.report_locks(file, &mut state).await,
         };
         if told.is_err() {
-            self.state_locks_later(file, &mut state);
+            self.report_locks_later(file, &mut state);
         }
         told
     }
@@ -473,7 +462,7 @@ impl<C: Cluster> FileLocks<C> {
     }
 
     /// Tells the cluster the locks on a file. From then on every lock is a command.
-    async fn state_locks(&self, file: &LockedFile, state: &mut LockState) -> Result<(), FsError> {
+    async fn report_locks(&self, file: &LockedFile, state: &mut LockState) -> Result<(), FsError> {
         self.commit_for_others(file.inode).await?;
         state.decider = Decider::Unknown;
         self.drop_closed(file.inode, state);
@@ -491,12 +480,7 @@ impl<C: Cluster> FileLocks<C> {
             }
             LockOwner::Process(_) => false,
         };
-        let closed: Vec<LockOwner> = state
-            .held
-            .iter()
-            .map(|held| held.owner)
-            .filter(is_closed)
-            .collect();
+        let closed = Vec::from_iter(state.held.iter().map(|held| held.owner).filter(is_closed));
         let session = state.session;
         for owner in &closed {
             state.held.release(session, *owner, LockRange::WHOLE);
@@ -508,24 +492,24 @@ impl<C: Cluster> FileLocks<C> {
 
     /// Like [`FileLocks::state_locks`], after a lock was taken for nobody.
     async fn give_back(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
-        if state.decider == Decider::Cluster && self.state_locks(file, state).await.is_err() {
-            self.state_locks_later(file, state);
+        if state.decider == Decider::Cluster && self.report_locks(file, state).await.is_err() {
+            self.report_locks_later(file, state);
         }
     }
 
     /// Tells the cluster the locks on a file as soon as it can be told: it may have others than this mount knows.
-    fn state_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
+    fn report_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
         state.decider = Decider::Unknown;
         let (locks, file) = (Arc::clone(self), Arc::clone(file));
         let session = self.cluster.session();
         quorumfs_runtime::spawn(async move {
             while session == locks.cluster.session() {
                 let mut state = file.state_in(session).await;
-                if locks.state_locks(&file, &mut state).await.is_ok() {
+                if locks.report_locks(&file, &mut state).await.is_ok() {
                     return;
                 }
                 drop(state);
-                tokio::time::sleep(STATE_PAUSE).await;
+                tokio::time::sleep(REPORT_RETRY_PAUSE).await;
             }
         });
     }
@@ -534,7 +518,7 @@ impl<C: Cluster> FileLocks<C> {
     async fn certain_state(&self, file: &LockedFile) -> Result<OwnedMutexGuard<LockState>, FsError> {
         let mut state = file.state_in(self.cluster.session()).await;
         if state.decider == Decider::Unknown {
-            self.state_locks(file, &mut state).await?;
+            self.report_locks(file, &mut state).await?;
         }
         if state.decider == Decider::Mount && self.cluster.lease().is_none() {
             // This mount was stopped or cut off: its session may have ended, and another may have the lock.

@@ -94,13 +94,13 @@ impl<C: Cluster> Metadata<C> {
             (*bytes_max, *detail) = (DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Attributes);
         }
         let ask = || interruptible(self.cluster.query_covered(query.clone()).map(Ok));
-        let mut answered = ask().await?;
-        if self.leases.lock().is_ahead_of(&answered.value) {
+        let mut replied = ask().await?;
+        if self.leases.lock().is_ahead_of(&replied.value) {
             self.write_back.commit_queue().await?;
-            answered = ask().await?;
+            replied = ask().await?;
         }
-        self.leases.keep_reply(&query, &answered, undecided);
-        Ok(match (answered.value?, wanted) {
+        self.leases.keep_reply(&query, &replied, undecided);
+        Ok(match (replied.value?, wanted) {
             (Reply::Entries(page), Some((bytes_max, detail))) => {
                 Reply::Entries(shortened(page, bytes_max, detail))
             }
@@ -135,7 +135,9 @@ impl<C: Cluster> Metadata<C> {
 
     /// Sends `command`, whose chunks `stored` were put before, and updates the attributes of open files.
     pub(crate) async fn mutate_all(&self, command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
-        self.write_back.make_way_for_all(&command.operations).await?;
+        self.write_back
+            .commit_before_operations(&command.operations)
+            .await?;
         let outcome = interruptible(self.leases.send_command(command, stored, 0)).await?;
         self.open.update(&outcome.touched);
         Ok(outcome)

@@ -111,13 +111,12 @@ impl<C: Cluster> Reads<C> {
         }
         let (mut attempt, mut growth_retries) = (1, 0);
         while attempt <= READ_ATTEMPTS_MAX {
-            let snapshot = self.snapshot(&file.node, range.clone()).await?;
-            let end = snapshot.range.end;
-            let assembled = match self.cached(&snapshot) {
+            let view = self.view(&file.node, range.clone()).await?;
+            let end = view.range.end;
+            let assembled = match self.cached(&view) {
                 Some(bytes) => Ok(bytes),
                 None => {
-                    let mut assembling =
-                        Box::pin(interruptible(self.assemble(snapshot, observation.pattern)));
+                    let mut assembling = Box::pin(interruptible(self.assemble(view, observation.pattern)));
                     match futures::poll!(&mut assembling) {
                         Poll::Ready(assembled) => assembled,
                         Poll::Pending => {
@@ -164,11 +163,11 @@ impl<C: Cluster> Reads<C> {
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
         let observation = self.observe(file, offset, length, ahead);
         for attempt in 1..=READ_ATTEMPTS_MAX {
-            let snapshot = self.snapshot(&file.node, range.clone()).await?;
-            if snapshot.version != version || !snapshot.dirty.is_empty() {
+            let view = self.view(&file.node, range.clone()).await?;
+            if view.version != version || !view.dirty.is_empty() {
                 return Err(FsError::Stale);
             }
-            match interruptible(self.assemble(snapshot, observation.pattern)).await {
+            match interruptible(self.assemble(view, observation.pattern)).await {
                 Err(FsError::Stale) => forget_extents(&file.node, attempt).await,
                 other => return other,
             }
@@ -192,22 +191,22 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Takes a snapshot of `range`: dirty parts and extents without a commit in between.
-    async fn snapshot(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
+    async fn view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let known = {
             let state = node.state.lock();
             match state.held_append {
                 Some(_) => None,
-                None => snapshot_of(&state, range.clone()).ok(),
+                None => view_of(&state, range.clone()).ok(),
             }
         };
         match known {
-            Some(snapshot) => Ok(snapshot),
-            None => Box::pin(self.look_up_snapshot(node, range)).await,
+            Some(view) => Ok(view),
+            None => Box::pin(self.look_up_view(node, range)).await,
         }
     }
 
     /// Like `snapshot`; queries the extents that are not known.
-    async fn look_up_snapshot(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
+    async fn look_up_view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let mut outdated = 0;
         loop {
             if node.state.lock().held_append.is_some() {
@@ -216,8 +215,8 @@ impl<C: Cluster> Reads<C> {
                 check_interrupted().await?;
                 continue;
             }
-            let from = match snapshot_of(&node.state.lock(), range.clone()) {
-                Ok(snapshot) => return Ok(snapshot),
+            let from = match view_of(&node.state.lock(), range.clone()) {
+                Ok(view) => return Ok(view),
                 Err(from) => from,
             };
             let is_current = if outdated < OUTDATED_LOOKUPS_MAX {
@@ -309,11 +308,11 @@ impl<C: Cluster> Reads<C> {
                 newest
             };
             let range = size.checked_sub(1)?..size;
-            let snapshot = self.snapshot(node, range.clone()).await.ok()?;
-            if snapshot.range != range || version_and_size(&node.state.lock()) != Some((version, size)) {
+            let view = self.view(node, range.clone()).await.ok()?;
+            if view.range != range || version_and_size(&node.state.lock()) != Some((version, size)) {
                 continue;
             }
-            let bytes = self.assemble(snapshot, Pattern::Sequential).await.ok()?;
+            let bytes = self.assemble(view, Pattern::Sequential).await.ok()?;
             let (at, byte) = (range.start, *bytes.first()?);
             return Some(LastByte { version, at, byte });
         }
@@ -321,27 +320,27 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Returns the bytes of `snapshot` if one entry of the cache has all of them.
-    fn cached(&self, snapshot: &RangeView) -> Option<Bytes> {
-        let [(extent, _)] = snapshot.extents[..] else {
+    fn cached(&self, view: &RangeView) -> Option<Bytes> {
+        let [(extent, _)] = view.extents[..] else {
             return None;
         };
         let part = extent
-            .within(snapshot.range.clone())
-            .filter(|_| snapshot.dirty.is_empty())?;
-        if u64::from(part.length) != snapshot.range.end - snapshot.range.start {
+            .within(view.range.clone())
+            .filter(|_| view.dirty.is_empty())?;
+        if u64::from(part.length) != view.range.end - view.range.start {
             return None;
         }
         let range = part.chunk_offset..part.chunk_offset + part.length;
         self.chunks.cached(part.chunk, range)
     }
 
-    async fn assemble(&self, snapshot: RangeView, pattern: Pattern) -> Result<Bytes, FsError> {
+    async fn assemble(&self, view: RangeView, pattern: Pattern) -> Result<Bytes, FsError> {
         let RangeView {
             range,
             dirty,
             extents,
             ..
-        } = snapshot;
+        } = view;
         let mut fetched = stream::iter(extents)
             .filter_map(|(extent, used_end)| {
                 std::future::ready(extent.within(range.clone()).map(|part| (part, used_end)))
@@ -377,12 +376,7 @@ impl<C: Cluster> Reads<C> {
     /// Fetches the chunks of `range` into the cache, in the background. The read that needs a chunk repeats and reports
     /// a failed fetch.
     fn read_ahead(self: &Arc<Self>, node: &OpenInode<C>, range: Range<u64>) {
-        let size = node
-            .state
-            .lock()
-            .committed
-            .as_ref()
-            .map_or(0, |committed| committed.size);
+        let size = node.state.lock().committed_size();
         let range = range.start..range.end.min(size);
         if range.is_empty() {
             return;
@@ -390,16 +384,16 @@ impl<C: Cluster> Reads<C> {
         let (reads, node) = (Arc::clone(self), Arc::clone(node));
         quorumfs_runtime::spawn(async move {
             // At most one query: with very many extents, read-ahead does not pay.
-            let known = snapshot_of(&node.state.lock(), range.clone());
+            let known = view_of(&node.state.lock(), range.clone());
             let known = match known {
-                Ok(snapshot) => Ok(snapshot),
+                Ok(view) => Ok(view),
                 Err(from) => match reads.look_up_extents(&node, from, EXTENTS_PER_QUERY_MAX).await {
-                    Ok(_) => snapshot_of(&node.state.lock(), range),
+                    Ok(_) => view_of(&node.state.lock(), range),
                     Err(_) => return,
                 },
             };
-            let Ok(snapshot) = known else { return };
-            let fetches = snapshot.extents.into_iter().map(|(extent, used_end)| {
+            let Ok(view) = known else { return };
+            let fetches = view.extents.into_iter().map(|(extent, used_end)| {
                 let reads = Arc::clone(&reads);
                 async move {
                     let Ok(_permit) = reads.readahead_permits.acquire().await else {
@@ -439,7 +433,7 @@ fn missing_chunk<Put>(node: &SharedInode<Put>, offset: u64) -> FsError {
 }
 
 /// Takes a snapshot of `range`; if extents are unknown, the error is the offset of the first unknown one.
-fn snapshot_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView, u64> {
+fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView, u64> {
     let (size, version) = state
         .committed
         .as_ref()

@@ -34,9 +34,10 @@ pub(crate) fn find(page: &ExtentsPage, from: u64, sought: Sought) -> Found {
         }
         end = extent.file_end();
     }
-    match end < page.known_to {
-        true => Found::At(end),
-        false => Found::Beyond(end),
+    if end < page.known_to {
+        Found::At(end)
+    } else {
+        Found::Beyond(end)
     }
 }
 

@@ -49,21 +49,21 @@ pub(crate) struct Part<'a, C: Cluster> {
 
 /// What a commit says about the writes whose bytes it has.
 #[derive(Clone, Copy, Debug)]
-struct Stamp {
+struct WriteAttributes {
     mtime: Option<Timestamp>,
     privileges: Privileges,
 }
 
 impl<C: Cluster> Part<'_, C> {
     /// Takes what the writes before this call have set; later ones count for the next commit.
-    fn take_stamp(&self) -> Stamp {
+    fn take_attributes(&self) -> WriteAttributes {
         let mut state = self.node.state.lock();
         let privileges = match self.packs {
             [] => Privileges::Keep,
             _ => std::mem::replace(&mut state.privileges, Privileges::Keep),
         };
         state.privileges_sent = privileges;
-        Stamp {
+        WriteAttributes {
             mtime: state.mtime,
             privileges,
         }
@@ -155,12 +155,12 @@ impl<C: Cluster> Sender<C> {
     ) -> Result<Outcome, FsError> {
         let chunks = self.put_chunks(parts, Puts::Started).await?;
         // Moved into this command, so that later writes set them for the next one.
-        let stamps: Vec<Stamp> = parts.iter().map(Part::take_stamp).collect();
-        let sent = self.send_writes(parts, chunks, &stamps, before, add).await;
-        for (part, stamp) in parts.iter().zip(stamps) {
+        let attributes: Vec<WriteAttributes> = parts.iter().map(Part::take_attributes).collect();
+        let sent = self.send_writes(parts, chunks, &attributes, before, add).await;
+        for (part, attributes) in parts.iter().zip(attributes) {
             let mut state = part.node.state.lock();
             state.privileges_sent = Privileges::Keep;
-            if sent.is_err() && stamp.privileges == Privileges::Drop {
+            if sent.is_err() && attributes.privileges == Privileges::Drop {
                 state.privileges = Privileges::Drop;
             }
         }
@@ -171,7 +171,7 @@ impl<C: Cluster> Sender<C> {
         &self,
         parts: &[Part<'_, C>],
         mut chunks: Vec<Vec<C::Chunk>>,
-        stamps: &[Stamp],
+        attributes: &[WriteAttributes],
         before: &Entries,
         add: AddOperations<'_>,
     ) -> Result<Outcome, FsError> {
@@ -184,7 +184,7 @@ impl<C: Cluster> Sender<C> {
             };
             let mut stored = Vec::new();
             let mut extents = Vec::with_capacity(parts.len());
-            for ((part, chunks), stamp) in parts.iter().zip(&chunks).zip(stamps) {
+            for ((part, chunks), attributes) in parts.iter().zip(&chunks).zip(attributes) {
                 let written = part.packs.iter().zip(chunks);
                 let written = written.flat_map(|(pack, chunk)| pack.extents(chunk.id()));
                 extents.push(written.collect::<Vec<Extent>>());
@@ -206,10 +206,10 @@ impl<C: Cluster> Sender<C> {
                 command.operations.push(Operation::Write {
                     inode: Target::Inode(part.node.inode),
                     extents: extents.last().cloned().unwrap_or_default(),
-                    mtime: stamp.mtime,
-                    privileges: stamp.privileges,
+                    mtime: attributes.mtime,
+                    privileges: attributes.privileges,
                 });
-                let (named, put) = name_chunks::<C>(part.packs, chunks);
+                let (named, put) = describe_chunks::<C>(part.packs, chunks);
                 command.chunks.extend(named);
                 stored.extend(put);
             }
@@ -313,9 +313,10 @@ impl<C: Cluster> Sender<C> {
                 .as_ref()
                 .map(|committed| committed.content_version);
             if let Some(attributes) = outcome.attributes_of(node.inode) {
-                match resizes || !packs.is_empty() {
-                    true => state.content_committed(attributes),
-                    false => state.update_attributes(attributes),
+                if resizes || !packs.is_empty() {
+                    state.content_committed(attributes)
+                } else {
+                    state.update_attributes(attributes)
                 }
                 let after = attributes.content_version;
                 if resizes {
@@ -435,7 +436,7 @@ impl<C: Cluster> Sender<C> {
 }
 
 /// Returns the descriptions of `chunks` for a command, and the chunks whose content is not inside it.
-pub(crate) fn name_chunks<C: Cluster>(
+pub(crate) fn describe_chunks<C: Cluster>(
     packs: &[Arc<Pack>],
     chunks: &[C::Chunk],
 ) -> (Vec<NewChunk>, Vec<C::Chunk>) {

@@ -141,9 +141,10 @@ impl<C: Cluster> Snapshots<C> {
         let program = self.metadata.ask(Query::attributes(inode)).await?;
         // Without the group's permission to execute, the set-group-ID bit has no effect.
         let sets_id = program.mode & 0o4000 != 0 || program.mode & 0o2010 == 0o2010;
-        match sets_id || program.has_capability {
-            true => Err(FsError::AccessDenied),
-            false => Ok(()),
+        if sets_id || program.has_capability {
+            Err(FsError::AccessDenied)
+        } else {
+            Ok(())
         }
     }
 

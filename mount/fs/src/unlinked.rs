@@ -77,11 +77,11 @@ impl Unlinked {
         let queried_at =
             |inode: &InodeNumber| (*inode, before.get(inode).copied().unwrap_or(pending.started));
         pending.first_queried = inodes.iter().map(queried_at).collect();
-        let answered = pending
+        let replied = pending
             .unanswered
             .first()
             .map_or(pending.started, |oldest| oldest - 1);
-        let is_unaffected = |inode: &&InodeNumber| pending.first_queried[*inode] <= answered;
+        let is_unaffected = |inode: &&InodeNumber| pending.first_queried[*inode] <= replied;
         inodes.iter().filter(is_unaffected).copied().collect()
     }
 

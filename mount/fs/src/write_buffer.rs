@@ -219,9 +219,10 @@ impl WriteBuffer {
                 full.push(self.seal(part, vec![whole_range(cell, CELL_BYTES)]));
             } else {
                 // A part would keep the memory of the whole.
-                let part = match length == written_bytes {
-                    true => part,
-                    false => Bytes::copy_from_slice(&part),
+                let part = if length == written_bytes {
+                    part
+                } else {
+                    Bytes::copy_from_slice(&part)
                 };
                 self.write_in_cell(at, part);
                 if self.cells.get(&cell) == Some(&CELL_BYTES) {

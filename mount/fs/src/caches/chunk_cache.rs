@@ -89,7 +89,7 @@ impl ChunkCache {
         CacheStatistics {
             hits: self.lookups.load(Ordering::Relaxed).saturating_sub(misses),
             misses,
-            bytes: self.entries.weight(),
+            bytes: self.bytes(),
         }
     }
 

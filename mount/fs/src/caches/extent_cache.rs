@@ -5,6 +5,7 @@
 //! of a mount share one count ([`ExtentCount`]), and the caller clears other caches if it is exceeded. Pure.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound::{self, Excluded, Included};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -36,7 +37,7 @@ impl ExtentCount {
     }
 
     /// Whether at most half of the limit is used.
-    pub fn has_room(&self) -> bool {
+    pub fn is_half_free(&self) -> bool {
         self.extents() <= MOUNT_BYTES_MAX / EXTENT_COST_BYTES / 2
     }
 
@@ -199,16 +200,7 @@ impl ExtentCache {
     /// Makes `range` unknown.
     fn forget(&mut self, range: Range<u64>) {
         self.cut(range.clone());
-        let first = self
-            .known
-            .range(..range.start)
-            .next_back()
-            .map_or(range.start, |(start, _)| *start);
-        let touched: Vec<(u64, u64)> = self
-            .known
-            .range(first..range.end)
-            .map(|(s, e)| (*s, *e))
-            .collect();
+        let touched = entries_around(&self.known, range.start, Excluded(range.end));
         for (start, end) in touched {
             self.known.remove(&start);
             if start < range.start {
@@ -222,19 +214,10 @@ impl ExtentCache {
 
     /// Removes all extents in `range` and cuts those that extend beyond it.
     fn cut(&mut self, range: Range<u64>) {
-        let first = self
-            .extents
-            .range(..range.start)
-            .next_back()
-            .map_or(range.start, |(offset, _)| *offset);
-        let touched: Vec<Extent> = self
-            .extents
-            .range(first..range.end)
-            .map(|(_, extent)| *extent)
-            .collect();
-        for extent in touched
+        let touched = entries_around(&self.extents, range.start, Excluded(range.end));
+        for (_, extent) in touched
             .into_iter()
-            .filter(|extent| extent.file_end() > range.start)
+            .filter(|(_, extent)| extent.file_end() > range.start)
         {
             self.extents.remove(&extent.file_offset);
             for rest in [0..range.start, range.end..u64::MAX] {
@@ -246,16 +229,7 @@ impl ExtentCache {
     }
 
     fn mark_known(&mut self, range: Range<u64>) {
-        let first = self
-            .known
-            .range(..range.start)
-            .next_back()
-            .map_or(range.start, |(start, _)| *start);
-        let touching: Vec<(u64, u64)> = self
-            .known
-            .range(first..=range.end)
-            .map(|(s, e)| (*s, *e))
-            .collect();
+        let touching = entries_around(&self.known, range.start, Included(range.end));
         let (mut from, mut to) = (range.start, range.end);
         for (start, end) in touching.into_iter().filter(|(_, end)| *end >= range.start) {
             self.known.remove(&start);
@@ -263,6 +237,13 @@ impl ExtentCache {
         }
         self.known.insert(from, to);
     }
+}
+
+/// Returns the last entry before `start`, which may reach into the range, and all later entries up to `end`.
+fn entries_around<T: Copy>(map: &BTreeMap<u64, T>, start: u64, end: Bound<u64>) -> Vec<(u64, T)> {
+    let first = map.range(..start).next_back().map_or(start, |(key, _)| *key);
+    let entries = map.range((Included(first), end));
+    entries.map(|(key, value)| (*key, *value)).collect()
 }
 
 #[cfg(test)]

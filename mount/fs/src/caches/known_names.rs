@@ -88,11 +88,10 @@ impl KnownNames {
         };
         let key = (cookie, name.clone());
         let cost = name.as_bytes().len() + NAME_OVERHEAD_BYTES;
-        match is_implied {
-            true if self.names.remove(&key).is_some() => self.bytes -= cost,
-            true => {}
-            false if self.names.insert(key, state).is_none() => self.bytes += cost,
-            false => {}
+        if is_implied {
+            self.bytes -= self.names.remove(&key).map_or(0, |_| cost);
+        } else if self.names.insert(key, state).is_none() {
+            self.bytes += cost;
         }
     }
 
@@ -114,13 +113,12 @@ impl KnownNames {
             self.names.remove(&key);
         }
         let continues = self.listed.0 <= after && after <= self.listed.1;
-        self.listed = match continues {
-            true => (self.listed.0, self.listed.1.max(to)),
-            false => {
-                // What was implied by the other part is not known any more.
-                self.names.retain(|_, state| *state != NameState::Unknown);
-                (after, to)
-            }
+        self.listed = if continues {
+            (self.listed.0, self.listed.1.max(to))
+        } else {
+            // What was implied by the other part is not known any more.
+            self.names.retain(|_, state| *state != NameState::Unknown);
+            (after, to)
         };
         for entry in &page.entries {
             self.set(&entry.name, NameState::Present(entry.inode, entry.kind));

@@ -92,12 +92,11 @@ impl LeaseView {
         if is_new && self.directories.len() >= DIRECTORIES_MAX {
             self.forget_directories();
         }
-        let names = match is_new {
-            true => self.directories.entry(directory).or_default(),
-            false => match self.directories.get_mut(&directory) {
-                Some(names) => names,
-                None => return,
-            },
+        if is_new {
+            self.directories.entry(directory).or_default();
+        }
+        let Some(names) = self.directories.get_mut(&directory) else {
+            return;
         };
         let before = names.bytes();
         change(names);
@@ -164,17 +163,19 @@ impl LeaseView {
 
     /// Returns the attributes of `inode`, if they are certain under `lease`.
     pub fn attributes(&mut self, lease: LeaseNumber, inode: InodeNumber) -> Option<Attributes> {
-        match self.switch_to(lease) {
-            true => self.attributes.get(&inode).cloned(),
-            false => None,
+        if self.switch_to(lease) {
+            self.attributes.get(&inode).cloned()
+        } else {
+            None
         }
     }
 
     /// Returns what is certain of `name` under `lease`.
     pub fn name(&mut self, lease: LeaseNumber, directory: InodeNumber, name: &Name) -> NameState {
-        let names = match self.switch_to(lease) {
-            true => self.directories.get_mut(&directory),
-            false => None,
+        let names = if self.switch_to(lease) {
+            self.directories.get_mut(&directory)
+        } else {
+            None
         };
         names.map_or(NameState::Unknown, |names| names.get(name))
     }
@@ -277,9 +278,10 @@ impl LeaseView {
                 // A later change is known already.
                 continue;
             }
-            match is_kept {
-                true => self.attributes.insert(inode, attributes.clone()),
-                false => drop(self.attributes.remove(&inode)),
+            if is_kept {
+                self.attributes.insert(inode, attributes.clone())
+            } else {
+                drop(self.attributes.remove(&inode))
             }
         }
     }

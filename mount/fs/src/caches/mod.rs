@@ -9,9 +9,9 @@
 //!
 //! These modules do no I/O: their callers ask the cluster and send the commands.
 
-pub mod chunk_cache;
+pub(crate) mod chunk_cache;
 pub mod extent_cache;
-pub mod known_names;
-pub mod lease_view;
-pub mod page_tail;
-pub mod page_versions;
+pub(crate) mod known_names;
+pub(crate) mod lease_view;
+pub(crate) mod page_tail;
+pub(crate) mod page_versions;

@@ -62,7 +62,7 @@ impl<C: Cluster> Committer<C> {
     ) -> Result<(), FsError> {
         if self.join_held_append(node, &data, privileges) {
             // Not interruptible: the first part may be acknowledged to another caller.
-            uninterruptible(self.write_back.make_way_for(node.inode)).await?;
+            uninterruptible(self.write_back.commit_before(node.inode)).await?;
             let _lock = node.commit_lock.lock().await;
             return match held_stage(node) {
                 Some(AppendStage::Closed) => self.commit_held_append(node).await,
@@ -108,7 +108,7 @@ impl<C: Cluster> Committer<C> {
     /// meanwhile. Otherwise closes the held append. Returns whether `data` was joined.
     fn join_held_append(&self, node: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
         let mut state = node.state.lock();
-        let committed = state.committed.as_ref().map_or(0, |committed| committed.size);
+        let committed = state.committed_size();
         let buffer_end = state.buffer.end();
         let Some(held) = &mut state.held_append else {
             return false;
@@ -141,9 +141,10 @@ impl<C: Cluster> Committer<C> {
             held.clone()
         };
         let bytes = held.bytes();
-        let data = match held.second.is_empty() {
-            true => held.first,
-            false => Bytes::from([held.first, held.second].concat()),
+        let data = if held.second.is_empty() {
+            held.first
+        } else {
+            Bytes::from([held.first, held.second].concat())
         };
         let appended = self.sender.append_once(node, &[data], held.privileges).await;
         if let Err(error) = appended {

@@ -106,9 +106,10 @@ impl<C: Cluster> Filesystem<C> {
             Some(attributes) => attributes.clone(),
             None => entry_of(&outcome)?,
         };
-        match resizes {
-            true => Ok(self.pages.present_resized(attributes)),
-            false => Ok(self.pages.present(attributes).await),
+        if resizes {
+            Ok(self.pages.present_resized(attributes))
+        } else {
+            Ok(self.pages.present(attributes).await)
         }
     }
 

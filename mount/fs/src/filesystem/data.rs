@@ -353,9 +353,10 @@ impl<C: Cluster> Filesystem<C> {
     async fn require_space(&self, node: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
         let attributes = node.state.lock().attributes();
         let written = attributes.map_or(0, |attributes| attributes.allocated_bytes);
-        match bytes.saturating_sub(written) <= self.metadata.ask(Query::space()).await?.available_bytes {
-            true => Ok(()),
-            false => Err(FsError::NoSpace),
+        if bytes.saturating_sub(written) <= self.metadata.ask(Query::space()).await?.available_bytes {
+            Ok(())
+        } else {
+            Err(FsError::NoSpace)
         }
     }
 

@@ -243,14 +243,16 @@ impl<C: Cluster> Filesystem<C> {
         let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
         if !file.flags.write {
             // It may have created the file.
-            return match is_strict && self.write_back.follows_queue(node.inode) {
-                true => self.write_back.commit_queue().await.and(file.take_failure()),
-                false => Ok(()),
+            return if is_strict && self.write_back.follows_queue(node.inode) {
+                self.write_back.commit_queue().await.and(file.take_failure())
+            } else {
+                Ok(())
             };
         }
-        let committed = match self.write_back.defer_content(node) {
-            true => Ok(()),
-            false => self.committer.commit(node, Scope::Everything).await,
+        let committed = if self.write_back.defer_content(node) {
+            Ok(())
+        } else {
+            self.committer.commit(node, Scope::Everything).await
         };
         self.leases.lock().queue.closed(node.inode);
         file.take_failure().and(committed)
@@ -303,7 +305,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// Why they are not durable; [`FsError::Io`] if a deferred change in this directory was rejected.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
-        self.write_back.make_way_for(inode).await?;
+        self.write_back.commit_before(inode).await?;
         self.write_back.report_to_sync(inode)
     }
 }

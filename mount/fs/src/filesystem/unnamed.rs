@@ -27,7 +27,7 @@ use crate::interrupt::check_interrupted;
 use crate::metadata::inherit;
 use crate::open_flags::OpenFlags;
 use crate::queue::Deferral;
-use crate::send::{ChunkRetries, entry_of, name_chunks};
+use crate::send::{ChunkRetries, describe_chunks, entry_of};
 use crate::write_buffer::{Pack, PackRange};
 use crate::{Cluster, FreshContent as _};
 
@@ -123,8 +123,8 @@ impl Destination {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL, the setgid group and the quota of
-    /// `parent`. It is freed after its last close, or when the session ends, unless [`Filesystem::link`] has given it a name.
+    /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the setgid group of `parent`,
+    /// and counts towards a quota once it is linked. It is freed after its last close, or when the session ends, unless [`Filesystem::link`] has given it a name.
     pub async fn tmpfile(
         &self,
         parent: InodeNumber,
@@ -151,7 +151,7 @@ impl<C: Cluster> Filesystem<C> {
             .mutate_with(create, &acls, Deferral::IfAllowed)
             .await
         {
-            // Before feature level 15, an unnamed file cannot belong to a directory. Its quota then applies from the link on.
+            // Before feature level 15, an unnamed file inherits nothing in the cluster, so its group is chosen here.
             Err(FsError::InvalidArgument | FsError::NotSupported) => {
                 let directory = self.metadata.ask(Query::attributes(parent)).await?;
                 if directory.kind != FileKind::Directory {
@@ -267,7 +267,7 @@ impl<C: Cluster> Filesystem<C> {
             for pack in &packs {
                 chunks.push(self.sender.put_new_chunk(pack, None, &mut retries).await?);
             }
-            let (named, stored) = name_chunks::<C>(&packs, &chunks);
+            let (named, stored) = describe_chunks::<C>(&packs, &chunks);
             let sha256 = named
                 .first()
                 .map_or_else(|| Sha256::of(b""), |chunk| chunk.sha256);

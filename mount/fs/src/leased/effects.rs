@@ -17,7 +17,7 @@ pub struct Effects {
     /// Operations that create directories which are empty after the command.
     pub directories: Vec<usize>,
     /// Operations whose effects are in the cache.
-    pub held: Vec<usize>,
+    pub deferred: Vec<usize>,
     /// Whether names are created in directories that the command itself creates or, if they exist, opens.
     pub in_created: bool,
     /// Whether the first operation is one that the leader may drop.
@@ -32,14 +32,15 @@ impl Effects {
             inodes: Vec::new(),
             written: Vec::new(),
             directories: Vec::new(),
-            held: Vec::new(),
+            deferred: Vec::new(),
             in_created: false,
             has_piggyback: command.has_piggyback(),
         };
-        for (at, (held, operation)) in command.with_deferred().enumerate() {
-            match held.is_some() && operation.signature().content.is_none() {
-                true => effects.held.push(at),
-                false => effects.add(at, operation),
+        for (at, (deferred, operation)) in command.with_deferred().enumerate() {
+            if deferred.is_some() && operation.signature().content.is_none() {
+                effects.deferred.push(at)
+            } else {
+                effects.add(at, operation)
             }
         }
         effects
@@ -112,7 +113,7 @@ impl Effects {
                 OperationResult::Removed { inode, last: true } => view.forget(*inode),
                 // Without a lease on it nothing of it may be kept, its names neither.
                 OperationResult::Entry { inode, created: true }
-                    if lease.is_none() && self.held.contains(&at) =>
+                    if lease.is_none() && self.deferred.contains(&at) =>
                 {
                     view.forget(*inode);
                 }

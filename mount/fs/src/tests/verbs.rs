@@ -375,13 +375,13 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
         let (_, handle) = create(&fs, &format!("entry {at}")).await;
         fs.release(handle).await.unwrap();
     }
+    let directories = fs.directories();
     for (detail, bytes_max) in [(EntryDetail::Name, 1000), (EntryDetail::Attributes, 4096)] {
-        let handle = fs.directories().open_directory(ROOT).await.unwrap();
+        let handle = directories.open_directory(ROOT).await.unwrap();
         let mut all = Vec::new();
         loop {
             let offset = all.last().map_or(0, |item: &crate::DirectoryItem| item.cookie);
-            let page = fs
-                .directories()
+            let page = directories
                 .read_directory(handle, offset, detail, bytes_max)
                 .await
                 .unwrap();
@@ -402,8 +402,7 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
         );
         // Back to the middle, and to the start.
         let middle = all[1200].cookie;
-        let again = fs
-            .directories()
+        let again = directories
             .read_directory(handle, middle, detail, bytes_max)
             .await
             .unwrap();
@@ -413,8 +412,7 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
         let mut names = Vec::new();
         let mut offset = 0;
         while let Some(last) = {
-            let page = fs
-                .directories()
+            let page = directories
                 .read_directory(handle, offset, detail, 1 << 20)
                 .await
                 .unwrap();
@@ -428,7 +426,7 @@ async fn a_listing_returns_every_entry_once_from_any_offset() {
             "a rewound listing has the new entries"
         );
         fs.unlink(ROOT, b"new").await.unwrap();
-        fs.directories().release_directory(handle).unwrap();
+        directories.release_directory(handle).unwrap();
     }
 }
 

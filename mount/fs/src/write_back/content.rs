@@ -16,7 +16,7 @@ use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{FsError, InodeNumber};
 
 use super::WriteBack;
-use super::deferral::ENOUGH;
+use super::deferral::BATCH_ENTRIES;
 use crate::handles::{InodeState, Queued, Scope, SharedInode};
 use crate::leased::Leased;
 use crate::queue::WriteBackQueue;
@@ -80,11 +80,7 @@ impl<C: Cluster> WriteBack<C> {
             return false;
         };
         // A crash must not leave a file empty that was truncated to be written again.
-        let is_empty = state
-            .committed
-            .as_ref()
-            .is_none_or(|committed| committed.size == 0);
-        if is_empty
+        if state.committed_size() == 0
             && !state.is_unwritten()
             && waiting == Waiting::Nobody
             && !leased.queue.is_private(node.inode)
@@ -99,8 +95,9 @@ impl<C: Cluster> WriteBack<C> {
         queue.based_on(&leased.view);
         queue.take_appending(node.inode);
         add_entry(queue, node, state, last);
-        let is_due =
-            queue.last().is_multiple_of(ENOUGH) || !state.puts.is_empty() || self.is_half_full(queue, 0);
+        let is_due = queue.last().is_multiple_of(BATCH_ENTRIES)
+            || !state.puts.is_empty()
+            || self.is_half_full(queue, 0);
         if is_due && waiting == Waiting::Nobody {
             drop(self.start_commits(queue.last()));
         }
@@ -245,7 +242,7 @@ impl<C: Cluster> WriteBack<C> {
         scope: Scope,
     ) -> Result<DirectCommit<'a, C>, FsError> {
         let direct = self.announce_direct_commit(node, scope);
-        let made_way = self.make_way_for(node.inode).await;
+        let made_way = self.commit_before(node.inode).await;
         made_way.inspect_err(|_| node.state.lock().commit_later())?;
         Ok(direct)
     }

@@ -24,7 +24,7 @@ use crate::queue::{Deferral, Quota, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode};
 
 /// As many entries as one command has room for: they are committed without waiting for more.
-pub(super) const ENOUGH: u64 = 120;
+pub(super) const BATCH_ENTRIES: u64 = 120;
 /// How long nothing is held back after an unmount was announced. It may fail, and then the mount goes on.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 
@@ -94,7 +94,7 @@ impl<C: Cluster> WriteBack<C> {
         queue.append_change(change, now, how);
         let last = queue.last();
         drop((numbers, leased));
-        if last.is_multiple_of(ENOUGH) && self.options.durability == Durability::Fsync {
+        if last.is_multiple_of(BATCH_ENTRIES) && self.options.durability == Durability::Fsync {
             drop(self.start_commits(last));
         }
         self.open.update(&outcome.touched);
@@ -162,15 +162,19 @@ impl<C: Cluster> WriteBack<C> {
     ///
     /// # Errors
     /// As [`WriteBack::commit_queue`].
-    pub(crate) async fn make_way_for(self: &Arc<Self>, inode: InodeNumber) -> Result<(), FsError> {
-        match self.follows_queue(inode) {
-            true => self.commit_queue().await,
-            false => Ok(()),
+    pub(crate) async fn commit_before(self: &Arc<Self>, inode: InodeNumber) -> Result<(), FsError> {
+        if self.follows_queue(inode) {
+            self.commit_queue().await
+        } else {
+            Ok(())
         }
     }
 
     /// Like [`WriteBack::make_way_for`], for all that `operations` may change.
-    pub(crate) async fn make_way_for_all(self: &Arc<Self>, operations: &[Operation]) -> Result<(), FsError> {
+    pub(crate) async fn commit_before_operations(
+        self: &Arc<Self>,
+        operations: &[Operation],
+    ) -> Result<(), FsError> {
         let signatures = || operations.iter().map(Operation::signature);
         if signatures()
             .flat_map(Signature::names)

@@ -24,7 +24,7 @@ use quorumfs_proto::{
 
 use crate::leased::Leases;
 use crate::queue::Change;
-use crate::send::{ChunkRetries, Sender, entry_of, name_chunks};
+use crate::send::{ChunkRetries, Sender, describe_chunks, entry_of};
 use crate::write_buffer::Pack;
 use crate::{Cluster, FreshContent as _, OpenInode};
 
@@ -127,7 +127,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             None => (InodeNumber::ROOT, name_by_number("file", inode)?),
         };
         for _ in 0..ATTEMPTS_MAX {
-            let original = verdict(self.cluster.ask(Query::attributes(inode)).await)?;
+            let original = unless_rejected(self.cluster.ask(Query::attributes(inode)).await)?;
             let Some(seen) = seen
                 .as_ref()
                 .or(original.as_ref())
@@ -220,7 +220,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             mtime: None,
             privileges: Privileges::Keep,
         };
-        let (chunks, stored) = name_chunks::<C>(slice::from_ref(pack), slice::from_ref(&chunk));
+        let (chunks, stored) = describe_chunks::<C>(slice::from_ref(pack), slice::from_ref(&chunk));
         let operations = vec![write];
         self.leases
             .send_command(Command { chunks, operations }, &stored, 0)
@@ -280,14 +280,15 @@ impl<C: Cluster> RecoveryDirectory<C> {
 
     /// Returns the parent and the name of a directory; `None` if it has none.
     async fn place_of(&self, directory: InodeNumber) -> Result<Option<ParentAndName>, FsError> {
-        let Some(Attributes { parent, .. }) = verdict(self.cluster.ask(Query::attributes(directory)).await)?
+        let Some(Attributes { parent, .. }) =
+            unless_rejected(self.cluster.ask(Query::attributes(directory)).await)?
         else {
             return Ok(None);
         };
         let mut after = 0;
         loop {
             let list = Query::read_directory(parent, after, DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Name);
-            let Some(page) = verdict(self.cluster.ask(list).await)? else {
+            let Some(page) = unless_rejected(self.cluster.ask(list).await)? else {
                 return Ok(None);
             };
             let found = page.entries.iter().find(|entry| entry.inode == directory);
@@ -375,7 +376,7 @@ fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Resu
 ///
 /// # Errors
 /// Why the cluster has not decided.
-pub(super) fn verdict<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+pub(super) fn unless_rejected<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
     match result {
         Err(error) if error.is_undecided() => Err(error),
         result => Ok(result.ok()),

@@ -16,7 +16,7 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Command, FsError, InodeNumber, Name, Operation, Query};
 
 use super::WriteBack;
-use super::recovery::{Recovery, verdict};
+use super::recovery::{Recovery, unless_rejected};
 use crate::commit_lock::lock_after_append;
 use crate::queue::Change;
 use crate::write_buffer::Pack;
@@ -49,7 +49,7 @@ impl Incident {
     pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
         self.is_open() && !self.diverted.contains(&file.inode) && {
             let state = file.state.lock();
-            let size = state.committed.as_ref().map_or(0, |committed| committed.size);
+            let size = state.committed_size();
             let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
             ranges.any(|range| range.file_offset < size)
         }
@@ -203,7 +203,7 @@ impl<C: Cluster> WriteBack<C> {
         let is_named = |found: quorumfs_proto::Attributes| found.links > 0;
         let (Some(youngest), Some(true)) = (
             packs.last(),
-            verdict(self.cluster.ask(Query::attributes(file.inode)).await)?.map(is_named),
+            unless_rejected(self.cluster.ask(Query::attributes(file.inode)).await)?.map(is_named),
         ) else {
             return Ok(false);
         };
@@ -230,7 +230,7 @@ impl<C: Cluster> WriteBack<C> {
     async fn is_in_effect(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
         let [_, operation] = &change.operations;
         let inode_of = async |(parent, name): (Target, &Name)| match parent.number() {
-            Some(parent) => verdict(self.cluster.ask(Query::lookup(parent, name.clone())).await),
+            Some(parent) => unless_rejected(self.cluster.ask(Query::lookup(parent, name.clone())).await),
             None => Ok(None),
         };
         let Some((parent, name, used)) = operation.signature().names().last() else {
@@ -238,7 +238,8 @@ impl<C: Cluster> WriteBack<C> {
         };
         Ok(match used {
             NameUse::New => {
-                was_sent && verdict(self.cluster.ask(Query::attributes(change.subject)).await)?.is_some()
+                was_sent
+                    && unless_rejected(self.cluster.ask(Query::attributes(change.subject)).await)?.is_some()
             }
             NameUse::Removed => inode_of((parent, name)).await?.is_none(),
             _ => inode_of((parent, name))
