@@ -1,8 +1,7 @@
-//! When files were read last.
+//! Access times, by the `relatime` rule of mount(8).
 //!
-//! The rule is that of `relatime` (mount(8)): a read counts if the file was changed since the last one that counted, or after
-//! a day. So programs can tell whether somebody has seen the newest content, and most reads change nothing. The times are
-//! kept here, and told to the cluster later, many at once: reading waits for nothing, and costs next to nothing.
+//! A read updates atime if the file has changed since the last update, or after a day. Applications can thus tell whether the latest
+//! data was read, while most reads change nothing. Updates are collected here and sent in batches, so reads never wait for them.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -14,15 +13,15 @@ use quorumfs_proto::{Attributes, Command, InodeNumber, Operation, Timestamp};
 use crate::Cluster;
 use crate::handles::SharedInode;
 
-/// After this time a read counts in any case, as in Linux.
+/// The age of an atime at which any read updates it, as in Linux.
 const COUNTS_AFTER_S: i64 = 24 * 3600;
-/// Longest time for which the cluster does not know a time of access.
+/// Maximum delay before an update is sent to the cluster.
 const KEPT: Duration = Duration::from_secs(60);
 
-/// Most files whose times are kept. Beyond it reads are not noted until the cluster was told, which is a moment later.
+/// Maximum number of pending updates. Further reads are not recorded until the batch is sent, a moment later.
 const FILES_MAX: usize = 64 << 10;
 
-/// The times that the cluster does not know.
+/// The atime updates that have not been sent yet.
 #[derive(Debug, Default)]
 pub struct AccessTimes(Mutex<Times>);
 
@@ -34,7 +33,6 @@ struct Times {
 }
 
 impl AccessTimes {
-    /// Notes that a program has read the file.
     pub(crate) fn note_read<Put>(&self, node: &SharedInode<Put>, now: Timestamp) {
         let mut state = node.state.lock();
         let Some(committed) = &mut state.committed else {
@@ -48,14 +46,14 @@ impl AccessTimes {
         }
     }
 
-    /// Tells the cluster the times that it should know by now, or all of them.
+    /// Sends the updates that are due, or `all` of them.
     pub(crate) async fn commit(&self, cluster: &impl Cluster, all: bool) {
         let files = self.take(if all { Duration::ZERO } else { KEPT });
         for files in files.chunks(COMMAND_ACCESSED_MAX) {
             let accessed = Operation::Accessed {
                 files: files.to_vec(),
             };
-            // Nothing depends on it; a cluster of older nodes refuses it.
+            // Failures are ignored: nothing depends on atime, and older nodes reject the operation.
             let _ = cluster.mutate(Command::single(accessed), &[]).await;
         }
     }
@@ -69,7 +67,7 @@ impl AccessTimes {
         times.since.get_or_insert_with(Instant::now);
     }
 
-    /// Corrects `attributes` of the cluster.
+    /// Applies a pending update to `attributes` from the cluster.
     pub fn complete(&self, attributes: &mut Attributes) {
         let times = self.0.lock();
         if let Some(at) = times.files.get(&attributes.inode) {
@@ -77,7 +75,7 @@ impl AccessTimes {
         }
     }
 
-    /// Forgets the last read of a file, whose atime a program has set since.
+    /// Forgets the last read of a file, whose atime an application has set since.
     pub fn forget(&self, inode: InodeNumber) {
         self.0.lock().files.remove(&inode);
     }
@@ -94,7 +92,7 @@ impl AccessTimes {
     }
 }
 
-/// Whether a read at `now` counts.
+/// Whether a read at `now` updates atime.
 fn counts(attributes: &Attributes, now: Timestamp) -> bool {
     let changed = attributes.mtime.max(attributes.ctime);
     attributes.atime <= changed || now.seconds - attributes.atime.seconds >= COUNTS_AFTER_S
@@ -135,7 +133,7 @@ mod tests {
         let known = other.metadata().ask(Query::attributes(inode)).await.unwrap();
         assert_eq!((known.atime, known.ctime), (first, written.ctime));
 
-        // A program may set another time, also an older one.
+        // An application may set another time, also an older one.
         let (_, handle) = create(&fs, "set").await;
         write(&fs, handle, 0, b"new").await;
         read(&fs, handle, 0, 3).await;

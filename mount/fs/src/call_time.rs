@@ -68,7 +68,7 @@ pub(crate) async fn within_call_time<T>(
     Err(FsError::TimedOut)
 }
 
-/// Runs `committing` in a task, without a time limit: whoever waits may give up, but what programs have seen is committed.
+/// Runs `committing` in a task without a timeout. A caller may stop waiting, but acknowledged changes must still be committed.
 pub fn spawn_commit<T, F>(committing: F) -> impl Future<Output = Result<T, FsError>> + Unpin + use<T, F>
 where
     T: Send + 'static,

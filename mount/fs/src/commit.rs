@@ -1,12 +1,10 @@
-//! Committing dirty bytes.
+//! Decides when and how the dirty data of a file is committed. [`crate::send`] builds the commands.
 //!
-//! Invariants: commands that change the content of a file are sent under its commit lock, one after another, so that
-//! they take effect in the order of the writes; packs stay readable in the buffer until the command that names them is
-//! answered; a chunk is named only after its put was acknowledged (P2).
+//! Invariants: commands that change the data of a file are sent one at a time under its commit lock, so they take effect in the order
+//! of the writes. Packs stay readable in the buffer until their command has completed.
 //!
-//! The commits here are direct: they do not go through the journal, and no close of their bytes has returned. One that fails is not
-//! retried: its bytes are lost (as after a failed write-back in a kernel), the failure is recorded, and each handle reports it
-//! (`Failures`). The command itself is made in `send`.
+//! Data either joins the write-back queue or is committed *directly*. A failed direct commit is not retried: as after a failed
+//! write-back in the kernel, the data is lost and each handle reports the error ([`crate::failures`]).
 
 mod append;
 
@@ -32,8 +30,8 @@ use crate::write_back::{Waiting, WriteBack};
 use crate::write_buffer::{Due, Pack};
 use crate::{Cluster, Durability, FsOptions, OpenInode, Put};
 
-/// Maximum number of puts for which one command waits. A command that waited for all dirty bytes would free their room only when no put is left, and
-/// the network would be idle until the program has written more.
+/// Maximum number of unfinished puts that one command waits for. A command that waited for all of them would free buffer space only
+/// after the last put, and the network would be idle until the application has written more.
 const AWAITED_PUTS_MAX: usize = 8;
 
 /// Decides when the data of a file is committed, and whether through the write-back queue.
@@ -87,10 +85,10 @@ impl<C: Cluster> Committer<C> {
             .await
     }
 
-    /// Commits the bytes that must precede a change which others may see. If they are lost, the handles of the file say so.
+    /// Commits the data that must precede a change which other mounts can see. Lost data is reported to the handles of the file.
     ///
     /// # Errors
-    /// If they still wait for their commit: the change must not be made.
+    /// Fails if the data is still uncommitted. The change must not be made then.
     pub(crate) async fn commit_before_change(self: &Arc<Self>, node: &OpenInode<C>) -> Result<(), FsError> {
         match self.commit(node, Scope::Everything).await {
             Err(error) if !node.state.lock().is_clean() => Err(error),
@@ -98,17 +96,17 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Whether written bytes outlast the time of a call: their programs may not hear of a failure.
+    /// Whether commits continue after a call has timed out, because the application might never learn of a failure.
     fn keeps_bytes(&self) -> bool {
         self.options.durability == Durability::Fsync
     }
 
-    /// Commits the journal; if possible with the bytes of `node`, in one command. Returns whether that was possible.
+    /// Tries to commit the data of `node` as part of the write-back queue. Returns false if it needs a direct commit.
     async fn commit_with_queue(&self, node: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
         if scope != Scope::Everything {
             return Ok(false);
         }
-        // First, so that no entry of another program waits for them. Their commit finds out how they ended.
+        // Finish the puts first, so that entries of other applications do not wait for them. The commit checks their results.
         self.dirty.seal(node, scope);
         let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
         self.write_back
@@ -181,7 +179,7 @@ impl<C: Cluster> Committer<C> {
             };
             drop(direct);
             if is_behind {
-                // Writers may wait for the room that these packs take.
+                // Writers may be waiting for the buffer space of these packs.
                 committer.commit_in_background(&node, Scope::Sealed);
             }
             committer.open.remove_if_idle(&node);
@@ -207,8 +205,8 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Sends `operation`, which refers to `node`, together with the commit of the bytes written before the call: in the
-    /// same command, unless the cluster refuses that.
+    /// Sends `operation`, which refers to `node`, together with the commit of the bytes written before the call: in the same command,
+    /// unless the cluster rejects that.
     pub(crate) async fn commit_with(
         &self,
         node: &OpenInode<C>,
@@ -262,7 +260,7 @@ impl<C: Cluster> Committer<C> {
             };
             match sent {
                 Err(error) if !packs.is_empty() && is_rejection(error) => {
-                    // Sent separately, to find out which of the two was refused.
+                    // Sent separately, to find out which of the two was rejected.
                     let _recorded = self.sender.send_or_discard(node, &packs).await;
                     return self.sender.send(node, &[], &add).await;
                 }
@@ -275,8 +273,7 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Adds `data` to the file's buffer, once the mount has room for it. `page_write` describes a write that went
-    /// through the kernel's pages.
+    /// Adds `data` to the file's buffer once the mount has space for it. `page_write` is set for a write through the page cache.
     pub(crate) async fn buffer(
         self: &Arc<Self>,
         node: &OpenInode<C>,
@@ -292,7 +289,7 @@ impl<C: Cluster> Committer<C> {
                 .queued
                 .is_some_and(|queued| queued.through == Queued::UNSEALED)
             {
-                // The journal has admitted the appends before this write, and not the write.
+                // Seal the deferred appends first, because the queue has admitted them but not this write.
                 self.dirty.seal_locked(node, &mut state);
             }
             if let Some(sent) = page_write {
@@ -326,7 +323,7 @@ impl<C: Cluster> Committer<C> {
     }
 }
 
-/// Returns the packs up to `last` for the next command: no more than [`AWAITED_PUTS_MAX`] of them may still be on their way.
+/// Returns the packs up to `last` for the next command, of which at most [`AWAITED_PUTS_MAX`] have unfinished puts.
 fn next_ready_batch<F: Future>(state: &InodeState<Shared<F>>, last: u64) -> Vec<Arc<Pack>>
 where
     F::Output: Clone,
@@ -345,7 +342,7 @@ where
         .collect()
 }
 
-/// Whether the cluster refused the command because of what it requests.
+/// Whether the cluster definitely rejected one of the command's operations.
 fn is_rejection(error: FsError) -> bool {
     !error.is_undecided() && error != FsError::ChunkDead
 }

@@ -15,27 +15,21 @@ use crate::interrupt::interruptible;
 /// Time that a commit waits for a second part: longer than the kernel takes to send it. An `fsync` directly after such
 /// a write waits as long.
 const SECOND_PART_WAIT: Duration = Duration::from_millis(20);
-/// The same for a background commit, which can start at any moment: longer than a busy machine delays the writer.
+/// The wait of a background commit, which can start at any moment. It exceeds the scheduling delays of a busy machine.
 const SECOND_PART_WAIT_BACKGROUND: Duration = Duration::from_millis(200);
-/// The same for both if a second part is known to exist. Bounded, because its program may be killed before it sends it.
+/// The wait of any commit if a second part is known to follow. It is bounded because the writer may be killed first.
 const SECOND_PART_WAIT_KNOWN: Duration = Duration::from_secs(1);
-/// Least number of looks for it by a background commit.
+/// Minimum number of times that a background commit checks for the second part.
 const BACKGROUND_POLLS_MIN: u32 = 20;
 /// Interval at which the arrival of the second part is checked.
 const SECOND_PART_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Waits for the commit lock of `node`.
-///
-/// # Errors
-/// [`FsError::TimedOut`] if the caller is interrupted.
+/// Waits for the commit lock of `node`. Fails with [`FsError::TimedOut`] if the caller is interrupted.
 pub async fn lock_commits<Put>(node: &SharedInode<Put>) -> Result<MutexGuard<'_, ()>, FsError> {
     interruptible(node.commit_lock.lock().map(Ok)).await
 }
 
-/// Waits for the commit lock and then until no append of `node` is incomplete.
-///
-/// # Errors
-/// [`FsError::TimedOut`] if the caller is interrupted.
+/// Like [`lock_commits`], and then waits for the second part of an incomplete append.
 pub async fn lock_after_append<Put>(node: &SharedInode<Put>) -> Result<MutexGuard<'_, ()>, FsError> {
     let lock = lock_commits(node).await?;
     // With the lock held no other first part can arrive. The second part does not need the lock.
@@ -45,11 +39,11 @@ pub async fn lock_after_append<Put>(node: &SharedInode<Put>) -> Result<MutexGuar
     Ok(lock)
 }
 
-/// Like [`lock_after_append`], for a commit without a caller. It yields the lock while it waits, to commits with a
-/// caller and to further appends, each of which commits what was written before it.
+/// Like [`lock_after_append`], for a background commit. While waiting, it yields the lock to foreground commits and to further
+/// appends, each of which commits all earlier writes.
 ///
-/// It looks several times even if the time is over: when the whole machine has stopped between the two parts, the writer
-/// still needs a moment to send the second.
+/// It polls several times even after the deadline: if the whole machine was paused between the two parts, the writer still needs a
+/// moment to send the second.
 pub async fn lock_in_background<Put>(node: &SharedInode<Put>) -> MutexGuard<'_, ()> {
     let mut polls = 0;
     loop {
@@ -63,8 +57,7 @@ pub async fn lock_in_background<Put>(node: &SharedInode<Put>) -> MutexGuard<'_, 
     }
 }
 
-/// Returns since when the held append of `node` lacks a second part, and how long a commit waits for it: `wait`, unless it
-/// is known to exist. `None` if none can be joined.
+/// If the held append of `node` can still get a second part, returns when the wait began and how long it may last.
 fn expected_second_part<Put>(node: &SharedInode<Put>, wait: Duration) -> Option<(Instant, Duration)> {
     let state = node.state.lock();
     let held = state.held_append.as_ref()?;

@@ -1,9 +1,8 @@
-//! A set whose members can be in it several times.
+//! A multiset.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Counted<Key>(HashMap<Key, u32>);
 

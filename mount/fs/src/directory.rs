@@ -27,10 +27,10 @@ const DOT_COOKIE: u64 = 1;
 /// The cookie of "..".
 const DOT_DOT_COOKIE: u64 = 2;
 
-/// Bytes of names per query: some thousands of names.
+/// The size of a page of names, enough for a few thousand.
 const PAGE_BYTES: u32 = 256 << 10;
 
-/// Most pages cached for all open directories, about 32 MiB. A reader whose page was dropped queries it again.
+/// Maximum number of pages cached for all open directories, about 32 MiB. A reader whose page was dropped queries it again.
 const PAGES_MAX: usize = 64;
 
 /// Bytes that an entry takes in a caller's buffer in addition to its name, without and with attributes (the larger of
@@ -39,8 +39,8 @@ const ITEM_OVERHEAD_BYTES: usize = 24;
 const DETAILED_ITEM_OVERHEAD_BYTES: usize = 152;
 const NAME_PADDING_BYTES: usize = 8;
 
-/// Share of the caller's buffer that is queried, in eighths. An entry with attributes takes less in the cluster's
-/// answer than in the buffer, and entries that do not fit would be queried in vain.
+/// Share of the caller's buffer that is queried, in eighths. An entry with attributes takes less in the cluster's reply than in the
+/// buffer, and entries that do not fit would be queried in vain.
 const QUERIED_EIGHTHS: usize = 7;
 
 /// An entry of a listing.
@@ -56,7 +56,7 @@ pub struct DirectoryItem {
     pub cookie: u64,
     /// The attributes, if requested; never for "." and "..", nor while another mount has a write lease on the inode.
     pub attributes: Option<Attributes>,
-    /// Whether they are the newest. If not, they must not be kept.
+    /// Whether the attributes are current. Otherwise they must not be cached.
     pub is_newest: bool,
 }
 
@@ -86,7 +86,7 @@ struct OpenDirectory {
     page: tokio::sync::Mutex<Option<Page>>,
 }
 
-/// The open directories of a mount. The kernel bounds their number by the descriptors of programs.
+/// The open directories of a mount. The kernel's limits on file descriptors bound their number.
 #[derive(Debug, Default)]
 struct OpenDirectories {
     table: Mutex<(Handle, HashMap<Handle, Arc<OpenDirectory>>)>,
@@ -114,7 +114,6 @@ impl OpenDirectories {
         with_page.push_back(handle);
     }
 
-    /// Removes a handle.
     fn close(&self, handle: Handle) -> Option<Arc<OpenDirectory>> {
         self.with_page.lock().retain(|other| *other != handle);
         self.table.lock().1.remove(&handle)
@@ -174,11 +173,11 @@ impl<C: Cluster> Directories<C> {
         Ok(handle)
     }
 
-    /// Returns the entries after `offset` (0 restarts the listing), as many as fit into `bytes_max` of the caller's
-    /// buffer; none at the end.
+    /// Returns the entries after `offset` (0 restarts the listing), as many as fit into `bytes_max` of the caller's buffer; none at
+    /// the end.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if there is no such handle; [`FsError::InvalidArgument`] if the first entry does not fit.
+    /// [`FsError::InvalidArgument`] if the first entry does not fit.
     pub async fn read_directory(
         &self,
         handle: Handle,
@@ -276,7 +275,7 @@ impl<C: Cluster> Directories<C> {
                 tracing::error!(%inode, after, "the cluster returned an empty page of a listing that has not ended");
                 Err(FsError::Io)
             }
-            // Removed while open: such a directory is empty. One of a deleted snapshot was not, and a backup must not believe it.
+            // A directory that was removed while open is empty. A directory of a deleted snapshot must not appear empty to a backup.
             Err(FsError::NotFound | FsError::Stale) if !inode.is_past() => Ok(Page {
                 after,
                 end: true,
@@ -317,10 +316,7 @@ impl<C: Cluster> Directories<C> {
         }
     }
 
-    /// Ends a directory handle.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if there is no such handle.
+    /// Releases a directory handle.
     pub fn release_directory(&self, handle: Handle) -> Result<(), FsError> {
         self.handles.close(handle).map(|_| ()).ok_or(FsError::Stale)
     }
@@ -374,10 +370,7 @@ impl Listing {
         self.items.last().is_some_and(|item| item.cookie > DOT_DOT_COOKIE)
     }
 
-    /// Returns the entries.
-    ///
-    /// # Errors
-    /// [`FsError::InvalidArgument`] if not even the first entry fits, like getdents(2).
+    /// Like getdents(2), fails with [`FsError::InvalidArgument`] if not even the first entry fits.
     fn finish(self) -> Result<Vec<DirectoryItem>, FsError> {
         if self.items.is_empty() && self.is_full {
             return Err(FsError::InvalidArgument);

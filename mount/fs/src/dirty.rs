@@ -1,7 +1,7 @@
-//! The dirty bytes of a mount: which files have them, and how many there are.
+//! Buffers and seals written data, starts its puts, and limits the total amount of dirty data.
 //!
-//! Invariant: a file is listed exactly while it has uncommitted bytes, with its memory footprint as charge. The lock is
-//! the innermost: it is taken with a file's state locked, and no lock is taken under it.
+//! Invariant: a file is listed exactly while it has uncommitted data, and is charged its memory footprint. The lock on the totals is
+//! taken while a file's state is locked, and no other lock is taken under it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::handles::{InodeState, Scope, SharedInode};
 use crate::write_buffer::Pack;
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
-/// This part of the limit is kept for files that have less than it: a large copy does not hold up the writes of others.
+/// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does not block other
+/// writers.
 const RESERVE_DIVISOR: u64 = 16;
 
 #[derive(Debug)]
@@ -29,8 +30,8 @@ struct Totals<Put> {
     nodes: BTreeMap<InodeNumber, Arc<SharedInode<Put>>>,
 }
 
-/// Most puts of one file that are under way. That keeps network and disks busy; more would only wait there, before the puts and
-/// commands of other programs.
+/// Maximum number of puts in flight for one file. That saturates the network and the disks; more would only delay the puts and
+/// commands of other applications.
 const FILE_PUTS_MAX: usize = 32;
 
 /// The uncommitted data of all files of a mount.
@@ -85,7 +86,6 @@ impl<C: Cluster> DirtyData<C> {
         self.totals.lock().nodes.values().cloned().collect()
     }
 
-    /// Whether no file has dirty bytes.
     pub(crate) fn is_empty(&self) -> bool {
         self.totals.lock().nodes.is_empty()
     }
@@ -95,7 +95,7 @@ impl<C: Cluster> DirtyData<C> {
         self.totals.lock().bytes
     }
 
-    /// Waits until there is room for more dirty bytes of `node`. Calls `write_back_all` each time there is none.
+    /// Waits until there is space for more dirty data of `node`. Calls `write_back_all` whenever there is none.
     pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) {
         let kept = self.options.dirty_bytes_max / RESERVE_DIVISOR;
         loop {

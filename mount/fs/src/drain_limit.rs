@@ -1,17 +1,16 @@
-//! How much the journal may hold: what this mount has been measured to commit in one second.
+//! Limits the write-back queue to the amount that this mount has been measured to commit in one second.
 //!
-//! Another mount that recalls a lease waits for the whole journal, and a crash loses it. A fixed size would be a moment on a fast
-//! network and half a minute on a slow one.
+//! A mount that recalls a lease waits for the whole queue, and a crash loses it. A queue of fixed size would drain in a moment on a
+//! fast network and in half a minute on a slow one.
 //!
-//! Each put and each command shows a rate that the path to the cluster has at least, and raises the limit to that. An entry that took
-//! too long halves it.
+//! Each put and each command gives a lower bound on the throughput, and raises the limit accordingly. A late commit halves the limit.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use quorumfs_proto::limits::{QUEUE_BYTES_MAX, QUEUE_ENTRIES_MAX};
 
-/// The time in which the journal should be committed.
+/// The time in which the queue should be committed.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// The limits before the first measurement: a second at 2 Mbit/s, and one command.
 const BYTES_AT_FIRST: u64 = 256 << 10;
@@ -20,7 +19,7 @@ const ENTRIES_AT_FIRST: u64 = 128;
 const BYTES_MIN: u64 = 64 << 10;
 const ENTRIES_MIN: u64 = 16;
 
-/// See the module documentation. Concurrent updates may lose a measurement, which does no harm.
+/// The current limits. Concurrent updates may lose a measurement, which is harmless.
 #[derive(Debug)]
 pub(crate) struct DrainLimit {
     bytes: AtomicU64,
@@ -45,7 +44,7 @@ impl DrainLimit {
         self.entries.load(Relaxed) as usize
     }
 
-    /// Notes that so many bytes and entries reached the cluster within `time`.
+    /// Records that `bytes` and `entries` reached the cluster within `time`.
     pub(crate) fn measured(&self, bytes: u64, entries: u64, time: Duration) {
         let per_drain_time = |amount: u64| (amount as f64 * DRAIN_TIME.div_duration_f64(time)) as u64;
         self.bytes
@@ -54,7 +53,7 @@ impl DrainLimit {
             .fetch_max(per_drain_time(entries).min(QUEUE_ENTRIES_MAX as u64), Relaxed);
     }
 
-    /// Notes that an entry was committed `delay` after its commit was due.
+    /// Records that an entry was committed `delay` after its commit was due.
     pub(crate) fn committed_after(&self, delay: Duration) {
         if delay > DRAIN_TIME {
             self.bytes.store((self.bytes() / 2).max(BYTES_MIN), Relaxed);

@@ -1,9 +1,9 @@
-//! Which handles of a file are told that a commit has failed. Pure.
+//! Decides which handles of a file report a failed commit.
 
 use quorumfs_proto::FsError;
 
-/// Failed commits of one file, reported like failed write-back in Linux (`errseq_t`): once to each handle that was
-/// open, and, until reported to any handle, to the next handle too.
+/// The failed commits of one file. As with `errseq_t` in Linux, a failure is reported once to each handle that was open, and also to
+/// handles that are opened before any handle has reported it.
 #[derive(Clone, Copy, Debug)]
 pub struct Failures {
     pub(crate) count: u64,
@@ -22,7 +22,6 @@ impl Default for Failures {
 }
 
 impl Failures {
-    /// Records a failed commit.
     pub fn record(&mut self, error: FsError) {
         self.count += 1;
         self.last = error;

@@ -43,10 +43,10 @@ use crate::unlinked::Unlinked;
 use crate::write_back::{Holder, RecoveryDirectory, WriteBack};
 use crate::{Cluster, FsOptions, Put, Synchronous};
 
-/// Shortest period of the background tasks.
+/// Minimum period of the background tasks.
 const TICK_MS_MIN: u64 = 10;
 
-/// Files that [`Filesystem::flush_all`] commits concurrently.
+/// Maximum number of files that [`Filesystem::commit_all`] commits concurrently.
 const CONCURRENT_COMMITS_MAX: usize = 16;
 
 /// A mounted filesystem. The crate documentation describes its components.
@@ -72,13 +72,13 @@ pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Makes a filesystem on `cluster` and starts its background tasks under `tasks`; they end when it is dropped. Must
-    /// be called within a tokio runtime. It takes no leases, so each call asks the cluster.
+    /// Creates a filesystem without leases, so every call goes to the cluster. Its background tasks run under `tasks` and end when it
+    /// is dropped. Must be called within a tokio runtime.
     pub fn new(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
         Filesystem::start(cluster, options, tasks, false)
     }
 
-    /// Like [`Filesystem::new`], with leases: it answers from memory, and holds changes back.
+    /// Like [`Filesystem::new`], but takes leases, which let it cache metadata and defer changes.
     pub fn with_leases(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
         let filesystem = Filesystem::start(cluster, options, tasks, true);
         let cluster = &filesystem.cluster;
@@ -175,7 +175,7 @@ impl<C: Cluster> Filesystem<C> {
         &self.leases
     }
 
-    /// Gives access to the coordination with the kernel's page cache.
+    /// Gives access to the component that manages the kernel's page cache.
     pub fn pages(&self) -> &Arc<KernelPages<C>> {
         &self.pages
     }
@@ -218,11 +218,12 @@ impl<C: Cluster> Filesystem<C> {
         committed.and(self.write_back.report_to_unmount())
     }
 
-    /// Commits all changes and written bytes, and returns the first failure. Programs are still told of theirs.
+    /// Commits all deferred changes and dirty data, and returns the first failure. Failures are still reported to the affected
+    /// handles.
     pub async fn commit_all(&self) -> Result<(), FsError> {
         let queue = self.write_back.commit_queue().await;
         let commit = |node| async move { self.committer.commit(&node, Scope::Everything).await }.boxed();
-        // Collected, because the compiler cannot show that a stream with this closure may pass between threads.
+        // Collected first, because the compiler cannot prove that a stream with this closure is `Send`.
         let commits: Vec<_> = self.dirty.nodes().into_iter().map(commit).collect();
         let results = stream::iter(commits)
             .buffer_unordered(CONCURRENT_COMMITS_MAX)
@@ -231,8 +232,7 @@ impl<C: Cluster> Filesystem<C> {
         queue.and(results.into_iter().collect())
     }
 
-    /// Commits entries of the journal and dirty bytes that are older than [`FsOptions::dirty_age_ms`]. Returns when
-    /// the filesystem is dropped.
+    /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`]. Returns when the filesystem is dropped.
     async fn run_write_back(filesystem: Weak<Filesystem<C>>) {
         let Some(mut ticks) = Ticks::new(filesystem) else {
             return;
@@ -266,7 +266,7 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Sets the kernel that is asked about other uses than open files. Without it only open files count.
+    /// Connects the kernel, which knows of uses of an inode other than open files. Without it, only open files keep an inode alive.
     pub fn set_kernel_inodes(&self, kernel: Arc<dyn KernelInodes>) {
         self.reclaimer.set_kernel(kernel);
         self.recent_lookups.allow_opens_without_lookup();
@@ -297,7 +297,7 @@ impl<C: Cluster> Ticks<C> {
     }
 }
 
-/// The cache as the cluster sees it. Weak, because the filesystem has the cluster.
+/// Receives lease recalls from the cluster. The reference is weak, because the filesystem owns the cluster client.
 pub(crate) struct Recalls<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
 
 impl<C: Cluster> LeaseHolder for Recalls<C> {
@@ -312,8 +312,8 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
                 .any(|recalled| leased.queue.changes(recalled.inode));
             (leased.view.recall(index, recalled), is_deferred)
         };
-        // A deferred removal needs no write lease on its file. No other session may get one before it is committed, or the two journals
-        // could wait for each other.
+        // A deferred removal needs no write lease on its file. No other session may get that lease before the removal is committed,
+        // or the two write-back queues could deadlock.
         let committed = OptionFuture::from(is_deferred.then(|| filesystem.write_back.drain_queue()));
         let forgotten = OptionFuture::from(
             filesystem
@@ -342,7 +342,7 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
 
     fn commit_all(&self) -> BoxFuture<'static, ()> {
         let filesystem = self.0.upgrade();
-        // In a task of its own: a commit must not be dropped half way.
+        // Spawned, because a commit must not be dropped halfway.
         let committing = quorumfs_runtime::spawn(async move {
             let filesystem = filesystem?;
             // The response tells the leader that all closed files are committed, so the timeout of calls must not end this wait.

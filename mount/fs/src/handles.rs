@@ -1,11 +1,8 @@
-//! Open files: handles, and one [`SharedInode`] for all handles of a file.
+//! Open files: their handles, and one [`SharedInode`] for all handles of a file. This module does not know the cluster.
 //!
-//! Invariants: an inode is in the table from before its open is sent to the cluster until its last handle is gone and
-//! its last dirty byte is committed or lost; so an inode in use is never reported as not open. A failed commit is
-//! remembered until it is reported. Locks are held briefly and taken in the order table, state; neither is held across
-//! an await.
-//!
-//! This module must not know commands or the cluster; the type of a put in flight is a parameter.
+//! Invariants: an inode is in the table from before its open is sent until its last handle is released and its last dirty byte is
+//! committed or lost, so an inode in use is never reported as unused. A failed commit is remembered until it is reported. The table
+//! is locked before the state of a file, and neither lock is held across an await.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -42,16 +39,13 @@ pub enum Scope {
 /// A file that is open or dirty.
 #[derive(Debug)]
 pub struct SharedInode<Put> {
-    /// The inode number.
     pub inode: InodeNumber,
-    /// Held while commands that change the content of this file are sent, so that they take effect in the order of the
-    /// writes.
+    /// Held while commands that change the content of this file are sent, so that they take effect in the order of the writes.
     pub commit_lock: tokio::sync::Mutex<()>,
     /// Held while the kernel's pages of this file are dropped.
     pub page_drop_lock: Arc<tokio::sync::Mutex<()>>,
     /// The puts of this file, for the timeout of calls that wait for them.
     pub(crate) uploads: Uploads,
-    /// All other state.
     pub state: Mutex<InodeState<Put>>,
 }
 
@@ -61,12 +55,10 @@ impl<Put> SharedInode<Put> {
     }
 }
 
-/// The state of an open file.
 #[derive(Debug)]
 pub struct InodeState<Put> {
-    /// The newest attributes of the cluster; `None` until the first open is answered.
+    /// The newest attributes from the cluster; `None` until the first open has completed.
     pub committed: Option<Attributes>,
-    /// Uncommitted bytes.
     pub buffer: WriteBuffer,
     /// The last append, held because more of it may follow. It precedes the bytes in `buffer`.
     pub held_append: Option<HeldAppend>,
@@ -78,7 +70,7 @@ pub struct InodeState<Put> {
     pub tail: PageTail,
     /// Whether the kernel's pages are about to be dropped, because no lease covers them.
     pub pages_expire: bool,
-    /// Number of handles through which programs can modify the kernel's pages.
+    /// Number of handles through which applications can modify the kernel's pages.
     pub page_writers: u32,
     /// The last byte that this mount appended.
     pub last_appended: Option<LastByte>,
@@ -90,40 +82,38 @@ pub struct InodeState<Put> {
     pub privileges_sent: Privileges,
     /// Time at which the oldest unsealed byte was written.
     pub dirty_since: Option<Instant>,
-    /// While dirty: the session that had a lock on the file, and has released it. No other may commit the bytes.
+    /// The session that held, and has released, a lock while the dirty data was written. No other session may commit that data.
     pub locked_in: Option<SessionId>,
-    /// The uncommitted bytes that the journal has.
     pub queued: Option<Queued>,
-    /// The last pack that an entry of the journal has had.
+    /// The sequence of the last pack that was added to the write-back queue.
     pub queued_through: u64,
-    /// Number of pending commits that do not go through the journal.
+    /// Number of pending commits that do not go through the queue.
     pub direct_commits: u32,
-    /// Whether the cluster has refused the creation of the file.
+    /// Whether the cluster has rejected the creation of the file.
     pub is_lost: bool,
     /// The scope of the queued background commit.
     pub queued_commit: Option<Scope>,
     /// The bytes charged to the mount's dirty bytes.
     pub charged_bytes: u64,
-    /// Failed commits.
     pub failures: Failures,
 }
 
-/// Bytes that the journal has. After an eviction they are committed only over the content that they were written over.
+/// The data of a file that is in the write-back queue. After an eviction, it is committed only if the file is unchanged.
 #[derive(Clone, Copy, Debug)]
 pub struct Queued {
-    /// The sequence of their last pack, or [`Queued::UNSEALED`].
+    /// The sequence of the last queued pack, or [`Queued::UNSEALED`].
     pub through: u64,
-    /// The same for those whose close or append has returned. The programs of the others wait for the result.
+    /// The sequence of the last pack whose close or append has returned. Callers are still waiting for later packs.
     pub acknowledged: u64,
-    /// The tenure in which the oldest were queued.
+    /// The tenure in which the oldest data was queued.
     pub tenure: Tenure,
-    /// The version of that content, after the commits of this mount.
+    /// The content version that the file has if only this mount has committed to it.
     pub content_version: u64,
     /// Whether the file had a name.
     pub is_named: bool,
-    /// The size of the file with them.
+    /// The size of the file including the queued data.
     pub size: u64,
-    /// Whether they are all appends.
+    /// Whether all queued data was appended.
     pub are_appends: bool,
 }
 
@@ -135,32 +125,25 @@ impl Queued {
 /// The last byte of a file at a version of its content.
 #[derive(Clone, Copy, Debug)]
 pub struct LastByte {
-    /// The content version.
     pub version: u64,
-    /// The offset of the byte.
     pub at: u64,
-    /// The value of the byte.
     pub byte: u8,
 }
 
 /// Appended bytes that are not committed.
 #[derive(Clone, Debug)]
 pub struct HeldAppend {
-    /// The first part.
     pub first: Bytes,
     /// The second part; may be empty.
     pub second: Bytes,
-    /// Whether the append drops privileges.
     pub privileges: Privileges,
-    /// The arrival of the first part; after its answer, the time of the answer.
+    /// When the first part arrived, and later when it was replied to.
     pub since: Instant,
-    /// Whether a second part can be joined.
     pub stage: AppendStage,
     /// Whether a second part is known to follow.
     pub expects_more: bool,
 }
 
-/// The stage of a [`HeldAppend`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendStage {
     /// A second part can be joined, with or without the commit lock.
@@ -176,18 +159,18 @@ impl HeldAppend {
     }
 }
 
-/// Most closed files with unreported failures. Beyond it the oldest is dropped; it was logged.
+/// Maximum number of closed files with unreported failures. Beyond that, the oldest is dropped; it was logged.
 const UNREPORTED_FILES_MAX: usize = 1024;
 
 impl<Put> InodeState<Put> {
-    /// Whether the file is open for writing and had no extended attributes when it was last looked at.
+    /// Whether the file is open for writing and its latest known attributes show no extended attributes.
     pub fn has_no_attributes_for_writers(&self) -> bool {
         let attributes = self.committed.as_ref();
         self.page_writers > 0 && attributes.is_some_and(|attributes| attributes.xattr_count == 0)
     }
 
-    /// Returns the error to report for a change that the cluster has refused with `error`. If the file does not exist because its
-    /// deferred creation was rejected, that is the cause of the rejection.
+    /// Returns the error to report for a rejected change. If the file is missing because its deferred creation failed, the error of
+    /// that creation replaces ESTALE.
     pub fn explain(&self, error: FsError) -> FsError {
         if self.is_lost && error == FsError::Stale {
             self.failures.last
@@ -215,7 +198,7 @@ impl<Put> InodeState<Put> {
         self.buffer.is_clean() && self.held_append.is_none()
     }
 
-    /// Notes that a commit was given up before it began: its bytes are committed by their age, even if they are sealed.
+    /// Schedules the data for a commit by age, even if it is sealed, because a commit was abandoned before it began.
     pub fn commit_later(&mut self) {
         if !self.is_clean() {
             self.dirty_since.get_or_insert_with(Instant::now);
@@ -231,8 +214,8 @@ impl<Put> InodeState<Put> {
         self.held_append.as_ref().map_or(0, |held| held.bytes() as u64)
     }
 
-    /// Replaces the attributes unless the known ones are newer. Every change increases ctime, but that of a change that is
-    /// held back is this mount's estimate, and may be later than what the cluster makes of it. So the content decides first.
+    /// Replaces the attributes unless the known ones are newer. Every change increases ctime, but the ctime of a deferred change is
+    /// an estimate that may be later than the cluster's, so the content version is compared first.
     pub fn update_attributes(&mut self, newer: &Attributes) {
         let is_older = |committed: &Attributes| {
             (newer.content_version, newer.ctime) < (committed.content_version, committed.ctime)
@@ -245,7 +228,7 @@ impl<Put> InodeState<Put> {
     /// Like [`InodeState::update_attributes`], after a command of this mount has changed the content.
     pub fn content_committed(&mut self, attributes: &Attributes) {
         self.update_attributes(attributes);
-        // A gap means that another session has written, and the queued bytes must not go over that.
+        // A gap means that another session has written, and the queued data must not overwrite that.
         if let Some(queued) = &mut self.queued
             && attributes.content_version == queued.content_version + 1
         {
@@ -253,7 +236,7 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Notes that the journal has the bytes up to the pack `through`.
+    /// Records that the packs up to `through` are in the write-back queue.
     pub fn queue(&mut self, tenure: Tenure, through: u64, is_acknowledged: bool, are_appends: bool) {
         let (committed, size) = (self.committed.as_ref(), self.size());
         let queued = self.queued.get_or_insert(Queued {
@@ -277,7 +260,7 @@ impl<Put> InodeState<Put> {
             .is_some_and(|queued| pack.sequence <= queued.acknowledged)
     }
 
-    /// Returns the attributes with the size that programs saw when bytes were queued last, whatever others have done since.
+    /// Returns the attributes with the size that applications saw when data was last queued, ignoring later changes by other mounts.
     pub fn queued_attributes(&self) -> Option<Attributes> {
         let size = self.queued?.size.max(self.buffer.end());
         Some(Attributes {
@@ -286,7 +269,7 @@ impl<Put> InodeState<Put> {
         })
     }
 
-    /// Notes that a program has set attributes after the uncommitted writes, whose commit must not change them again.
+    /// Records that an application has set attributes after the uncommitted writes, whose commit must not change them again.
     pub fn attributes_set(&mut self, changes: &AttributeChanges) {
         if changes.mtime.is_some() {
             self.mtime = None;
@@ -332,11 +315,8 @@ impl<Put> InodeState<Put> {
 /// An open handle of a file.
 #[derive(Debug)]
 pub struct OpenFile<Put> {
-    /// The file.
     pub node: Arc<SharedInode<Put>>,
-    /// The flags of the open.
     pub flags: OpenFlags,
-    /// The read-ahead state of this handle.
     pub readahead: Mutex<Readahead>,
     /// The page drop that the first request of this handle proves to have happened.
     pub drop_id: Mutex<Option<DropId>>,
@@ -346,20 +326,14 @@ pub struct OpenFile<Put> {
 }
 
 impl<Put> OpenFile<Put> {
-    /// Consumes the unreported failure of this handle.
-    ///
-    /// # Errors
-    /// The last failed commit since the open or the last call; after the open also an earlier one that was never
-    /// reported.
+    /// Returns and consumes the last commit failure that this handle has not reported; see [`Failures`].
     pub fn take_failure(&self) -> Result<(), FsError> {
         let mut state = self.node.state.lock();
         state.failures.report(&mut self.failures_seen.lock())
     }
 
-    /// Reports a failure to a write, so that a program that neither syncs nor closes does not go on while its bytes are dropped.
-    ///
-    /// # Errors
-    /// The last failed commit since the open, once, unless a sync or a close has reported it. The next of those still does.
+    /// Reports a failed commit to one write, so that an application that never syncs or closes notices that it is losing data. The
+    /// next sync or close still reports the failure. If one of them already has, the write succeeds.
     pub fn take_failure_for_write(&self) -> Result<(), FsError> {
         let failures = self.node.state.lock().failures;
         let seen = std::mem::replace(&mut *self.failures_seen_by_writes.lock(), failures.count);
@@ -370,10 +344,7 @@ impl<Put> OpenFile<Put> {
         }
     }
 
-    /// Like [`OpenFile::take_failure`], but leaves the failure unreported.
-    ///
-    /// # Errors
-    /// The failure that [`OpenFile::take_failure`] would return.
+    /// Like [`OpenFile::take_failure`], but does not consume the failure.
     pub fn failure(&self) -> Result<(), FsError> {
         let state = self.node.state.lock();
         if *self.failures_seen.lock() == state.failures.count {
@@ -411,7 +382,7 @@ impl<Put> Tables<Put> {
     }
 }
 
-/// All open files of a mount. The kernel bounds their number by the descriptors of programs.
+/// All open files of a mount. The kernel's limits on file descriptors bound their number.
 #[derive(Debug)]
 pub struct OpenFiles<Put> {
     tables: Mutex<Tables<Put>>,
@@ -485,7 +456,7 @@ impl<Put> OpenFiles<Put> {
         tables.inodes.get(&inode).map_or(0, |entry| entry.use_count)
     }
 
-    /// Ends a use.
+    /// Undoes [`OpenFiles::acquire`].
     pub fn release(&self, node: &SharedInode<Put>) {
         let mut tables = self.tables.lock();
         if let Some(entry) = tables.inodes.get_mut(&node.inode) {
@@ -499,7 +470,7 @@ impl<Put> OpenFiles<Put> {
         remove_entry_if_idle(&mut self.tables.lock(), node.inode);
     }
 
-    /// Turns a use into a handle.
+    /// Creates a handle for an acquired inode.
     pub fn add(&self, node: Arc<SharedInode<Put>>, flags: OpenFlags, drop_id: Option<DropId>) -> Handle {
         let (seen, count) = {
             let mut state = node.state.lock();
@@ -521,19 +492,12 @@ impl<Put> OpenFiles<Put> {
         handle
     }
 
-    /// Returns the file of a handle.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if there is no such handle.
     pub fn get(&self, handle: Handle) -> Result<Arc<OpenFile<Put>>, FsError> {
         let tables = self.tables.lock();
         tables.files.get(&handle).cloned().ok_or(FsError::Stale)
     }
 
-    /// Ends a handle; its use lasts until [`OpenFiles::release`].
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if there is no such handle.
+    /// Removes a handle. Its inode stays acquired until [`OpenFiles::release`].
     pub fn remove(&self, handle: Handle) -> Result<Arc<OpenFile<Put>>, FsError> {
         let file = self.tables.lock().files.remove(&handle).ok_or(FsError::Stale)?;
         file.node.state.lock().page_writers -= u32::from(file.flags.writes_pages());
@@ -546,8 +510,7 @@ impl<Put> OpenFiles<Put> {
         tables.inodes.get(&inode).map(|entry| Arc::clone(&entry.node))
     }
 
-    /// Clears the cached extents of files other than `used` if there are too many in memory. The caller holds no file's
-    /// state lock.
+    /// Clears the cached extents of files other than `used` if there are too many in memory. The caller holds no file's state lock.
     pub fn bound_extents(&self, used: &SharedInode<Put>) {
         if !self.extents.is_exceeded() {
             return;
@@ -579,7 +542,7 @@ impl<Put> OpenFiles<Put> {
         self.tables.lock().inodes.is_empty()
     }
 
-    /// Returns those of `inodes` that are neither open nor dirty here.
+    /// Returns the `inodes` that are neither open nor dirty here.
     pub fn not_open(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let tables = self.tables.lock();
         inodes

@@ -1,21 +1,14 @@
-//! Answers queries from memory while this session has a lease on the answer.
+//! Keeps the metadata cache ([`crate::caches::lease_view`]) consistent with this mount's commands.
 //!
-//! Answers come from memory as long as the leases are held ([`crate::caches::lease_view`]). When another session changes
-//! something, the leader takes back what is outdated, and waits until this mount and its kernel have forgotten it. This
-//! module joins the cache, the cluster and the kernel:
+//! Cached metadata is valid while the session holds its leases. Before a change by another session completes, the leader recalls the
+//! affected leases and waits until this mount and its kernel have invalidated their caches.
 //!
-//! - A query is answered from the cache, or its answer is kept there.
-//! - A name or an inode that a change of this mount in progress may concern is not answered from the cache: others may see
-//!   the new state already. A change without a known outcome (a timeout) may take effect at any time until it is settled:
-//!   the cache is cleared, and answers to queries that were sent before it is settled are not kept.
-//! - A recall is applied to the cache at once, in the order in which the leader sent it; then the edge makes the kernel
-//!   forget.
-//!
-//! The entries of the [`crate::write_back`] take effect in the cache first, and their commands change nothing there. What the cache
-//! lacks of them, the cluster is asked after their commit.
-//!
-//! Under a lease a listing is asked for in large pages with attributes, so that the calls for the single files that follow
-//! cost nothing.
+//! - Names and inodes that a command in flight may affect are not served from the cache, because other mounts may already see the new
+//!   state.
+//! - A command with an unknown outcome (a timeout) may take effect at any time until it is settled. The cache is cleared, and replies
+//!   to queries that were sent before the command is settled are not cached.
+//! - Recalls are applied to the cache immediately and in the leader's order, and then passed on to the kernel.
+//! - Deferred changes are applied to the cache when they are queued, not when they are committed.
 
 mod effects;
 
@@ -35,13 +28,14 @@ use crate::counted::Counted;
 use crate::queue::WriteBackQueue;
 use crate::{Cluster, OpenInode};
 
-/// What the leases of the session cover. Its lock is held for one access, never across an await, and taken before the state of a file.
+/// The cache and the write-back queue. They share a lock, so that a recall either precedes a deferred change or finds it queued. The
+/// lock is taken before the state of a file, and never held across an await.
 pub(crate) struct Leased<C: Cluster> {
     pub(crate) view: LeaseView,
     pub(crate) queue: WriteBackQueue<OpenInode<C>>,
 
     pub(crate) changing: Changing,
-    /// Changes without a known outcome since the start. Each cleared the cache.
+    /// The number of commands that have ended with an unknown outcome. Each of them cleared the cache.
     undecided: u64,
 }
 
@@ -58,19 +52,19 @@ impl<C: Cluster> Default for Leased<C> {
 }
 
 impl<C: Cluster> Leased<C> {
-    /// Whether `answer` lacks entries of the journal, because it shows an inode by a name that was not known here.
+    /// Whether `answer` shows an inode with queued changes. That happens if the query reached it by a name that was not cached.
     pub(crate) fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
         let mut found = answer.iter().flat_map(Reply::found);
         !self.queue.is_empty() && found.any(|found| self.queue.changes(found.inode))
     }
 }
 
-/// What the commands in progress concern.
+/// The names and inodes that commands in flight may change.
 #[derive(Default)]
 pub(crate) struct Changing {
     names: Counted<(InodeNumber, Name)>,
     pub(crate) inodes: Counted<InodeNumber>,
-    /// Those whose attributes are being set, from before the wait for the journal.
+    /// Inodes with a pending change of attributes, including changes that are still waiting for the queue.
     pub(crate) announced: Counted<InodeNumber>,
 }
 
@@ -112,12 +106,12 @@ impl<C: Cluster> Leases<C> {
         self.kernel.get().map(Box::as_ref)
     }
 
-    /// Sets who else keeps what the leases cover: the kernel. Only the first call has an effect.
+    /// Registers the kernel's caches, to which recalls are passed on. Only the first call has an effect.
     pub fn share_leases_with(&self, kernel: Box<dyn LeaseHolder>) {
         let _ = self.kernel.set(kernel);
     }
 
-    /// Returns how long these attributes may be kept by the edge, which is told when they are recalled.
+    /// Returns how long the kernel may cache these attributes, unless they are recalled.
     pub fn lease_on(&self, attributes: &Attributes) -> Duration {
         let lease = self.cluster.lease();
         let lease = lease.filter(|(_, number)| self.leased.lock().view.covers(*number, attributes));
@@ -137,7 +131,7 @@ impl<C: Cluster> Leases<C> {
         lease.map_or(Duration::ZERO, |(left, _)| left)
     }
 
-    /// Counts a change of the attributes of `inode` that is not held back, until the result is dropped.
+    /// Marks a direct change of the attributes of `inode` as pending until the returned guard is dropped.
     pub(crate) fn announce_change(&self, inode: InodeNumber) -> impl Drop + Send {
         self.leased.lock().changing.announced.add([inode]);
         Announced(&self.leased, inode)
@@ -147,16 +141,16 @@ impl<C: Cluster> Leases<C> {
         self.cluster.lease().map(|(_, number)| number)
     }
 
-    /// Returns the number of undecided changes so far; `None` if one may still take effect. Must be called before a send
-    /// whose answer may be kept.
+    /// Returns the number of commands with an unknown outcome so far, or `None` if one of them may still take effect. Must be called
+    /// before sending a request whose reply may be cached.
     pub(crate) fn undecided(&self) -> Option<u64> {
-        // In this order: a change that ends without an outcome in between is counted by one of the two.
+        // In this order, a command that times out between the two reads is noticed by one of them.
         let undecided = self.leased.lock().undecided;
         (!self.cluster.has_unsettled_changes()).then_some(undecided)
     }
 
-    /// Sends `command`, whose chunks `stored` were put before, and keeps its outcome. It has the entries of the journal up to the number
-    /// `through`; 0 if it has none.
+    /// Sends `command`, whose `stored` chunks have been put, and caches its outcome. `through` is the number of the last queue entry
+    /// in the command, or 0 if it has none.
     pub(crate) async fn send_command(
         &self,
         command: Command,
@@ -173,18 +167,19 @@ impl<C: Cluster> Leases<C> {
         let decided = self.cluster.mutate_covered(command, stored).await;
         pending.is_decided = !decided.value.as_ref().is_err_and(|error| error.is_undecided());
         let outcome = decided.value?;
-        // Before the write leases are asked for, which are valid only under the lease with which they were granted.
+        // Read this before the write leases, which are valid only under the lease with which they were granted.
         let present_lease = decided.lease.or_else(|| self.lease_number());
         let leased = &mut *self.leased.lock();
         let is_certain = undecided == Some(leased.undecided);
         let lease = decided.lease.filter(|_| is_certain);
         leased.queue.forget(through);
         if through > 0 && self.has_unleased_directory(&outcome) {
-            // No recall of it will tell this mount when others look into it.
+            // Without a lease, no recall tells this mount when other mounts read the directory.
             leased.queue.expose_all();
         }
         leased.queue.content_changed(&effects.written, &outcome);
-        // The outcome lacks the later entries. What the cache has with them stays true, unless more than entries has changed it.
+        // The outcome does not reflect later entries. The cached attributes do, and stay valid unless something else changed the
+        // inode.
         let later = outcome
             .touched
             .iter()
@@ -218,7 +213,7 @@ impl<C: Cluster> Leases<C> {
         created.any(|directory| self.cluster.write_lease(directory).is_none())
     }
 
-    /// Keeps the attributes of a file that a command has created in a directory without a lease, if it got a write lease on the file.
+    /// Caches the attributes of a new file in an unleased directory, if the file came with a write lease.
     fn keep_new_file(&self, leased: &mut Leased<C>, lease: LeaseNumber, outcome: &Outcome) {
         if let Some(OperationResult::Entry { inode, created: true }) = outcome.results.first()
             && let Some(file) = outcome
@@ -268,7 +263,6 @@ impl<C: Cluster> Leases<C> {
     }
 }
 
-/// See [`Leases::announce_change`].
 struct Announced<'a, C: Cluster>(&'a Mutex<Leased<C>>, InodeNumber);
 
 impl<C: Cluster> Drop for Announced<'_, C> {
@@ -277,11 +271,11 @@ impl<C: Cluster> Drop for Announced<'_, C> {
     }
 }
 
-/// A command in progress. Dropping it ends it, even if its caller is gone.
+/// A command in flight. The guard cleans up even if the caller is cancelled.
 struct PendingChange<'a, C: Cluster> {
     leased: &'a Mutex<Leased<C>>,
     names: Vec<(InodeNumber, Name)>,
-    /// With those that are known to have these names.
+    /// Includes the inodes that `names` are known to refer to.
     inodes: Vec<InodeNumber>,
     is_decided: bool,
 }
@@ -302,7 +296,7 @@ impl<'a, C: Cluster> PendingChange<'a, C> {
         changing.names.add(names.iter().cloned());
         changing.inodes.add(inodes.iter().copied());
         if effects.in_created {
-            // Which inodes these are is unknown before the outcome.
+            // The affected inodes are unknown until the outcome arrives.
             view.clear();
         }
         PendingChange {

@@ -1,29 +1,44 @@
-//! The filesystem: POSIX operations on a cluster, in plain async Rust.
+//! POSIX operations on a QuorumFS cluster, in plain async Rust. This crate does not depend on FUSE.
 //!
-//! **One write.** [`Filesystem::write`] waits until the mount's dirty bytes are below their limit, copies the bytes
-//! into the file's [`crate::write_buffer::WriteBuffer`] and returns. A full chunk is put at once, in the background
-//! (`start_puts`). A commit (`commit`) is started by the number of sealed packs, by age, by memory pressure, by
-//! [`Filesystem::fsync`] and by [`Filesystem::flush`] (close): it seals the remaining bytes, waits for the puts, and
-//! sends one `Write` command that names all chunks. Committed bytes leave the buffer, and the cached extents of the
-//! file are patched.
+//! [`Filesystem`] implements the calls on top of these components. Each component uses only those above it in the table.
 //!
-//! **One read.** [`Filesystem::open`] queries the file's attributes and extents as of one moment (close-to-open).
-//! [`Filesystem::read`] takes a snapshot of dirty bytes and extents, fetches clean bytes through the
-//! [`crate::caches::chunk_cache::ChunkCache`], and overlays the dirty bytes. Meanwhile the next chunks of a sequential
-//! reader are fetched (`read_ahead`). If no node has a chunk, the file has changed: its extents are queried again.
+//! | component | responsibility |
+//! |---|---|
+//! | [`handles::OpenFiles`] | handles, and the state that all handles of a file share |
+//! | [`dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
+//! | [`Leases`] | cached metadata, and the commands in flight that affect it |
+//! | [`send::Sender`] | commands that carry file data |
+//! | [`WriteBack`] | deferred changes: admission, ordered commit and recovery |
+//! | [`commit::Committer`] | when a file is committed; appends |
+//! | [`Metadata`] | queries and changes of metadata |
+//! | [`read::Reads`] | the chunk cache and readahead |
+//! | [`KernelPages`] | consistency of the kernel's page cache |
+//! | [`FileLocks`], [`Directories`], [`Snapshots`] | locks, listings and `.snapshots` |
+//! | [`reclaim::Reclaimer`] | the release of unlinked inodes |
 //!
-//! **One whole file.** A file can be written before it has a name and be linked into place together with its last
-//! bytes, or be stored in one command (`unnamed`). Uploads over HTTP do this.
+//! **A write.** [`Filesystem::write`] waits until the mount's dirty data is below its limit, copies the bytes into the file's
+//! [`write_buffer::WriteBuffer`] and returns. A full chunk is uploaded ("put") immediately, in the background. A commit is triggered
+//! by the amount or age of the data, by memory pressure, by [`Filesystem::fsync`] or by [`Filesystem::flush`] (close, which may defer
+//! it with `durability=fsync`). It seals the remaining bytes into *packs* (future chunks), waits for their puts, and sends a `Write`
+//! command that references the chunks. The bytes then leave the buffer, and the file's cached extents are updated.
 //!
-//! Invariants: commands that change the content of one file are sent one after another, in the order of the writes
-//! (`SharedInode::commit_lock`); mtime is the time of the write, not of its commit; attributes are never set before
-//! bytes that were written earlier are committed; no decision of the cluster is anticipated, except by the `queue`.
+//! **A read.** [`Filesystem::open`] queries the file's attributes and extents atomically (close-to-open consistency).
+//! [`Filesystem::read`] fetches committed data through the chunk cache and overlays the dirty data, while the next chunks of a
+//! sequential reader are prefetched. If no node has a chunk, the file has changed, and its extents are queried again.
 //!
-//! Every operation must be polled to completion; a caller that may be dropped spawns it. An operation that only waits
-//! ends early if its caller is interrupted ([`crate::interrupt`]), but not while it commits bytes of other callers.
-//! This crate must not know FUSE or a kernel.
+//! **An HTTP upload** writes an unnamed file and links it together with its last bytes ([`Filesystem::link_into`]), or takes a single
+//! command ([`Filesystem::store`]).
 //!
-//! Errors are those of the cluster. `# Errors` lists only those that an operation adds.
+//! Invariants:
+//! - Commands that change the data of a file are sent one at a time, in the order of the writes.
+//! - mtime is the time of the write, not of its commit, and the commit of a write never undoes a later change of attributes.
+//! - Only the write-back queue predicts a decision of the cluster.
+//!
+//! Every operation must be polled to completion, so a caller that may be dropped must spawn it. An operation that is only waiting
+//! ends early if its caller is interrupted ([`interrupt`]), but not while it commits data of other callers.
+//!
+//! Any operation can return the cluster's errors. Changes fail with [`FsError::ReadOnly`] on a read-only mount, and calls with an
+//! unknown handle fail with [`FsError::Stale`]. `# Errors` sections list only further errors.
 
 mod access_times;
 pub mod caches;
@@ -91,10 +106,11 @@ pub use self::write_back::{RecoveryDirectory, WriteBack};
 pub use quorumfs_client::{Cluster, FreshContent};
 pub use quorumfs_proto::Durability;
 
-/// The calls that are durable when they return, whatever the mount's durability is.
+/// The calls that are durable when they return, regardless of [`Durability`]. A mount with `dirsync` or `sync` takes no write leases,
+/// and therefore defers nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Synchronous {
-    /// The durability decides alone.
+    /// Only [`Durability`] applies.
     Nothing,
     /// All changes of directories, including the creation of a file (`dirsync`).
     Directories,
@@ -109,17 +125,16 @@ pub struct FsOptions {
     pub durability: Durability,
     /// Which calls are durable when they return because of the mount options `dirsync` and `sync`.
     pub synchronous: Synchronous,
-    /// Whether all changes are refused.
+    /// Whether all changes fail with EROFS.
     pub read_only: bool,
-    /// Most bytes of chunks in the cache.
+    /// Maximum size of the chunk cache.
     pub cache_bytes: u64,
-    /// Most bytes that are written but not committed; beyond it, writes wait.
+    /// Maximum amount of uncommitted data. Writes wait at this limit.
     pub dirty_bytes_max: u64,
     /// Age at which written bytes are committed without a sync.
     pub dirty_age_ms: u64,
-    /// Shortest time for which a looked-up inode can be opened although another mount has unlinked it meanwhile; the
-    /// longest is twice as much. The kernel sends the open up to the length of a lease after the lookup (it may cache a
-    /// name that long), and later on a busy machine.
+    /// Minimum time after a lookup during which the inode can be opened even if another mount has unlinked it; the maximum is twice
+    /// as long. The kernel may cache a name for the length of a lease, so the open can arrive that late, or later on a busy machine.
     pub lookup_grace_ms: u64,
     /// The mounted directory; it is its own parent.
     pub root: InodeNumber,
@@ -127,10 +142,9 @@ pub struct FsOptions {
     pub snapshots_name: Option<quorumfs_proto::Name>,
     /// Whether snapshots of the whole cluster can be made and deleted although `root` is a subdirectory.
     pub manages_snapshots: bool,
-    /// Whether reading a file moves its atime.
+    /// Whether reading a file updates its atime.
     pub access_times: bool,
-    /// The longest time for which a call waits for changes that were made before it; `None` means no limit. They are committed
-    /// later all the same.
+    /// Maximum time that a call waits for earlier changes, or `None` for no limit. The changes are still committed after a timeout.
     pub call_timeout: Option<Duration>,
 }
 

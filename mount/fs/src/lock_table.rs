@@ -1,6 +1,4 @@
-//! What a mount knows of the locks of its programs; `locks` uses it.
-//!
-//! This module must not know the cluster.
+//! The locks that applications on this mount hold. This module does not know the cluster; [`crate::locks`] talks to it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,13 +10,12 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 
 use crate::handles::{Handle, SharedInode};
 
-/// Most files that are known; beyond it those without a lock are forgotten.
+/// The number of tracked files at which those without locks are evicted.
 const FILES_MAX: usize = 1024;
 
 /// The locks on one file.
 #[derive(Debug)]
 pub struct LockedFile {
-    /// The file.
     pub inode: InodeNumber,
     /// Notified when the cluster says that the locks have changed.
     pub news: Notify,
@@ -26,25 +23,24 @@ pub struct LockedFile {
     state: Arc<tokio::sync::Mutex<LockState>>,
 }
 
-/// What the cluster knows of this mount's locks on a file, and what it leaves to the mount.
+/// This mount's locks on a file.
 #[derive(Clone, Debug)]
 pub struct LockState {
     /// The session that has the locks.
     pub session: SessionId,
-    /// Who takes and releases locks.
     pub decider: Decider,
-    /// The locks of this mount's programs.
+    /// The locks of this mount's applications.
     pub held: Locks,
 }
 
-/// Who decides on the locks on a file.
+/// The party that grants the locks on a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decider {
     /// The cluster: each lock is a command.
     Cluster,
     /// This mount, until another one wants a lock.
     Mount,
-    /// One of the two: a command has an unknown outcome. The locks must be stated before anything else.
+    /// A command had an unknown outcome. The locks must be reported to the cluster before anything else.
     Unknown,
 }
 
@@ -66,7 +62,7 @@ impl LockedFile {
         state
     }
 
-    /// Returns the state if nobody uses it, and no program has a lock.
+    /// Returns the state if nobody uses it, and no application has a lock.
     fn idle(&self) -> Option<OwnedMutexGuard<LockState>> {
         let state = Arc::clone(&self.state).try_lock_owned().ok()?;
         state.held.is_empty().then_some(state)
@@ -83,7 +79,6 @@ impl LockState {
     }
 }
 
-/// All locks of a mount's programs.
 #[derive(Debug, Default)]
 pub struct LockTable {
     files: Mutex<HashMap<InodeNumber, Arc<LockedFile>>>,
@@ -92,12 +87,11 @@ pub struct LockTable {
 }
 
 impl LockTable {
-    /// Returns what is known of the locks on a file, if anything is.
     pub fn find(&self, inode: InodeNumber) -> Option<Arc<LockedFile>> {
         self.files.lock().get(&inode).cloned()
     }
 
-    /// Returns the locks on a file, and files on which the mount need not decide any longer: too many are known.
+    /// Returns the entry of a file and, if the table is full, the unused delegations that the caller must return.
     pub fn file(
         &self,
         inode: InodeNumber,
@@ -106,7 +100,7 @@ impl LockTable {
         let mut unused = Vec::new();
         if files.len() >= FILES_MAX && !files.contains_key(&inode) {
             files.retain(|_, file| {
-                // Nobody else has it, and nobody can get it meanwhile.
+                // The table has the only reference, and no other can be created while it is locked.
                 let idle = match Arc::strong_count(file) {
                     1 => file.idle(),
                     _ => None,
@@ -126,17 +120,16 @@ impl LockTable {
         (Arc::clone(file), unused)
     }
 
-    /// Notes that a lock was taken through a handle.
+    /// Records that a lock was taken through a handle.
     pub fn taken(&self, handle: Handle, inode: InodeNumber, session: SessionId) {
         self.handles.lock().insert(handle, (inode, session));
     }
 
-    /// Notes that no program of `session` has a lock on the file any more.
+    /// Records that no application of `session` has a lock on the file any more.
     pub fn released(&self, inode: InodeNumber, session: SessionId) {
         self.handles.lock().retain(|_, held| *held != (inode, session));
     }
 
-    /// Notes that a handle is closed.
     pub fn closed(&self, handle: Handle) {
         self.handles.lock().remove(&handle);
     }
@@ -144,14 +137,14 @@ impl LockTable {
     /// Whether a lock that was taken through the handle ended with its session: another mount may have taken it.
     pub fn has_lost(&self, handle: Handle, session: impl FnOnce() -> SessionId) -> bool {
         let handles = self.handles.lock();
-        // Mostly there are none, and then this costs nothing.
+        // Usually there are no locks, which makes this check free.
         !handles.is_empty()
             && handles
                 .get(&handle)
                 .is_some_and(|(_, taken_in)| *taken_in != session())
     }
 
-    /// Whether a program of this mount may have a lock on the file.
+    /// Whether an application on this mount may have a lock on the file.
     pub fn is_locked(&self, inode: InodeNumber) -> bool {
         self.handles.lock().values().any(|(locked, _)| *locked == inode)
     }

@@ -1,16 +1,13 @@
-//! Locks of programs on files, as by fcntl(2) and flock(2), which exclude the programs of all mounts.
+//! Cluster-wide fcntl(2) and flock(2) locks. [`quorumfs_proto::lock`] has the rules.
 //!
-//! The cluster decides; [`quorumfs_proto::lock`] has the rules. As long as no other mount has a lock on a file, this one
-//! decides itself, without a command, under a lease that is valid at that moment. When another mount wants a lock, this one
-//! commits what was written to the file and states its locks. From then on each lock is a command, until one mount is alone
-//! again.
+//! While no other mount has a lock on a file, the cluster delegates its locks to this mount, which grants them locally as long as its
+//! lease is valid. When another mount requests a lock, this mount commits the file's data and reports its locks. From then on each
+//! lock takes a command, until only one mount is left again.
 //!
-//! A lock that must wait is queued in the cluster. The cluster tells when something has changed; because that may be lost,
-//! a waiting program also asks from time to time.
+//! Blocked requests are queued in the cluster. The cluster sends notifications, but they can be lost, so waiters also poll.
 //!
-//! Invariants: what was written to a file is committed before another mount can lock it. Locks end with the session. Then
-//! the handles through which they were taken answer EIO, and what was written and not committed is given up, because
-//! another mount may have locked the file in between; also if its program has released the lock.
+//! Invariants: the data of a file is committed before another mount can lock it. Locks expire with the session. Their handles then
+//! return EIO, and uncommitted data is discarded even if its lock was released, because another mount may have locked the file since.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,43 +25,43 @@ use crate::metadata::Metadata;
 use crate::pages::KernelPages;
 use crate::{Cluster, OpenInode, Put};
 
-/// Interval at which a program that waits for a lock asks for it, in case it was not told.
+/// The interval at which a waiter polls for its lock, in case a notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for another mount to release the locks of a file that a program has closed there: close(2) does not wait for it.
+/// Time for another mount to release the locks of a file that an application has closed there: close(2) does not wait for it.
 const CLOSE_TIME: Duration = Duration::from_millis(10);
-/// Pause between attempts to tell the cluster which locks there are.
+/// The pause between attempts to report this mount's locks to the cluster.
 const REPORT_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Stands for a handle in a lock that is taken only to learn of others.
+/// The handle of a probe lock, which is taken only to make another mount report its locks.
 const NO_HANDLE: Handle = Handle::MAX;
 
-/// A lock that a program wants.
+/// A lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WantedLock {
-    /// Who wants it.
+    /// The process or open file that will own the lock.
     pub owner: LockOwner,
-    /// What it covers.
+    /// The byte range.
     pub range: LockRange,
-    /// Whether others may hold it too.
+    /// Shared or exclusive.
     pub mode: LockMode,
     /// Id of the process.
     pub process: u32,
 }
 
-/// The state of a lock that was asked for.
+/// The state of a lock request.
 enum Progress {
     Taken(Before),
     Queued,
-    /// It is neither held nor queued: it must be asked for again.
+    /// The lock is neither held nor queued, and must be requested again.
     Open,
 }
 
-/// Who had the lock before.
+/// The possible previous holders of a lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Before {
-    /// Programs of this mount, or nobody.
+    /// Applications on this mount, or nobody.
     Here,
-    /// Programs of any mount, which may have changed the file.
+    /// Applications on any mount, which may have changed the file.
     Anywhere,
 }
 
@@ -97,11 +94,11 @@ impl<C: Cluster> FileLocks<C> {
         })
     }
 
-    /// Takes a lock. If it conflicts and `waits`, waits until it is free.
+    /// Takes a lock. On a conflict, waits for the lock if `waits` is set.
     ///
     /// # Errors
-    /// [`FsError::WouldBlock`] if it conflicts; [`FsError::Deadlock`]; [`FsError::NoLocks`] if the file has too many, or the
-    /// nodes know of none; [`FsError::TimedOut`] if the caller is interrupted.
+    /// [`FsError::WouldBlock`] on a conflict; [`FsError::Deadlock`]; [`FsError::NoLocks`] if the file has too many locks or the nodes
+    /// do not support them; [`FsError::TimedOut`] if the caller is interrupted.
     pub async fn lock(
         self: &Arc<Self>,
         handle: Handle,
@@ -109,7 +106,7 @@ impl<C: Cluster> FileLocks<C> {
         waits: bool,
     ) -> Result<(), FsError> {
         let node = Arc::clone(&self.file_of_request(handle)?.node);
-        // A database reads under a lock. In a snapshot there is no writer to keep away.
+        // Databases take locks even to read. A snapshot has no writers to exclude, so the lock always succeeds.
         if node.inode.is_past() {
             return Ok(());
         }
@@ -120,7 +117,7 @@ impl<C: Cluster> FileLocks<C> {
             check_interrupted().await?;
             let heard = file.news.notified();
             tokio::pin!(heard);
-            // Before the question, so that no change is missed after it.
+            // Subscribe before the request, so that no notification is missed.
             heard.as_mut().enable();
             let taken = self.take_lock(&file, handle, wanted, waits).await;
             if let Err(FsError::WouldBlock) = taken
@@ -152,7 +149,7 @@ impl<C: Cluster> FileLocks<C> {
                             .check_fence(&node, || self.cluster.session())
                             .is_err()
                         {
-                            // Gives up the bytes of the lost lock, which would hide what others have written since.
+                            // Discard the data written under the lost lock, which would hide later writes of other mounts.
                             let _still_fenced = self.commit_for_others(node.inode).await;
                         }
                         self.refresh_content(&node).await
@@ -166,8 +163,7 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Releases the lock of an open file that is about to get one of another mode: flock(2) removes the old one first, so two
-    /// programs that convert theirs do not wait for each other.
+    /// Releases a flock(2) lock before its mode is changed, as Linux does, so that two concurrent conversions do not deadlock.
     async fn give_up_for_conversion(
         self: &Arc<Self>,
         file: &Arc<LockedFile>,
@@ -220,7 +216,7 @@ impl<C: Cluster> FileLocks<C> {
             if known.decider.is_none() {
                 return Ok(known.held.first_conflict(&lock));
             }
-            // Only the mount that decides knows its locks. It states them when another one wants any.
+            // Only the mount with the delegation knows its locks. A probe lock makes it report them.
             let any = WantedLock {
                 owner: LockOwner::OpenFile(NO_HANDLE),
                 range: LockRange::new(u64::MAX, u64::MAX).unwrap_or(LockRange::WHOLE),
@@ -239,18 +235,18 @@ impl<C: Cluster> FileLocks<C> {
     pub(crate) async fn release_locks_of(self: &Arc<Self>, handle: Handle, inode: InodeNumber) {
         if let Some(file) = self.lock_table.find(inode) {
             for owner in [LockOwner::OpenFile(handle), LockOwner::Flock(handle)] {
-                // The cluster is told as soon as it can be.
+                // After a failure, the release is retried in the background.
                 let _ = Box::pin(self.release_lock(&file, owner, LockRange::WHOLE)).await;
             }
         }
         if self.lock_table.has_lost(handle, || self.cluster.session()) {
-            // What was written is given up as long as it is known that the lock was lost.
+            // Discard the dirty data now, while the table still records that the lock was lost.
             let _still_fenced = Box::pin(self.commit_for_others(inode)).await;
         }
         self.lock_table.closed(handle);
     }
 
-    /// Notes that the cluster says that the locks on these files have changed.
+    /// Handles the cluster's notification that the locks on these files have changed.
     pub(crate) fn locks_changed(self: &Arc<Self>, inodes: &[InodeNumber]) {
         for inode in inodes {
             let file = self.locked_file(*inode);
@@ -259,15 +255,15 @@ impl<C: Cluster> FileLocks<C> {
             quorumfs_runtime::spawn(async move {
                 let mut state = file.state_in(locks.cluster.session()).await;
                 if state.decider != Decider::Cluster {
-                    // If that fails, the mount that wants a lock makes the cluster ask again.
+                    // If this fails, the waiting mount makes the cluster repeat the notification.
                     let _ = locks.report_locks(&file, &mut state).await;
                 }
             });
         }
     }
 
-    /// Notes that no program has a lock on the file any more. What they wrote and is not committed stays bound to `session`, which
-    /// may have ended without this mount knowing.
+    /// Records that the last lock on the file was released. Uncommitted data stays bound to `session`, which may have expired
+    /// unnoticed.
     fn all_released(&self, inode: InodeNumber, session: SessionId) {
         if let Some(node) = self.open.find(inode) {
             let mut state = node.state.lock();
@@ -278,7 +274,7 @@ impl<C: Cluster> FileLocks<C> {
         self.lock_table.released(inode, session);
     }
 
-    /// Returns what is known of the locks on a file. If too many files are known, unused ones are given up.
+    /// Returns the lock state of a file. If the table is full, unused delegations are returned to the cluster.
     fn locked_file(self: &Arc<Self>, inode: InodeNumber) -> Arc<LockedFile> {
         let (file, mut unused) = self.lock_table.file(inode);
         if !unused.is_empty() {
@@ -327,7 +323,7 @@ impl<C: Cluster> FileLocks<C> {
             if !is_free && !waits {
                 return Err(FsError::WouldBlock);
             }
-            // It waits in the cluster, which sees deadlocks with programs of other mounts.
+            // Wait in the cluster, which can detect deadlocks across mounts.
             self.report_locks(file, &mut state).await?;
         }
         let before = state.held.clone();
@@ -367,7 +363,6 @@ impl<C: Cluster> FileLocks<C> {
         Ok((lock, Progress::Taken(Before::Anywhere)))
     }
 
-    /// Returns what became of a queued lock.
     async fn poll_lock(&self, file: &LockedFile, handle: Handle, lock: &Lock) -> Result<Progress, FsError> {
         let mut state = self.certain_state(file).await?;
         if state.session != lock.session {
@@ -390,7 +385,7 @@ impl<C: Cluster> FileLocks<C> {
         Ok(Progress::Taken(Before::Anywhere))
     }
 
-    /// Takes a lock out of the queue, whose caller has gone, as soon as the cluster can be told.
+    /// Cancels a queued request whose caller has gone, retrying until the cluster is reachable.
     fn stop_waiting(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) {
         let (locks, file) = (Arc::clone(self), Arc::clone(file));
         quorumfs_runtime::spawn(async move {
@@ -406,7 +401,7 @@ impl<C: Cluster> FileLocks<C> {
             return Ok(());
         }
         if state.decider == Decider::Mount {
-            // It was granted, and then this mount was alone.
+            // The lock was granted, and the file was delegated to this mount afterwards.
             state.held.release(lock.session, lock.owner, lock.range);
             return Ok(());
         }
@@ -450,10 +445,7 @@ impl<C: Cluster> FileLocks<C> {
         told
     }
 
-    /// Commits what was written to a file, before another mount can lock it.
-    ///
-    /// # Errors
-    /// As [`Committer::commit_before_change`].
+    /// Commits the dirty data of a file before another mount can lock it.
     async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
         match self.open.find(inode) {
             Some(node) => uninterruptible(self.committer.commit_before_change(&node)).await,
@@ -461,7 +453,7 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Tells the cluster the locks on a file. From then on every lock is a command.
+    /// Reports this mount's locks on a file to the cluster, which ends the delegation.
     async fn report_locks(&self, file: &LockedFile, state: &mut LockState) -> Result<(), FsError> {
         self.commit_for_others(file.inode).await?;
         state.decider = Decider::Unknown;
@@ -472,7 +464,7 @@ impl<C: Cluster> FileLocks<C> {
         Ok(())
     }
 
-    /// Drops the locks of closed handles, whose release is on its way. Not if the cluster decides: it would not be told.
+    /// Drops the locks of closed handles whose release is pending. The caller holds the delegation, or is about to report its locks.
     fn drop_closed(&self, inode: InodeNumber, state: &mut LockState) {
         let is_closed = |owner: &LockOwner| match owner {
             LockOwner::OpenFile(handle) | LockOwner::Flock(handle) => {
@@ -490,14 +482,14 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Like [`FileLocks::state_locks`], after a lock was taken for nobody.
+    /// Undoes, in the cluster, a lock that was granted after its caller had gone.
     async fn give_back(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
         if state.decider == Decider::Cluster && self.report_locks(file, state).await.is_err() {
             self.report_locks_later(file, state);
         }
     }
 
-    /// Tells the cluster the locks on a file as soon as it can be told: it may have others than this mount knows.
+    /// Reports the locks on a file in the background, because the cluster's view of them may differ from this mount's.
     fn report_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
         state.decider = Decider::Unknown;
         let (locks, file) = (Arc::clone(self), Arc::clone(file));
@@ -521,7 +513,7 @@ impl<C: Cluster> FileLocks<C> {
             self.report_locks(file, &mut state).await?;
         }
         if state.decider == Decider::Mount && self.cluster.lease().is_none() {
-            // This mount was stopped or cut off: its session may have ended, and another may have the lock.
+            // This mount was paused or partitioned. Its session may have expired, and another mount may hold the lock.
             let known = self.metadata.ask(Query::locks(file.inode)).await?;
             if known.decider != Some(state.session) {
                 state.decider = Decider::Cluster;
@@ -531,7 +523,7 @@ impl<C: Cluster> FileLocks<C> {
     }
 
     async fn send_locks(&self, inode: InodeNumber, action: LockAction) -> Result<LockResult, FsError> {
-        // The mount must know the outcome, so the command is not given up with its caller.
+        // The mount must learn the outcome, so the command continues if its caller is interrupted.
         let sending = uninterruptible(self.metadata.mutate(Operation::Locks { inode, action }));
         let outcome = sending.await.map_err(|error| match self.open.find(inode) {
             Some(file) => file.state.lock().explain(error),
@@ -546,11 +538,11 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Returns the file of a handle that a request uses. Such a request proves that the kernel has received the answer
-    /// to the open and dropped the pages that it had to drop.
+    /// Returns the file of a handle that a request uses. Such a request proves that the kernel has received the reply to the open and
+    /// dropped the pages that it had to drop.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if there is no such handle; [`FsError::Io`] if a lock that was taken through it was lost.
+    /// [`FsError::Io`] if a lock that was taken through it was lost.
     pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
         let file = self.open.get(handle)?;
         if self.lock_table.has_lost(handle, || self.cluster.session()) {
@@ -563,7 +555,7 @@ impl<C: Cluster> FileLocks<C> {
         Ok(file)
     }
 
-    /// Makes programs that have the file open see what other mounts have written to it.
+    /// Makes applications that have the file open see what other mounts have written to it.
     async fn refresh_content(&self, node: &OpenInode<C>) -> Result<(), FsError> {
         let attributes = self.metadata.ask(Query::attributes(node.inode)).await?;
         self.pages.present(attributes).await;
@@ -571,7 +563,7 @@ impl<C: Cluster> FileLocks<C> {
     }
 }
 
-/// Programs know ENOLCK as the answer of a server without locks, which nodes of an earlier version are.
+/// Older nodes do not support locks, and applications expect ENOLCK from such a server.
 fn for_locks(error: FsError) -> FsError {
     match error {
         FsError::NotSupported => FsError::NoLocks,

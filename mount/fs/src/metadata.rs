@@ -61,7 +61,7 @@ impl<C: Cluster> Metadata<C> {
                 }
                 known
             }
-            // Boxed, so that an answer from memory does not move it.
+            // Boxed, so that a cache hit does not have to move this large future.
             None => Box::pin(self.query_cluster(query)).await,
         }
     }
@@ -74,7 +74,7 @@ impl<C: Cluster> Metadata<C> {
         if is_concerned {
             if let Err(error) = self.write_back.commit_queue().await {
                 let leased = self.leases.lock();
-                // While the journal waits for space, all that it does not change can still be read.
+                // While the queue waits for disk space, everything that it does not change stays readable.
                 if error != FsError::NoSpace || leased.queue.changes_reply(&leased.view, &query) {
                     return Err(error);
                 }
@@ -108,12 +108,12 @@ impl<C: Cluster> Metadata<C> {
         })
     }
 
-    /// Makes a change without content: here alone if it can be held back, else in the cluster.
+    /// Makes a change that carries no file data. It is deferred if possible.
     pub(crate) async fn mutate(&self, operation: Operation) -> Result<Outcome, FsError> {
         self.mutate_with(operation, &[], Deferral::IfAllowed).await
     }
 
-    /// Sends `operation` and the others that follow it in one command, unless it is alone and `defer` takes it.
+    /// Applies `operation` followed by `then`, atomically. Only a single operation can be deferred or piggybacked.
     pub(crate) async fn mutate_with(
         &self,
         operation: Operation,

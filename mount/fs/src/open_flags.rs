@@ -1,4 +1,4 @@
-//! The flags with which a program opens a file.
+//! The flags with which an application opens a file.
 
 /// The flags of an open. O_TRUNC is not among them: the kernel changes the size after the open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,17 +11,17 @@ pub struct OpenFlags {
     pub append: bool,
     /// O_EXCL of a create.
     pub exclusive: bool,
-    /// O_DIRECT: reads and writes pass by all caches.
+    /// O_DIRECT: reads see the latest data, and writes are committed before they return.
     pub direct: bool,
     /// O_SYNC or O_DSYNC: each write is durable when it returns.
     pub sync: bool,
-    /// O_NOATIME: reads are not noted in the time of access.
+    /// O_NOATIME: reads do not update atime.
     pub keeps_atime: bool,
 }
 
 impl OpenFlags {
-    /// Whether programs can modify the kernel's pages through the handle. With O_APPEND writes bypass the pages; if it
-    /// is also open for reading, it can be mapped.
+    /// Whether applications can modify the kernel's pages through the handle. O_APPEND writes bypass the pages, but a handle that is
+    /// also readable can be mapped.
     pub fn writes_pages(self) -> bool {
         self.write && (self.read || !self.append)
     }

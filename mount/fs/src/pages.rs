@@ -1,18 +1,15 @@
-//! What the kernel is told about the size of an open file, and when.
+//! Controls when the kernel learns the new size of an open file, so that its page cache never shows bytes that nobody wrote.
 //!
-//! The kernel caches pages of open files. If such a page is zero beyond an end that the file has outgrown, a larger
-//! size is reported only after the page is dropped ([`crate::caches::page_tail`]). Every answer with attributes goes
-//! through [`KernelPages::present`] or a variant of it; every short read is recorded by [`Filesystem::read`].
+//! A cached page is zero beyond the old end of the file, so a larger size is reported only after that page is dropped
+//! ([`crate::caches::page_tail`]). Every reply with attributes passes through [`KernelPages::present`] or one of its variants.
 //!
-//! - Pages are dropped on a thread of tokio's blocking pool, never on one that serves requests, because the kernel
-//!   waits for reads in progress. So no read, and no write through pages, may wait for a drop; answers with attributes
-//!   may.
-//! - The kernel ignores the size in an answer whose request is older than the drop. It would keep the old size until
-//!   its next query: a read at the old end would return nothing, and a mapping would end there. So it is sent the last
-//!   byte of the file, which moves its end. This is omitted if a program of this mount may write through pages: the
-//!   byte could overwrite a newer one.
-//! - An answer with attributes that extend the file can do harm later: the kernel zeroes its page beyond the new end,
-//!   possibly only after a further append. The last byte moves the end without that, so it is sent before the answer.
+//! - Pages are dropped on tokio's blocking pool, because the kernel first waits for reads in flight. For the same reason, reads and
+//!   writes through the page cache must not block on a drop. Replies with attributes may.
+//! - The kernel ignores the size in a reply whose request is older than the drop. Until its next query, reads and mappings would end
+//!   at the old size. The last byte of the file is therefore stored in the page cache, which extends the size. This is skipped if an
+//!   application on this mount can write through the page cache, because the byte could overwrite a newer one.
+//! - When attributes extend a file, the kernel zeroes the page beyond the new end, possibly only after a further append. Storing the
+//!   last byte has no such effect, so it is done before the reply.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -29,28 +26,26 @@ use crate::leased::Leases;
 use crate::read::Reads;
 use crate::{Cluster, OpenInode, Put};
 
-/// Longest time that an answer waits for the last byte of the file.
+/// Maximum time that a reply waits for the last byte of the file.
 const LAST_BYTE_TIMEOUT_MS: u64 = 1000;
 
-/// Longest time that the answer to a write waits for the drop of a page. The kernel may hold the lock of that page
-/// until the answer; then programs cannot see zeros in it, and there is nothing to wait for.
+/// Maximum time that the reply to a write waits for the drop of a page. The kernel may hold the lock of that page until the reply;
+/// then applications cannot see zeros in it, and there is nothing to wait for.
 const WRITTEN_TIMEOUT_MS: u64 = 10;
 
-/// Longest time that a recall waits for the drop of pages.
+/// Maximum time that a recall waits for the drop of pages.
 const RECALLED_TIMEOUT_MS: u64 = 20;
 
-/// Time for which the kernel keeps pages of an open file that this mount has no lease on: a program copies what it reads from
-/// there.
+/// How long the kernel keeps the pages of a file without a lease. The reader needs this time to copy from them.
 const UNLEASED_PAGES_MS: u64 = 5;
 
-/// The kernel's cache of file pages. All calls may block until reads in progress are answered.
+/// The kernel's cache of file pages. All calls may block until reads in progress have completed.
 pub trait PageCache: Send + Sync {
     /// Drops the pages of `inode` from the one with the byte `from` on.
     fn drop_from(&self, inode: InodeNumber, from: u64);
     /// Drops the page of `inode` with the byte `at`.
     fn drop_page_at(&self, inode: InodeNumber, at: u64);
-    /// Returns when none of `readers`, whose reads are answered, still copies from a page that was dropped before this
-    /// call.
+    /// Waits until none of `readers`, whose reads have completed, is still copying from a page that was dropped before this call.
     fn wait_for_readers(&self, readers: &[Reader]);
     /// Stores `byte` at the offset `at` of `inode` and extends the inode to it if it is shorter.
     fn store_last_byte(&self, inode: InodeNumber, at: u64, byte: u8);
@@ -81,14 +76,12 @@ impl<C: Cluster> KernelPages<C> {
         })
     }
 
-    /// Sets the page cache. Without one no answer waits.
+    /// Connects the kernel's page cache. Only the first call has an effect. Without a page cache, replies never wait.
     pub fn set_page_cache(&self, pages: Arc<dyn PageCache>) {
-        // A filesystem has one edge, so it was not set before.
         let _ = self.page_cache.set(pages);
     }
 
-    /// Returns `attributes`, a new answer of the cluster, with the effect of uncommitted writes. Waits until they may
-    /// be reported.
+    /// Returns `attributes`, a new reply from the cluster, with the effect of uncommitted writes. Waits until they may be reported.
     pub(crate) async fn present(&self, mut attributes: Attributes) -> Attributes {
         self.access_times.complete(&mut attributes);
         let Some(node) = self.open.find(attributes.inode) else {
@@ -107,8 +100,8 @@ impl<C: Cluster> KernelPages<C> {
         seen
     }
 
-    /// Drops the pages of an open file if some may be older than `version`. Mostly a recall has done that; but a file that
-    /// several mounts change all the time is leased to none of them.
+    /// Drops the pages of an open file if some may be older than `version`. Usually a recall has done that, but no mount gets a lease
+    /// on a file that several mounts keep changing.
     async fn drop_outdated(&self, node: &OpenInode<C>, version: u64) {
         if self.page_cache.get().is_none() || self.open.page_versions.are_of(node.inode, version) {
             return;
@@ -118,13 +111,12 @@ impl<C: Cluster> KernelPages<C> {
         self.open.page_versions.none_before(node.inode, version);
     }
 
-    /// Makes the kernel forget what a read has just brought it, soon, if this mount has no lease on the file: nobody would tell
-    /// it that another mount changes the content.
+    /// Drops the file's pages shortly after a read if this mount has no lease on it, because no recall would announce a change.
     pub(crate) fn expire_unleased(self: &Arc<Self>, node: &OpenInode<C>) {
         if self.page_cache.get().is_none() {
             return;
         }
-        // The cluster is asked without the lock, which a recall takes.
+        // Check the lease without holding the state lock, which a recall takes.
         let committed = node.state.lock().committed.clone();
         let is_leased = committed.is_none_or(|committed| !self.leases.lease_on(&committed).is_zero());
         if is_leased || std::mem::replace(&mut node.state.lock().pages_expire, true) {
@@ -142,8 +134,7 @@ impl<C: Cluster> KernelPages<C> {
         });
     }
 
-    /// Like [`KernelPages::present`], for an answer that must not wait: with the size reported before if the newest one
-    /// would have to wait. Returns also whether the size is the newest.
+    /// Like [`Self::present`], but reports the previous size instead of waiting. Also returns whether the size is the newest.
     pub(crate) fn present_in_listing(&self, attributes: Attributes) -> (Attributes, bool) {
         let mut is_newest = true;
         let seen = self.present_now(attributes, |state, seen| {
@@ -155,8 +146,8 @@ impl<C: Cluster> KernelPages<C> {
         (seen, is_newest)
     }
 
-    /// Like [`KernelPages::present`], for the answer to a change of the size. Does not wait: the kernel drops the pages
-    /// itself, and delays writes until the answer, so waiting for a drop here could deadlock.
+    /// Like [`KernelPages::present`], for the reply to a change of the size. Does not wait: the kernel drops the pages itself, and
+    /// delays writes until the reply, so waiting for a drop here could deadlock.
     pub(crate) fn present_resized(&self, attributes: Attributes) -> Attributes {
         self.present_now(attributes, |state, seen| state.tail.report(seen.size))
     }
@@ -177,8 +168,7 @@ impl<C: Cluster> KernelPages<C> {
         seen
     }
 
-    /// Waits until `size` may be reported for `node`. The caller holds neither the commit lock nor anything that a read
-    /// waits for.
+    /// Waits until `size` may be reported for `node`. The caller holds neither the commit lock nor anything that a read waits for.
     pub(crate) async fn prepare_size(&self, node: &OpenInode<C>, size: u64) {
         if !node.state.lock().tail.try_report(size) {
             Box::pin(self.drop_and_report(node, size, PageTail::try_report)).await;
@@ -213,13 +203,12 @@ impl<C: Cluster> KernelPages<C> {
             scope: DropScope::FromZeros { last },
         };
         let (_, done) = spawn_drop::<C>(node, page_drop);
-        // Fails only if the runtime shuts down, and then nothing is answered.
+        // This fails only when the runtime shuts down, and then no reply is sent.
         let _ = done.await;
     }
 
-    /// Like [`KernelPages::prepare_size`], for the answer to a write through pages up to `end`. Only one page can be in
-    /// the way: one that a short read filled after the write was sent. The kernel may hold the locks of other pages of
-    /// the write until the answer.
+    /// Like [`KernelPages::prepare_size`], for the reply to a write through pages up to `end`. Only one page can be in the way: one
+    /// that a short read filled after the write was sent. The kernel may hold the locks of other pages of the write until the reply.
     pub(crate) async fn prepare_write_reply(&self, node: &OpenInode<C>, end: u64) {
         {
             let mut state = node.state.lock();
@@ -251,8 +240,8 @@ impl<C: Cluster> KernelPages<C> {
         node.state.lock().tail.report_write(end);
     }
 
-    /// Forgets the content of open files that another session has changed; the future resolves when the kernel has dropped
-    /// their pages. It does not wait for long: a read of such a page may itself wait until this mount has answered.
+    /// Invalidates the data of open files that another session has changed. The future waits for the kernel to drop their pages, but
+    /// only briefly, because a read of such a page may itself be waiting for this recall.
     pub fn recall_content(
         self: &Arc<Self>,
         recalled: &[RecalledInode],
@@ -271,7 +260,7 @@ impl<C: Cluster> KernelPages<C> {
             for node in open {
                 let pages = Arc::clone(&pages);
                 let dropped = quorumfs_runtime::spawn(async move { pages.drop_pages(&node, 0).await });
-                // The drop goes on.
+                // The drop continues after a timeout.
                 let _ = tokio::time::timeout(Duration::from_millis(RECALLED_TIMEOUT_MS), dropped).await;
             }
         }
@@ -287,7 +276,6 @@ impl<C: Cluster> KernelPages<C> {
     }
 }
 
-/// The pages to drop.
 enum DropScope {
     /// All pages from the first zero on. Then the size is reported, and the last byte of the file is stored, if known.
     FromZeros { last: Option<LastByte> },
@@ -295,7 +283,6 @@ enum DropScope {
     OnePage,
 }
 
-/// The arguments of a drop of pages.
 struct PageDrop {
     lock: OwnedMutexGuard<()>,
     page_cache: Arc<dyn PageCache>,
@@ -304,10 +291,9 @@ struct PageDrop {
     scope: DropScope,
 }
 
-/// Drops pages of `node`, and waits for readers that may still copy from them. The size is reported in the step that
-/// ends the drop, so none is reported in between. Runs to completion on a thread that may wait for the kernel, even if
-/// no caller waits any more. Returns a receiver that resolves when the pages are dropped, and the handle of the whole
-/// task.
+/// Drops pages of `node`, and waits for readers that may still copy from them. The size is reported in the step that ends the drop,
+/// so none is reported in between. Runs to completion on a thread that may wait for the kernel, even if no caller waits any more.
+/// Returns a receiver that resolves when the pages are dropped, and the handle of the whole task.
 fn spawn_drop<C: Cluster>(node: &OpenInode<C>, page_drop: PageDrop) -> (oneshot::Receiver<()>, Blocking<()>) {
     let node = Arc::clone(node);
     let (dropped, is_dropped) = oneshot::channel();

@@ -1,20 +1,7 @@
-//! The journal, or write-back queue: changes that programs of this mount have seen, and the cluster has not.
+//! The write-back queue: changes that applications on this mount have seen, but that are not committed yet.
 //!
-//! A call runs its operation on what the mount knows (`prediction`), appends it, and answers from there. Entries are changes of
-//! names and attributes (`holding`), and the sealed bytes of closed files (`content`). They are committed in order, many in one command
-//! (`commits`). [`Durability`](crate::Durability) decides only which calls may return before that.
-//!
-//! Invariants:
-//! - An entry changes only what is this mount's own: what it has a write lease on, or has created since the last recall. So a
-//!   commit waits for no other journal, and whoever asks for any of it recalls a lease first.
-//! - Each recall commits all entries that were made before it, whatever it names.
-//! - The journal holds no more than the leases allow, and no more than the mount commits in about a second (`drain_limit`).
-//! - What [`LeaseView`] keeps of an inode is the state of the cluster with all entries, or nothing.
-//! - A crash leaves a prefix of the entries.
-//! - No entry is dropped. Without space it stays, and so do the later ones. If the cluster rejects it, which takes an eviction, its
-//!   data is saved and the later entries destroy nothing (`rejection`).
-//!
-//! This file is pure, and does not know what the content of an entry is.
+//! An entry is a change of names or attributes, or the sealed data of a file. This module is only the data structure;
+//! [`crate::write_back`] fills and commits it, and states the invariants.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -32,7 +19,7 @@ pub(crate) type Quota = Option<InodeNumber>;
 /// A change of names or attributes.
 #[derive(Debug)]
 pub(crate) struct Change {
-    /// The statement that the operation was deferred, and the operation.
+    /// A marker that tells the cluster what the prediction assumed, followed by the operation itself.
     pub(crate) operations: [Operation; 2],
     pub(crate) inodes: Vec<InodeNumber>,
     pub(crate) names: Vec<(InodeNumber, Name)>,
@@ -64,11 +51,10 @@ struct Unclosed {
     directory: Option<InodeNumber>,
 }
 
-/// Something to commit.
 #[derive(Clone, Debug)]
 pub(crate) enum Entry<File> {
     Change(Arc<Change>),
-    /// The bytes of a file, up to the pack `last`. `bytes` counts those that no earlier entry has.
+    /// The data of a file up to the pack `last`. `bytes` excludes the data of earlier entries.
     Content {
         file: File,
         last: u64,
@@ -76,24 +62,24 @@ pub(crate) enum Entry<File> {
     },
 }
 
-/// See the module documentation. Entries have numbers, from 1 on.
+/// Entries are numbered from 1.
 #[derive(Debug)]
 pub(crate) struct WriteBackQueue<File> {
     /// Oldest first, with the time of the call.
     entries: VecDeque<(Instant, Entry<File>)>,
     /// The number of the last entry that the cluster has decided.
     decided: u64,
-    /// Entries up to this one may have taken effect: they were sent, and nobody answered.
+    /// Entries up to this one may have taken effect: they were sent, but no reply arrived.
     sent: u64,
-    /// Entries up to this one were given up by a call that waited for them. No later change may overtake them.
+    /// A call has stopped waiting for the entries up to this one. No later change may overtake them.
     overdue: u64,
-    /// Others may know what was created up to this entry: a lease was recalled since, or it may have got a name elsewhere.
+    /// Other mounts may know the inodes created up to this entry, because of a recall or a new name elsewhere.
     exposed: u64,
     inodes: Counted<InodeNumber>,
     names: Counted<(InodeNumber, Name)>,
-    /// With the number of the creation.
+    /// The inodes whose creation is queued, with the number of that entry.
     created: HashMap<InodeNumber, (u64, Quota)>,
-    /// The same for new files until their first close, also after the commit of their creation.
+    /// New files until their first close, even if their creation is already committed.
     unclosed: HashMap<InodeNumber, Unclosed>,
     /// The content versions that files with a deferred removal or rename have if no other session has written to them.
     versions: HashMap<InodeNumber, u64>,
@@ -105,9 +91,9 @@ pub(crate) struct WriteBackQueue<File> {
 
     /// The time of the last change.
     last_at: Timestamp,
-    /// [`LeaseView::clears`] when the last entry was made: after another one the leases may have lapsed.
+    /// [`LeaseView::clears`] when the last entry was added. If the cache was cleared since, the leases may have expired.
     clears: u64,
-    /// Until then nothing is held back: the mount is about to be unmounted.
+    /// Nothing is deferred until this time, because an unmount is in progress.
     closed_until: Option<Instant>,
 }
 
@@ -213,15 +199,14 @@ impl<File> WriteBackQueue<File> {
         (*number > self.exposed).then_some(*quota)
     }
 
-    /// Notes that others may get to know all that was created so far.
+    /// Records that other mounts may learn of all inodes created so far.
     pub(crate) fn expose_all(&mut self) {
         self.exposed = self.last();
     }
 
-    /// Notes that others may get to know what can be reached through `idle` without passing another write lease.
+    /// Records that other mounts may learn of the inodes that are reachable through `idle` without crossing another write lease.
     ///
-    /// A new directory gets a lease of its own with its commit. So what is created below it stays private, unless that commit is
-    /// still to come.
+    /// A new directory gets its own lease when it is committed. Inodes below it therefore stay private, unless it is still queued.
     pub(crate) fn expose_below(&mut self, view: &LeaseView, idle: &[InodeNumber]) {
         if self.clears != view.clears() || idle.iter().any(|inode| self.changes(*inode)) {
             self.expose_all();
@@ -230,12 +215,11 @@ impl<File> WriteBackQueue<File> {
             .retain(|_, file| file.directory.is_some_and(|directory| !idle.contains(&directory)));
     }
 
-    /// Notes that a file was closed.
     pub(crate) fn closed(&mut self, inode: InodeNumber) {
         self.unclosed.remove(&inode);
     }
 
-    /// Whether something may be deferred that was decided on `view` and adds `growth`. The journal may have `entries_max` entries, and
+    /// Whether the queue can take an entry that was decided on `view` and adds `growth`. It may hold `entries_max` entries, which may
     /// grow the filesystem by `allowance`.
     pub(crate) fn accepts(
         &mut self,
@@ -268,7 +252,7 @@ impl<File> WriteBackQueue<File> {
                 self.unclosed.insert(inode, Unclosed { creation, directory });
             }
         }
-        // Not only the subject: an exchange moves two files.
+        // Check all inodes, not only the subject, because an exchange moves two files.
         for inode in &change.inodes {
             if let Some(file) = self.unclosed.get_mut(inode) {
                 file.directory
@@ -293,7 +277,7 @@ impl<File> WriteBackQueue<File> {
         self.appending.insert(inode, (file, bytes));
     }
 
-    /// Forgets that a file has deferred appends without an entry, and returns it.
+    /// Removes a file from the set of files with deferred appends that are not entries yet.
     pub(crate) fn take_appending(&mut self, inode: InodeNumber) -> Option<File> {
         let (file, bytes) = self.appending.remove(&inode)?;
         self.content_bytes -= bytes;
@@ -311,7 +295,7 @@ impl<File> WriteBackQueue<File> {
         operations
     }
 
-    /// Notes the `outcome` of a command of this mount that has changed the content of the files `written`, once for each mention.
+    /// Updates the expected content versions after a command of this mount. `written` lists a file once for each write to it.
     pub(crate) fn content_changed(&mut self, written: &[InodeNumber], outcome: &Outcome) {
         for inode in written {
             if let Some(expected) = self.versions.get_mut(inode)
@@ -346,8 +330,8 @@ impl<File> WriteBackQueue<File> {
         }
     }
 
-    /// Whether an answer of the cluster to `query` may lack entries. That of a name that `view` does not know may also lack those of
-    /// the inode that it finds.
+    /// Whether queued entries may make the cluster's reply to `query` outdated. For a name that is not in `view`, the caller must
+    /// also check the inode in the reply.
     pub(crate) fn concerns(&self, view: &LeaseView, query: &Query) -> bool {
         !self.is_empty()
             && (self.clears != view.clears()
@@ -355,7 +339,7 @@ impl<File> WriteBackQueue<File> {
                 || (query.subject().is_none() && !matches!(query, Query::Locks { .. })))
     }
 
-    /// Whether an entry changes the very name or inode that `query` asks about.
+    /// Whether an entry changes the name or inode that `query` refers to.
     pub(crate) fn changes_reply(&self, view: &LeaseView, query: &Query) -> bool {
         match query {
             Query::Lookup { parent, name } => {

@@ -1,13 +1,13 @@
-//! Quotas of directories, and the space that programs are told of.
+//! The free space that statfs(2) reports, taking directory quotas into account.
 
 use quorumfs_proto::quota::Quota;
 
-/// The space that a directory has, as statfs(2) tells it: what its quotas permit, or else that of the cluster.
+/// The space of a directory: that of the cluster, reduced to the limits of its quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FreeSpace {
-    /// Bytes of content that there can be.
+    /// The total capacity for file data.
     pub capacity_bytes: u64,
-    /// Bytes of it that are not used.
+    /// The unused part of the capacity.
     pub free_bytes: u64,
     /// Bytes that can be written: never more than the disks have.
     pub available_bytes: u64,
@@ -18,7 +18,6 @@ pub struct FreeSpace {
 }
 
 impl FreeSpace {
-    /// Reduces the room to what `quota` permits.
     pub(crate) fn limit(&mut self, quota: &Quota) {
         if let Some(limit) = quota.limits.bytes.filter(|limit| *limit < self.capacity_bytes) {
             self.capacity_bytes = limit;

@@ -1,7 +1,7 @@
-//! Reading: dirty bytes of this mount, else the chunk cache, else a chunk from any node.
+//! Reads file data from this mount's dirty data, the chunk cache or any node, in that order.
 //!
-//! What must ask the cluster is boxed: the future of every read is moved several times before it runs, and with these
-//! parts inside it that took longer than a read from the cache.
+//! Futures that contact the cluster are boxed. The future of a read is moved several times before it runs, and moving them inline
+//! would take longer than a cache hit.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,18 +28,17 @@ use crate::write_back::WriteBack;
 use crate::write_buffer::{self, DirtyPart};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
-/// Most extents per query: those of 2 GiB written sequentially, about 40 KiB on the wire.
+/// Maximum number of extents per query. They cover 2 GiB of sequentially written data, and take about 40 KiB on the wire.
 const EXTENTS_PER_QUERY_MAX: u32 = 2048;
 
-/// Most attempts of a read that finds a chunk missing, and the pause between them, multiplied by the number of the
-/// attempt.
+/// Maximum number of attempts of a read that finds a chunk missing. The pause below is multiplied by the attempt number.
 const READ_ATTEMPTS_MAX: u32 = 5;
 const READ_RETRY_MS: u64 = 50;
 
-/// Lookups of one read that commits of this mount may outdate; the next lookup excludes commits.
+/// After this many extent queries were outdated by this mount's own commits, a read takes the commit lock for the next query.
 const OUTDATED_LOOKUPS_MAX: u32 = 3;
 
-/// Most retries of a short read because the file has grown meanwhile.
+/// Maximum number of retries of a short read because the file has grown meanwhile.
 const GROWTH_RETRIES_MAX: u32 = 100;
 
 /// Concurrent fetches of one read.
@@ -50,7 +49,7 @@ const CONCURRENT_FETCHES_MAX: usize = 16;
 struct RangeView {
     /// The version of the committed content.
     version: u64,
-    /// The requested range, cut at the end of the file.
+    /// The requested range, clipped to the end of the file.
     range: Range<u64>,
     /// Dirty parts, oldest first.
     dirty: Vec<DirtyPart>,
@@ -58,7 +57,7 @@ struct RangeView {
     extents: Vec<(Extent, u32)>,
 }
 
-/// Concurrent read-ahead fetches of one mount: enough to keep three nodes busy, and at most 16 MiB in flight.
+/// Maximum number of concurrent readahead fetches per mount: enough to keep three nodes busy, with at most 16 MiB in flight.
 const READAHEAD_FETCHES_MAX: usize = 16;
 
 /// Reads file data, and owns the chunk cache.
@@ -105,7 +104,7 @@ impl<C: Cluster> Reads<C> {
         let observation = self.observe(file, offset, length, ReadaheadLimits::default());
 
         if file.flags.direct {
-            // Another mount may have written since. Under a lease this asks nobody.
+            // Another mount may have written since. Under a lease, this is a cache hit.
             let newest = self.metadata.ask(Query::attributes(file.node.inode)).await?;
             file.node.state.lock().update_attributes(&newest);
         }
@@ -175,7 +174,7 @@ impl<C: Cluster> Reads<C> {
         Err(missing_chunk(&file.node, offset))
     }
 
-    /// Records a read and starts the read-ahead that it calls for.
+    /// Records a read and starts the readahead that it calls for.
     fn observe(
         self: &Arc<Self>,
         file: &OpenFile<Put<C>>,
@@ -190,7 +189,7 @@ impl<C: Cluster> Reads<C> {
         observation
     }
 
-    /// Takes a snapshot of `range`: dirty parts and extents without a commit in between.
+    /// Returns a consistent view of `range`: its dirty parts and its extents, with no commit in between.
     async fn view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let known = {
             let state = node.state.lock();
@@ -205,7 +204,7 @@ impl<C: Cluster> Reads<C> {
         }
     }
 
-    /// Like `snapshot`; queries the extents that are not known.
+    /// Like [`Self::view`], but queries the extents that are not cached.
     async fn look_up_view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let mut outdated = 0;
         loop {
@@ -224,7 +223,7 @@ impl<C: Cluster> Reads<C> {
             } else {
                 self.write_back.commit_queue().await?;
                 let _lock = lock_commits(node).await?;
-                // Past the journal, whose commit may need this lock.
+                // Bypass the write-back queue, whose commit may need this lock.
                 let query = Query::extents(node.inode, from, FILE_BYTES_MAX, EXTENTS_PER_QUERY_MAX);
                 self.keep_extents(node, from, interruptible(self.cluster.ask(query)).await)?
             };
@@ -234,8 +233,8 @@ impl<C: Cluster> Reads<C> {
         }
     }
 
-    /// Queries attributes and extents from the offset `from` on. Returns whether the answer is of the newest version
-    /// known, and only then caches the extents.
+    /// Queries attributes and extents from the offset `from` on. Returns whether the reply is of the newest version known, and only
+    /// then caches the extents.
     pub(crate) async fn look_up_extents(
         &self,
         node: &OpenInode<C>,
@@ -268,7 +267,7 @@ impl<C: Cluster> Reads<C> {
             .as_ref()
             .is_some_and(|committed| committed.content_version == attributes.content_version);
         if is_current {
-            // Nothing follows the end of the file, so an answer up to the end is complete.
+            // Nothing follows the end of the file, so a reply up to the end is complete.
             let to = if known_to >= attributes.size {
                 FILE_BYTES_MAX
             } else {
@@ -281,8 +280,8 @@ impl<C: Cluster> Reads<C> {
         Ok(is_current)
     }
 
-    /// Returns the last byte of a file whose pages no program of this mount can write to. `None` if that cannot be
-    /// decided or read.
+    /// Returns the last byte of the file, or `None` if it cannot be read or an application on this mount can write to the file's
+    /// pages.
     pub(crate) async fn last_byte(&self, node: &OpenInode<C>) -> Option<LastByte> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let version_and_size = |state: &InodeState<Put<C>>| {
@@ -294,7 +293,7 @@ impl<C: Cluster> Reads<C> {
                 let state = node.state.lock();
                 let newest = version_and_size(&state)?;
                 if let Some(held) = &state.held_append {
-                    // It need not be committed for that.
+                    // The last byte of a held append is known without a commit.
                     let (version, size) = newest;
                     let at = size + held.bytes() as u64 - 1;
                     let byte = *held.second.last().or(held.first.last())?;
@@ -319,7 +318,7 @@ impl<C: Cluster> Reads<C> {
         None
     }
 
-    /// Returns the bytes of `snapshot` if one entry of the cache has all of them.
+    /// Returns the bytes of `view` if a single cache entry contains them.
     fn cached(&self, view: &RangeView) -> Option<Bytes> {
         let [(extent, _)] = view.extents[..] else {
             return None;
@@ -383,7 +382,7 @@ impl<C: Cluster> Reads<C> {
         }
         let (reads, node) = (Arc::clone(self), Arc::clone(node));
         quorumfs_runtime::spawn(async move {
-            // At most one query: with very many extents, read-ahead does not pay.
+            // At most one query: with very many extents, readahead does not pay.
             let known = view_of(&node.state.lock(), range.clone());
             let known = match known {
                 Ok(view) => Ok(view),
@@ -428,11 +427,11 @@ async fn forget_extents<Put>(node: &SharedInode<Put>, attempt: u32) {
 }
 
 fn missing_chunk<Put>(node: &SharedInode<Put>, offset: u64) -> FsError {
-    tracing::error!(inode = %node.inode, offset, "no node has a chunk that the file names");
+    tracing::error!(inode = %node.inode, offset, "no node has a chunk that the file references; check for unreachable nodes with `quorumfs status`");
     FsError::Io
 }
 
-/// Takes a snapshot of `range`; if extents are unknown, the error is the offset of the first unknown one.
+/// Returns a view of `range`, or the first offset whose extents are not cached.
 fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView, u64> {
     let (size, version) = state
         .committed

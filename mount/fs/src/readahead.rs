@@ -1,10 +1,10 @@
 //! Distinguishes sequential from random readers, and decides what to fetch ahead.
 //!
-//! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to
-//! its limit, or is full at once if the end of the reader is known. The limit is doubled while a long reader has to wait for
-//! its chunks. Only such a reader gains from that, and many slower ones would push each other's chunks out of the cache.
+//! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to its limit, or
+//! is full immediately if the end of the reader is known. The limit is doubled while a long reader has to wait for its chunks. Only
+//! such a reader gains from that, and many slower ones would push each other's chunks out of the cache.
 //!
-//! Pure: this module must not know extents, caches or the cluster.
+//! This module does no I/O and must not know extents, caches or the cluster.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ pub const READAHEAD_CHUNKS_MAX: u64 = 8;
 
 const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
 
-/// Largest distance by which reads of a sequential reader arrive out of order: the kernel sends several at once.
+/// Maximum distance by which sequential reads arrive out of order, because the kernel sends several concurrently.
 const REORDER_BYTES_MAX: u64 = CHUNK;
 
 /// The access pattern of a reader.
@@ -36,10 +36,10 @@ pub struct Observation {
     pub ahead: Range<u64>,
 }
 
-/// Limits of the read-ahead of one reader.
+/// Limits of the readahead of one reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadaheadLimits {
-    /// Most chunks ahead, from 1 to [`READAHEAD_CHUNKS_MAX`].
+    /// Maximum number of chunks ahead, from 1 to [`READAHEAD_CHUNKS_MAX`].
     pub chunks: u64,
     /// The offset at which the reader ends, if known: it then reads everything before it, in order.
     pub end: Option<u64>,
@@ -70,7 +70,7 @@ pub struct Readahead {
 }
 
 impl Readahead {
-    /// Notes that the latest read has to wait for a chunk. Every reader does so at the start of a run, which does not count.
+    /// Records that the latest read has to wait for a chunk. Every reader does so at the start of a run, which does not count.
     pub fn note_wait(&mut self) {
         let window_bytes = READAHEAD_CHUNKS_MAX * CHUNK;
         if self.read_to - self.began_at > window_bytes {
@@ -105,7 +105,7 @@ impl Readahead {
         let chunks_max = limits.chunks * if is_doubled { 2 } else { 1 };
         let first_chunks = if limits.end.is_some() { limits.chunks } else { 1 };
         self.window_chunks = self.window_chunks.clamp(first_chunks, chunks_max);
-        // Only when half of the window is used up, so that fetches come in groups.
+        // Fetch only when half of the window is consumed, so that fetches are batched.
         let wanted_to = (self.read_to / CHUNK + 1 + self.window_chunks) * CHUNK;
         let from = self.fetched_to.max(self.read_to);
         if from + self.window_chunks * CHUNK / 2 > wanted_to {

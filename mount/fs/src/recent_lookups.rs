@@ -1,13 +1,13 @@
-//! Inodes that programs of this mount have recently looked up and may be about to open.
+//! Inodes that applications on this mount have recently looked up and may be about to open.
 //!
-//! A call by name is two requests: a lookup, then an open (or a stat, a chmod, …) of that inode. If another session
-//! removes the inode's last name in between, the call must not fail, because the name referred to it when the call
-//! began. So the cluster is asked to keep recently looked-up inodes, and they can be opened without a name. Every open
-//! of a file that is replaced again and again then sees one whole version.
+//! A call by name is two requests: a lookup, then an open (or a stat, a chmod, …) of that inode. If another session removes the
+//! inode's last name in between, the call must not fail, because the name referred to it when the call began. So the cluster is asked
+//! to keep recently looked-up inodes, and they can be opened without a name. Every open of a file that is replaced again and again
+//! then sees one complete version.
 //!
-//! If a creation fails because the file exists, the kernel repeats the lookup. For the thread that tried to create it,
-//! that lookup returns the existing file even if it has been unlinked meanwhile. Only that one lookup does: the open
-//! may end without a request (EACCES, EISDIR), and later lookups of the thread must be current.
+//! If a creation fails because the file exists, the kernel repeats the lookup. For the thread that tried to create it, that lookup
+//! returns the existing file even if it has been unlinked meanwhile. Only that one lookup does: the open may end without a request
+//! (EACCES, EISDIR), and later lookups of the thread must be current.
 //!
 //! Invariant: an inode that was reported to the cluster as not in use is not opened afterwards.
 
@@ -18,13 +18,13 @@ use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use quorumfs_proto::{Attributes, InodeNumber};
 
-/// Most inodes in each half of a set. Beyond it the older half is dropped earlier.
+/// Maximum number of inodes in each half of a set. Beyond that, the older half is dropped earlier.
 const INODES_MAX: usize = 64 << 10;
 
-/// Longest time from a failed creation to the repeated lookup, which may wait for other changes of the directory.
+/// Maximum time from a failed creation to the repeated lookup, which may wait for other changes of the directory.
 const EXISTING_MS_MAX: u64 = 5_000;
 
-/// Most threads with a failed creation.
+/// Maximum number of threads with a failed creation.
 const EXISTING_MAX: usize = 1024;
 
 /// The kernel's id of the thread that makes a call; 0 if unknown.
@@ -36,7 +36,7 @@ struct RecentSet {
     newer: HashSet<InodeNumber, RandomState>,
     older: HashSet<InodeNumber, RandomState>,
     since: Instant,
-    /// Shortest time for which an inode is kept; the longest is twice as much.
+    /// Minimum time for which an inode is kept. The maximum is twice as long.
     kept: Duration,
 }
 
@@ -81,7 +81,7 @@ impl RecentSet {
 #[derive(Debug)]
 struct ExistingFile {
     attributes: Attributes,
-    /// Parent and name, until the repeated lookup. After it the inode can be opened and nothing else.
+    /// The parent and name, until the lookup is repeated. After that, the entry only allows the inode to be opened.
     name: Option<(InodeNumber, Vec<u8>)>,
     /// Time of the creation, or of the repeated lookup.
     at: Instant,
@@ -126,7 +126,7 @@ impl State {
 }
 
 impl RecentLookups {
-    /// Makes an empty table that keeps inodes for at least `kept_ms`.
+    /// Creates an empty table that keeps inodes for at least `kept_ms`.
     pub(crate) fn new(kept_ms: u64) -> RecentLookups {
         RecentLookups {
             state: Mutex::new(State {
@@ -138,7 +138,6 @@ impl RecentLookups {
         }
     }
 
-    /// Records a lookup of `inode`.
     pub(crate) fn add(&self, inode: InodeNumber) {
         self.state.lock().looked_up.insert(inode, Instant::now());
     }
@@ -159,7 +158,7 @@ impl RecentLookups {
         }
     }
 
-    /// Returns those of `inodes` for which no lookup after a failed creation is pending.
+    /// Returns the `inodes` for which no lookup after a failed creation is pending.
     pub(crate) fn without_existing(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let (state, now) = (self.state.lock(), Instant::now());
         inodes
@@ -169,7 +168,7 @@ impl RecentLookups {
             .collect()
     }
 
-    /// Returns those of `inodes` that were not looked up recently or were revoked since.
+    /// Returns the `inodes` that were not looked up recently or were revoked since.
     pub(crate) fn not_recent(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         inodes
@@ -228,7 +227,7 @@ impl RecentLookups {
         if !found.is_named(parent, name) || !found.is_young(now) {
             return None;
         }
-        // Kept for the open, which follows at once or never.
+        // The entry stays for the open, which follows immediately or not at all.
         found.name = None;
         found.at = now;
         Some(found.attributes.clone())

@@ -15,7 +15,7 @@ use crate::{Cluster, Put};
 /// Inodes in one `ReleaseUnlinked` command, which has about 10 KiB.
 const INODES_PER_RELEASE_MAX: usize = 1000;
 
-/// What the kernel knows of inodes without a name.
+/// Queries whether the kernel still references an unlinked inode.
 pub trait KernelInodes: Send + Sync {
     /// Returns whether the kernel may know `inode`, if only by an unused name in its cache. Waits for no request.
     fn may_know(&self, inode: InodeNumber) -> bool;
@@ -52,20 +52,20 @@ impl<C: Cluster> Reclaimer<C> {
         })
     }
 
-    /// Returns those of `inodes`, which have no name, that are not held here. Answers the cluster's question.
+    /// Responds to the cluster's poll: returns the unlinked `inodes` that this mount does not hold.
     pub(crate) fn not_held(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
-        // First, so that outcomes recorded just before are seen below.
+        // This check comes first, so that the checks below see the outcomes of all completed calls.
         let mut unaffected = self.unlinked.unaffected(inodes);
         unaffected.retain(|inode| !self.unlinked.holds(*inode));
-        // If a deferred link or rename of it comes too late, its data must still be there to be saved.
+        // If a deferred link or rename is rejected, the data must still exist so that it can be saved.
         unaffected.retain(|inode| !self.leases.lock().queue.changes(*inode));
         let mut unknown = self.recent_lookups.not_recent(&unaffected);
         if let Some(kernel) = self.kernel.get() {
-            // Dropping cached names may block, so `unused` finds out later whether a program uses the others.
+            // Dropping cached names may block, so `unused` finds out later whether an application uses the others.
             unknown.retain(|inode| !kernel.may_know(*inode));
         }
         let not_held = self.revoke_closed(&unknown);
-        // The others are released as soon as possible, not at the cluster's next question.
+        // Track the held inodes, so that their release need not wait for the cluster's next poll.
         let free: HashSet<InodeNumber> = not_held.iter().copied().collect();
         for inode in unaffected.into_iter().filter(|inode| !free.contains(inode)) {
             self.unlinked.add(inode, UnlinkedBy::Another);
@@ -73,10 +73,9 @@ impl<C: Cluster> Reclaimer<C> {
         not_held
     }
 
-    /// Returns those of `inodes`, which have no name, that are not open here, and revokes them: they cannot be opened
-    /// any more.
+    /// Returns the unlinked `inodes` that are not open here, and prevents them from being opened.
     fn revoke_closed(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
-        // In this order: an open acquires the inode first, and then sees that it is revoked.
+        // Revoke before checking: an open acquires the inode first and checks for a revocation second.
         self.recent_lookups.revoke(inodes);
         let not_open = self.open.not_open(inodes);
         if not_open.len() < inodes.len() {
@@ -88,26 +87,26 @@ impl<C: Cluster> Reclaimer<C> {
         not_open
     }
 
-    /// Releases the unlinked inodes that are not in use. If a command fails, the cluster asks about its inodes later.
+    /// Releases the unlinked inodes that are not in use. If a command fails, the cluster polls for its inodes later.
     pub(crate) async fn release_unlinked(&self) {
         for inodes in self.unused().await.chunks(INODES_PER_RELEASE_MAX) {
-            // From now on the cluster's question has the same answer.
+            // From now on, a poll by the cluster also finds them unused.
             self.unlinked.forget(inodes);
             let released = Operation::ReleaseUnlinked {
                 inodes: inodes.to_vec(),
             };
             if let Err(error) = self.metadata.mutate(released).await {
-                tracing::debug!(%error, "cannot release unlinked inodes; the cluster asks for them later");
+                tracing::debug!(%error, "cannot release unlinked inodes; the cluster will poll for them later");
                 return;
             }
         }
     }
 
-    /// Returns the unlinked inodes that are not in use, revoked.
+    /// Revokes and returns the unlinked inodes that are not in use.
     async fn unused(&self) -> Vec<InodeNumber> {
         let (by_this_mount, by_others) = self.unlinked.all();
-        // Before the kernel is asked: it knows of what is opened in between. It also knows of every lookup of what this
-        // mount unlinked, except for one that a failed creation is about to repeat.
+        // Check our tables first, because the kernel knows of any file that is opened in between. It also knows of every lookup of
+        // an inode that this mount unlinked, except for the lookup that follows a failed creation.
         let by_this_mount = self
             .recent_lookups
             .without_existing(&self.open.not_open(&by_this_mount));

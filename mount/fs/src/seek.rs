@@ -1,8 +1,8 @@
-//! Where a file has content: SEEK_DATA and SEEK_HOLE of lseek(2), with which programs copy sparse files quickly.
+//! Finds data and holes in a file's extents, for SEEK_DATA and SEEK_HOLE of lseek(2).
 
 use quorumfs_proto::query::ExtentsPage;
 
-/// What is looked for.
+/// The target of a seek.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sought {
     /// Written bytes.
@@ -11,7 +11,7 @@ pub enum Sought {
     Hole,
 }
 
-/// What a part of the extents shows.
+/// The result of searching one page of extents.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Found {
     At(u64),

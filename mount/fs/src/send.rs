@@ -1,7 +1,7 @@
-//! Makes one command of sealed packs, sends it, and records the outcome.
+//! Builds a command from file data, sends it, and records the outcome.
 //!
-//! Invariant: a chunk is named only after its put was acknowledged (P2). The caller holds the commit lock of each file, and decides what
-//! becomes of the packs if the command fails.
+//! Invariant: a command references a chunk only after its put was acknowledged (P2). The caller holds the commit lock of each file,
+//! and decides what happens to the packs if the command fails.
 
 use std::sync::Arc;
 
@@ -23,9 +23,8 @@ use crate::unlinked::Unlinked;
 use crate::write_buffer::Pack;
 use crate::{Cluster, FreshContent as _, OpenInode, Put};
 
-/// Most times that the chunks of one command are replaced after the cluster declared them dead although their session
-/// is alive. Chunks of an ended session do not count: a session ends after a minute without contact, and a commit
-/// outlasts that (P6).
+/// Maximum number of times that a command replaces chunks which the cluster declared dead although their session is alive. Chunks of
+/// an expired session do not count: a session expires after a minute without contact, and a commit must outlast that (P6).
 const CHUNK_RETRIES_MAX: usize = 3;
 
 /// Maximum number of puts that one command repeats concurrently. One at a time would leave the link idle between them.
@@ -47,7 +46,7 @@ pub(crate) struct Part<'a, C: Cluster> {
     pub(crate) packs: &'a [Arc<Pack>],
 }
 
-/// What a commit says about the writes whose bytes it has.
+/// The attribute changes that are committed together with written data.
 #[derive(Clone, Copy, Debug)]
 struct WriteAttributes {
     mtime: Option<Timestamp>,
@@ -55,7 +54,7 @@ struct WriteAttributes {
 }
 
 impl<C: Cluster> Part<'_, C> {
-    /// Takes what the writes before this call have set; later ones count for the next commit.
+    /// Takes the attribute changes of the writes so far. Later writes affect the next commit.
     fn take_attributes(&self) -> WriteAttributes {
         let mut state = self.node.state.lock();
         let privileges = match self.packs {
@@ -78,10 +77,7 @@ pub(crate) struct ChunkRetries {
 }
 
 impl ChunkRetries {
-    /// Records that chunks of `session` are dead.
-    ///
-    /// # Errors
-    /// [`FsError::Io`] if too many of this session were.
+    /// Records that chunks of `session` are dead. Fails with [`FsError::Io`] if that has happened too often in this session.
     pub(crate) fn record(&mut self, session: SessionId) -> Result<(), FsError> {
         if self.session.replace(session) != Some(session) {
             self.in_session = 0;
@@ -94,16 +90,16 @@ impl ChunkRetries {
     }
 }
 
-/// The oldest entries, as one command has them.
+/// The write-back queue entries that a command carries.
 #[derive(Default)]
 pub(crate) struct Entries {
-    /// Those of the changes.
+    /// The operations of the entries that change names or attributes.
     pub(crate) operations: Vec<Operation>,
     /// The number of the last entry; 0 in a command without any.
     pub(crate) through: u64,
 }
 
-/// Most attempts at one append whose chunk the cluster declares dead.
+/// Maximum number of attempts at one append whose chunk the cluster declares dead.
 const APPEND_CHUNK_ATTEMPTS_MAX: usize = 3;
 
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
@@ -146,7 +142,7 @@ impl<C: Cluster> Sender<C> {
             .await
     }
 
-    /// Like [`Sender::send`], with packs of several files, after the entries `before` of the journal.
+    /// Like [`Self::send`], for packs of several files. The command begins with the queue entries in `before`.
     pub(crate) async fn send_together(
         &self,
         parts: &[Part<'_, C>],
@@ -154,7 +150,6 @@ impl<C: Cluster> Sender<C> {
         add: AddOperations<'_>,
     ) -> Result<Outcome, FsError> {
         let chunks = self.put_chunks(parts, Puts::Started).await?;
-        // Moved into this command, so that later writes set them for the next one.
         let attributes: Vec<WriteAttributes> = parts.iter().map(Part::take_attributes).collect();
         let sent = self.send_writes(parts, chunks, &attributes, before, add).await;
         for (part, attributes) in parts.iter().zip(attributes) {
@@ -192,7 +187,7 @@ impl<C: Cluster> Sender<C> {
                     continue;
                 }
                 for chunk in chunks {
-                    tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "it is being committed");
+                    tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "committing the chunk");
                 }
                 let queued = part.node.state.lock().queued;
                 if let Some(queued) = queued.filter(|queued| part.packs[0].sequence <= queued.through) {
@@ -234,7 +229,8 @@ impl<C: Cluster> Sender<C> {
         }
     }
 
-    /// Checks that no lock was lost under which the packs were written. Those whose close has returned were written without one.
+    /// Checks that the packs were not written under a lock that has been lost. Data of a deferred close was never written under a
+    /// lock.
     pub(crate) fn may_commit(&self, part: &Part<'_, C>) -> Result<(), FsError> {
         let may_be_locked = part
             .packs
@@ -324,8 +320,8 @@ impl<C: Cluster> Sender<C> {
                 } else if !packs.is_empty() {
                     state.extents.patch(after, extents);
                 }
-                // A command with extents made this version itself, even if another answer has reported it before. One that
-                // changes no content shows what others did.
+                // A command with extents created this version, even if another reply reported it first. After a command that changed
+                // no data, a new version is the work of another mount.
                 if !packs.is_empty() || (resizes && known.is_some_and(|known| known + 1 == after)) {
                     self.open.page_versions.changed_here(node.inode, after - 1, after);
                 }
@@ -354,9 +350,9 @@ impl<C: Cluster> Sender<C> {
             return;
         }
         let bytes: usize = packs.iter().map(|pack| pack.payload.len()).sum();
-        tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written bytes; they are lost");
+        tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written data; it is lost, and the application gets an error");
         let mut state = node.state.lock();
-        // The program has no stale handle: it has lost what it was told to be written.
+        // ESTALE would be misleading: the handle is valid, but data that was acknowledged is lost.
         let is_late = error == FsError::Stale && (state.queued.is_some() || state.is_lost);
         state.failures.record(if is_late { FsError::Io } else { error });
         self.dirty.remove_packs(node, &mut state, packs);

@@ -1,6 +1,6 @@
-//! The way into the snapshots, and making and deleting them.
+//! The `.snapshots` directories: lookup, access checks, and the creation and deletion of snapshots.
 //!
-//! Inside, inodes are read like any others, by numbers that say which snapshot they belong to.
+//! Inodes in a snapshot are read like any others. Their numbers encode the snapshot that they belong to.
 
 use std::sync::Arc;
 
@@ -24,8 +24,9 @@ impl<C: Cluster> Snapshots<C> {
         })
     }
 
-    /// Asks for `name` in `parent`. A present directory without a real `.snapshots` has the list of its snapshots by that name. A
-    /// directory that is in no snapshot has no list, so that programs can unpack a tree with a real `.snapshots`.
+    /// Looks up `name` in `parent`. In a live directory, `.snapshots` refers to the list of its snapshots unless a real entry has
+    /// that name. A directory that is in no snapshot has no such list, so that applications can unpack a tree with a real
+    /// `.snapshots`.
     pub(crate) async fn find_name(&self, parent: InodeNumber, name: Name) -> Result<Attributes, FsError> {
         let may_be_list = self.is_name_of_snapshots(&name) && !parent.is_past();
         match self.metadata.ask(Query::lookup(parent, name)).await {
@@ -37,7 +38,7 @@ impl<C: Cluster> Snapshots<C> {
             .ask(Query::attributes(parent.in_snapshot(SnapshotId::LIST)))
             .await
         {
-            // Some nodes run an earlier program.
+            // Some nodes run an older version.
             Err(FsError::Stale) => Err(FsError::NotFound),
             Ok(list) if list.links == EMPTY_LIST_LINKS && !self.manages_snapshots_in(list.inode) => {
                 Err(FsError::NotFound)
@@ -50,7 +51,7 @@ impl<C: Cluster> Snapshots<C> {
         self.options.snapshots_name.as_ref() == Some(name)
     }
 
-    /// Asks for a path from the mounted directory, which may lead into a snapshot.
+    /// Resolves a path from the mounted directory. The path may lead into a snapshot.
     pub(crate) async fn find_path(&self, mut path: &[Name]) -> Result<Attributes, FsError> {
         let mut from = self.options.root;
         while let Some(at) = path.iter().position(|name| self.is_name_of_snapshots(name)) {
@@ -64,19 +65,16 @@ impl<C: Cluster> Snapshots<C> {
         self.metadata.ask(Query::resolve(from, path.to_vec())).await
     }
 
-    /// Whether mkdir and rmdir in `directory` make and delete snapshots. Those concern the whole cluster, so a mount of a
-    /// subdirectory must ask for it.
+    /// Whether mkdir and rmdir in `directory` create and delete snapshots. Snapshots cover the whole cluster, so a mount of a
+    /// subdirectory must opt in.
     pub fn manages_snapshots_in(&self, directory: InodeNumber) -> bool {
         let root = self.options.root;
         directory == root.in_snapshot(SnapshotId::LIST)
             && (root == InodeNumber::ROOT || self.options.manages_snapshots)
     }
 
-    /// Checks that the user `uid` could reach `directory` at the time of its snapshot. The kernel checks only the present path to
-    /// `.snapshots`, and the directory may have been moved or shared since.
-    ///
-    /// # Errors
-    /// [`FsError::AccessDenied`].
+    /// Fails with [`FsError::AccessDenied`] unless the user `uid` could reach `directory` when its snapshot was taken. The kernel
+    /// checks only the current path to `.snapshots`, and the directory may have been moved or shared since.
     pub async fn require_reachable(
         &self,
         directory: &Attributes,
@@ -112,7 +110,8 @@ impl<C: Cluster> Snapshots<C> {
         Ok(())
     }
 
-    /// Whether this mount lets the user `uid` past `directory` in the present: it is above the mounted directory, and closed to that user.
+    /// Whether the mount itself takes the user `uid` past `directory`: an ancestor of the mounted directory that the user cannot
+    /// search.
     async fn is_bypassed(
         &self,
         directory: InodeNumber,
@@ -129,11 +128,8 @@ impl<C: Cluster> Snapshots<C> {
         Ok(!self.metadata.may_search(&above, uid, is_in_group).await?)
     }
 
-    /// Checks that `inode` may be executed. A program in a snapshot must not gain privileges: it may have been removed because it
-    /// had a security hole. Its mode stays as it was, so that copies and backups keep it.
-    ///
-    /// # Errors
-    /// [`FsError::AccessDenied`].
+    /// Fails with [`FsError::AccessDenied`] for a privileged executable in a snapshot, which may have been removed because of a
+    /// security hole. Its mode is left unchanged, so that copies and backups preserve it.
     pub async fn require_executable(&self, inode: InodeNumber) -> Result<(), FsError> {
         if !inode.is_past() {
             return Ok(());

@@ -1,27 +1,25 @@
-//! Inodes without a name that may still be in use on this mount.
+//! Tracks unlinked inodes that may still be in use on this mount. [`crate::reclaim`] releases them.
 //!
-//! This crate knows which unlinked files are open (`OpenFiles`). Only the kernel knows of a FIFO, a working directory,
-//! an O_PATH descriptor or an open in flight. Therefore:
+//! This crate knows which files are open, but only the kernel knows about FIFOs, working directories, O_PATH descriptors and opens in
+//! flight. Therefore:
 //!
-//! - A command of this mount that may remove a last name always asks the cluster to keep the inode (`Held::Open`).
-//!   Whether it is open when the command is sent does not matter, because an open may arrive before the answer.
-//! - The inode is released soon after, unless it is open or the kernel still knows it (`KernelInodes`). The kernel
-//!   forgets an unlinked inode with its last user and cannot learn of it again, because no answer contains it. So
-//!   polling these few inodes is enough; lookups need not be counted.
-//! - An inode that another mount unlinked is held while it is open here, while an open after a recent lookup may be
-//!   in flight (`recent_lookups`), and while the kernel uses it. The kernel may cache the removed name for days, so
-//!   it is first told to drop the name; if it still knows the inode then, a program uses it.
+//! - A command that may remove a last name always tells the cluster to keep the inode (`Held::Open`), even if it is not open: an open
+//!   may arrive before the reply.
+//! - The inode is released soon afterwards, unless it is open or the kernel still knows it. The kernel forgets an unlinked inode with
+//!   its last user, and no later reply mentions it. Polling these few inodes is thus enough, and lookups need not be counted.
+//! - An inode that another mount unlinked is held while it is open here, while an open may follow a recent lookup, and while the
+//!   kernel uses it. The kernel may cache the removed name for days, so it is first told to drop the name. If it still knows the
+//!   inode after that, an application is using it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use parking_lot::Mutex;
 use quorumfs_proto::InodeNumber;
 
-/// Most inodes recorded of those that this mount unlinked, and of those that others unlinked. Beyond it an inode is
-/// held only while it is open as a file, and the cluster asks about it again.
+/// Maximum size of each set in [`Inodes`]. Further inodes are held only while they are open, and the cluster polls for them again.
 const UNLINKED_MAX: usize = 65_536;
 
-/// Who removed the last name of an inode.
+/// The mount that removed the last name of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnlinkedBy {
     /// A call of this mount, so the kernel has dropped the name.
@@ -46,13 +44,13 @@ struct Inodes {
     by_others: HashSet<InodeNumber>,
 }
 
-/// Calls in progress after which this mount may have to hold an inode: commands that may remove a last name, creations
-/// and lookups. Which inode it is, is unknown until the answer; the cluster may ask about it earlier.
+/// Calls in flight after which this mount may have to hold an inode: removals, creations and lookups. The inode is unknown until the
+/// reply arrives, and the cluster may poll for it before that.
 #[derive(Default)]
 struct PendingCalls {
     started: u64,
     unanswered: BTreeSet<u64>,
-    /// The inodes of the cluster's last question, each with the number of calls started when it was first asked about.
+    /// The inodes of the cluster's latest poll, each with the value of `started` when it was first polled.
     first_queried: HashMap<InodeNumber, u64>,
 }
 
@@ -69,8 +67,7 @@ impl Drop for PendingCall<'_> {
 }
 
 impl Unlinked {
-    /// Returns those of `inodes` that no call in progress can affect: all calls started before the cluster's first
-    /// question about them are answered.
+    /// Returns the `inodes` that no call in flight can affect, because all calls that began before their first poll have completed.
     pub(crate) fn unaffected(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let pending = &mut *self.pending.lock();
         let before = std::mem::take(&mut pending.first_queried);
@@ -85,8 +82,7 @@ impl Unlinked {
         inodes.iter().filter(is_unaffected).copied().collect()
     }
 
-    /// Registers a call that may remove a last name, create an inode or look one up. Must be called before the call is
-    /// sent.
+    /// Registers a call that may remove a last name, create an inode or look one up. Must be called before the call is sent.
     pub(crate) fn begin_call(&self) -> PendingCall<'_> {
         let mut pending = self.pending.lock();
         pending.started += 1;
@@ -103,7 +99,6 @@ impl Unlinked {
         self.detached.lock().insert(inode);
     }
 
-    /// Ends what [`Unlinked::add_detached`] began.
     pub(crate) fn remove_detached(&self, inode: InodeNumber) {
         self.detached.lock().remove(&inode);
     }

@@ -1,7 +1,20 @@
-//! Committing the journal: in order, and many entries in one command, because a command costs much more than what it does.
+//! Write-back: lets calls return before their changes are committed, and commits the [`crate::queue`] in order.
 //!
-//! That happens when somebody asks for what is in it: `fsync`, a change that cannot be held back, another mount. Otherwise after
-//! [`crate::FsOptions::dirty_age_ms`], or when much has come together.
+//! A call applies its operation to the cache ([`prediction`]), queues it, and returns the predicted result. Entries are changes of
+//! names and attributes ([`deferral`]) or file data ([`content`]). [`Durability`] decides only which calls may return early.
+//!
+//! Entries are committed in batches, because most of the cost of a command is fixed. A commit starts when `fsync`, a direct change or
+//! another mount needs it, when enough has accumulated, or after [`FsOptions::dirty_age_ms`].
+//!
+//! Invariants:
+//! - An entry changes only inodes that this mount *owns*: it has a write lease on them, or created them since the last recall. A
+//!   commit therefore never waits for another mount's queue, and other mounts must recall a lease to see these inodes.
+//! - Any recall of a write lease commits all earlier entries.
+//! - The queue holds no more than the leases allow, or than the mount can commit in about a second ([`crate::drain_limit`]).
+//! - The cached state of an inode, if there is any, is its state in the cluster with all entries applied.
+//! - After a crash, a prefix of the entries has taken effect.
+//! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which requires an eviction, its
+//!   data is saved and later entries destroy nothing ([`rejection`]).
 
 mod content;
 mod deferral;
@@ -48,7 +61,7 @@ const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 1) / 2;
 /// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a log entry.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What only the committing task uses.
+/// State that only the committing task uses.
 #[derive(Debug, Default)]
 struct Turn {
     incident: Incident,
@@ -56,7 +69,7 @@ struct Turn {
     stalled_at: Option<Instant>,
 }
 
-/// The journal as the cluster sees it. Weak, because the filesystem has the cluster.
+/// Receives recalls of write leases. The reference is weak, because [`WriteBack`] owns the cluster client.
 pub(crate) struct Holder<C: Cluster>(pub(crate) Weak<WriteBack<C>>, pub(crate) Durability);
 
 impl<C: Cluster> WriteBackHolder for Holder<C> {
@@ -140,8 +153,8 @@ impl<C: Cluster> WriteBack<C> {
         &self.recovery
     }
 
-    /// Commits the entries up to `last` in a task. Programs have seen them: whoever waits may give up, but the commit does not. What
-    /// is not decided is tried again later.
+    /// Commits the entries up to `last` in a task, which continues if the caller stops waiting, because applications have already
+    /// seen the changes. Entries with an unknown outcome are retried later.
     pub(crate) fn start_commits(
         self: &Arc<Self>,
         last: u64,
@@ -150,7 +163,7 @@ impl<C: Cluster> WriteBack<C> {
         spawn_commit(async move { write_back.commit_through(last).await })
     }
 
-    /// Commits all deferred changes in a task, however often that must be tried. The future resolves when they are decided.
+    /// Commits all deferred changes in a task, retrying indefinitely. The future resolves when each is committed or rejected.
     pub fn drain_queue(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<C> {
         let last = self.expose(&mut self.leases.lock().queue);
         self.drain_through(last)
@@ -176,12 +189,12 @@ impl<C: Cluster> WriteBack<C> {
         OptionFuture::from(draining).map(drop)
     }
 
-    /// Waits until all entries are decided that were made before this call. The caller holds no commit lock. Failures of content
-    /// are recorded for the handles of its file.
+    /// Waits until all current entries are committed or rejected. The caller must hold no commit lock. A failure to commit data is
+    /// recorded for the handles of its file.
     ///
     /// # Errors
-    /// Why it is not known whether they are committed: [`FsError::TimedOut`], after which that goes on, or [`FsError::Io`].
-    /// [`FsError::NoSpace`] if they wait for disk space.
+    /// [`FsError::TimedOut`] (the commit continues) or [`FsError::Io`] if the outcome is unknown; [`FsError::NoSpace`] if the entries
+    /// are waiting for disk space.
     pub(crate) async fn commit_queue(self: &Arc<Self>) -> Result<(), FsError> {
         let last = {
             let queue = &mut self.leases.lock().queue;
@@ -194,7 +207,7 @@ impl<C: Cluster> WriteBack<C> {
         self.wait_for_commit(last, self.start_commits(last)).await
     }
 
-    /// Waits for `commit` of the entries up to `last` as long as a call may take. It continues after that, and later changes wait for it.
+    /// Waits for the `commit` of the entries up to `last`. If the call times out, the commit continues and later changes wait for it.
     async fn wait_for_commit<T>(
         &self,
         last: u64,
@@ -230,16 +243,16 @@ impl<C: Cluster> WriteBack<C> {
         Awaited::Only(uploads.cloned().collect())
     }
 
-    /// Commits the journal if it has an entry from before `time`.
+    /// Commits the queue if it has an entry from before `time`.
     pub(crate) async fn commit_old_entries(self: &Arc<Self>, time: Instant) {
         let is_old = |(at, _): &(Instant, _)| *at < time;
         if self.leases.lock().queue.entries().front().is_some_and(is_old) {
-            // What is not decided is tried again later.
+            // Entries that remain are retried at the next tick.
             let _ = self.commit_queue().await;
         }
     }
 
-    /// Returns [`FsError::Io`] if a deferred change of `inode` was rejected, for a sync of it.
+    /// Returns the result for a sync of `inode`: [`FsError::Io`] if a deferred change of it was rejected.
     pub(crate) fn report_to_sync(&self, inode: InodeNumber) -> Result<(), FsError> {
         self.reports.lock().sync(inode, Instant::now())
     }
@@ -257,7 +270,7 @@ impl<C: Cluster> WriteBack<C> {
                 if queue.decided() >= last {
                     return Ok(());
                 }
-                // Those that came later are in order, too.
+                // Entries after `last` may join the batch, which preserves the order.
                 let entries = queue.entries().iter().take(ENTRIES_TOGETHER_MAX);
                 let entries = Vec::from_iter(entries.map(|(_, entry)| entry.clone()));
                 (
@@ -286,7 +299,7 @@ impl<C: Cluster> WriteBack<C> {
             for entry in &entries[..count] {
                 if let Entry::Content { file, bytes, .. } = entry {
                     self.open.remove_if_idle(file);
-                    // Larger ones were put before, and measured then.
+                    // Larger entries were measured when they were put.
                     inline_bytes += Some(*bytes)
                         .filter(|bytes| *bytes <= INLINE_BYTES_MAX.into())
                         .unwrap_or(0);
@@ -302,7 +315,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Notes whether the last attempt has failed for lack of space.
+    /// Records whether the last attempt has failed for lack of space.
     fn note_space(&self, turn: &mut Turn, is_full: bool) {
         turn.stalled_at = is_full.then(Instant::now);
         match (self.is_stalled.swap(is_full, Relaxed), is_full) {
@@ -316,8 +329,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Commits the first of `entries`, which follow the one with the number `decided`, and as many after it as one command has room
-    /// for; returns how many are decided.
+    /// Commits as many of `entries` as fit into one command, at least the first, and returns their count. `decided` is the number of
+    /// the entry before them.
     async fn commit_entries(
         &self,
         entries: &[Entry<OpenInode<C>>],
@@ -332,7 +345,7 @@ impl<C: Cluster> WriteBack<C> {
         if !was_sent && !incident.is_open() && !self.is_stalled() && entries.len() > 1 {
             match self.commit_together(entries, decided).await {
                 Err(error) if error.is_undecided() => return Err(error),
-                // Sent alone, to find out which was refused.
+                // Send the first entry alone, to find out which entry was rejected.
                 Ok(0) | Err(_) => {}
                 committed => return committed,
             }
@@ -348,7 +361,7 @@ impl<C: Cluster> WriteBack<C> {
         Ok(1)
     }
 
-    /// Sends as many of `entries` as one command has room for, and returns their number. The caller holds the commit lock of the first.
+    /// Sends as many of `entries` as fit into one command, and returns their count. The caller holds the commit lock of the first.
     async fn commit_together(&self, entries: &[Entry<OpenInode<C>>], decided: u64) -> Result<usize, FsError> {
         let (mut changes, mut locks) = (Vec::new(), Vec::new());
         let mut content: Vec<(&OpenInode<C>, Vec<Arc<Pack>>)> = Vec::new();
@@ -400,10 +413,10 @@ impl<C: Cluster> WriteBack<C> {
             let _upload = (!puts.is_empty()).then(|| self.uploads.begin());
             join_all(puts).await;
         }
-        // Content comes last: its file may be created by the same command, and a change of its attributes counts.
+        // Data comes last, because the same command may create its file or change the file's attributes.
         match self.sender.send_together(&parts, &together, &|_| {}).await {
             Ok(_) => Ok(count),
-            // This mount has refused it, for the sake of one file: the other entries can be committed.
+            // The command was not sent, because one file has lost its lock. The other entries can still be committed.
             Err(FsError::Io) if parts.iter().any(|part| self.sender.may_commit(part).is_err()) => Ok(0),
             Err(error) => Err(self.note_sent(together.through, error)),
         }
@@ -418,7 +431,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Notes that the entries up to `through` may have taken effect, if `error` leaves that open.
+    /// Records that the entries up to `through` may have taken effect, if `error` leaves that open.
     fn note_sent(&self, through: u64, error: FsError) -> FsError {
         if error.is_undecided() {
             self.leases.lock().queue.note_sent(through);
@@ -483,7 +496,7 @@ impl<C: Cluster> WriteBack<C> {
             if is_acknowledged || (error == FsError::Stale && self.options.durability == Durability::Fsync) {
                 return self.reject_content(file, Some(error), was_sent, incident).await;
             }
-            // Its program waits for the result, and hears of the failure.
+            // The application is still waiting, so it receives the error.
             self.sender.discard_failed(file, &packs, error);
         }
     }

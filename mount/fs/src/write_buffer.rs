@@ -1,16 +1,16 @@
 //! The uncommitted bytes of one file.
 //!
-//! Guarantees: reads through the buffer see the newest bytes; bytes that are committed together fill as few chunks as
-//! possible; a full chunk of a sequential writer is sealed at once.
+//! Guarantees: reads through the buffer see the newest bytes; bytes that are committed together fill as few chunks as possible; a
+//! full chunk of a sequential writer is sealed immediately.
 //!
-//! It has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple of [`CELL_BYTES`]
-//! (the border of a *cell*), so that a fully written cell becomes one chunk. A [`Pack`] is *sealed*: the immutable
-//! content of one future chunk, with the file ranges of its bytes.
+//! It has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple of [`CELL_BYTES`] (the border of
+//! a *cell*), so that a fully written cell becomes one chunk. A [`Pack`] is *sealed*: the immutable content of one future chunk, with
+//! the file ranges of its bytes.
 //!
-//! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier one,
-//! active segments override all packs.
+//! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier one, active segments
+//! override all packs.
 //!
-//! Pure: no I/O, no clock, no randomness. This module must not know chunk ids, commands or the cluster.
+//! This module uses no I/O, clock or randomness, and must not know chunk ids, commands or the cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -24,22 +24,20 @@ use quorumfs_proto::{ChunkId, Extent, InodeNumber};
 /// The alignment of full chunks in a file.
 pub const CELL_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 
-/// Most ranges in one pack: four such packs fill a command.
+/// Maximum number of ranges in one pack: four such packs fill a command.
 pub const PACK_RANGES_MAX: usize = COMMAND_EXTENTS_MAX / 4;
 
 /// Memory of a range in addition to its bytes (map node, buffer header, extent), so that many tiny writes are charged
 /// with what they take.
 const RANGE_OVERHEAD_BYTES: u64 = 128;
 
-/// Most active ranges before a commit of everything is due: as many as fit into one pack.
+/// Maximum number of active ranges before a commit of everything is due: as many as fit into one pack.
 const ACTIVE_RANGES_MAX: usize = PACK_RANGES_MAX;
 
-/// Most active bytes before a commit of everything is due. Random writers then fill chunks well, and a commit is a
-/// small part of a mount's dirty bytes.
+/// The amount of active data that triggers a full commit. It lets random writers fill chunks, yet is a small part of the dirty limit.
 const ACTIVE_BYTES_MAX: u64 = 8 << 20;
 
-/// Sealed packs from which a commit is due: a command for 8 MiB costs a sequential writer nothing, and the bytes are
-/// free again soon.
+/// The number of sealed packs that triggers a commit. One command per 8 MiB is negligible, and frees buffer space early.
 const SEALED_PACKS_MAX: usize = 8;
 
 /// A range of a file, and the offset of its bytes in a pack.
@@ -85,7 +83,7 @@ impl Pack {
         })
     }
 
-    /// Returns the extents of the pack as the chunk `chunk`.
+    /// Returns the extents of the pack once it is stored as `chunk`.
     pub fn extents(&self, chunk: ChunkId) -> impl Iterator<Item = Extent> + '_ {
         self.ranges.iter().map(move |range| Extent {
             file_offset: range.file_offset,
@@ -218,7 +216,7 @@ impl WriteBuffer {
                 self.take_cell(cell);
                 full.push(self.seal(part, vec![whole_range(cell, CELL_BYTES)]));
             } else {
-                // A part would keep the memory of the whole.
+                // Copy a partial slice, which would otherwise keep the whole allocation alive.
                 let part = if length == written_bytes {
                     part
                 } else {
@@ -273,8 +271,8 @@ impl WriteBuffer {
         }
     }
 
-    /// Adds bytes where none are: to the segment that ends at `offset`, or as a new one, without a copy if nothing else
-    /// refers to them.
+    /// Fills a gap, by extending the segment that ends at `offset` or by adding a segment. A new segment reuses `data` if it is not
+    /// shared.
     fn add(&mut self, cell: u64, offset: u64, data: Bytes) {
         self.active_bytes += data.len() as u64;
         *self.cells.entry(cell).or_default() += data.len() as u64;
@@ -367,8 +365,7 @@ impl WriteBuffer {
         pack
     }
 
-    /// Returns the oldest packs up to `last_sequence` that fit into one command. They remain until
-    /// [`WriteBuffer::remove_through`].
+    /// Returns the oldest packs up to `last_sequence` that fit into one command. They remain until [`WriteBuffer::remove_through`].
     pub fn next_batch(&self, last_sequence: u64) -> Vec<Arc<Pack>> {
         let (mut extents, mut inline_bytes) = (0, 0);
         let fits = |pack: &&Arc<Pack>| {

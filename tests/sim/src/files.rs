@@ -42,7 +42,7 @@ impl LeaseHolder for NoKernel {
     fn recall(&self, _index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         let released = recalled.iter().map(|recalled| recalled.inode).collect();
         match self.0.upgrade() {
-            Some(fs) => fs.recall_content(recalled).map(|()| released).boxed(),
+            Some(fs) => fs.pages().recall_content(recalled).map(|()| released).boxed(),
             None => ready(released).boxed(),
         }
     }
@@ -78,7 +78,8 @@ impl Mount {
             ..FsOptions::default()
         };
         let fs = Filesystem::with_leases(client.clone(), options, &tasks);
-        fs.share_leases_with(Box::new(NoKernel(Arc::downgrade(&fs))));
+        fs.leases()
+            .share_leases_with(Box::new(NoKernel(Arc::downgrade(&fs))));
         Mount {
             number: content::unique(),
             durability,
@@ -171,7 +172,7 @@ impl Mount {
         };
         self.at("mkdir", path, async |parent, name| {
             self.require_free(parent, name).await?;
-            self.fs.make_node(parent, name, new, 0).await.map(drop)
+            self.fs.make_node(parent, name, new, 0, &[]).await.map(drop)
         })
         .await
     }
@@ -235,7 +236,7 @@ impl Mount {
         self.on("list", path, async |directory| {
             let (mut names, mut after) = (Vec::new(), 0);
             loop {
-                let page = self.fs.list_directory(directory, after).await?;
+                let page = self.fs.directories().list_directory(directory, after).await?;
                 after = page.entries.last().map_or(after, |last| last.cookie);
                 names.extend(
                     page.entries
@@ -411,7 +412,7 @@ impl File<'_> {
         };
         blocking_call(
             &format!("lock {}", self.path),
-            self.fs.lock(self.handle, wanted, true).boxed_local(),
+            self.fs.locks().lock(self.handle, wanted, true).boxed_local(),
         )
         .await
     }
@@ -420,6 +421,7 @@ impl File<'_> {
         self.call(
             "unlock",
             self.fs
+                .locks()
                 .unlock(self.handle, LockOwner::Flock(self.handle), LockRange::WHOLE),
         )
         .await

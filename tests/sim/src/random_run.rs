@@ -80,6 +80,7 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
     for name in mount.list("/.snapshots").await? {
         mount
             .fs
+            .snapshots()
             .change_snapshots(SnapshotAction::Delete(Name::new(name.into_bytes())?))
             .await?;
     }

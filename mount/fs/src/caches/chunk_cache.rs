@@ -1,11 +1,10 @@
 //! Bytes of chunks, with a limit in bytes.
 //!
-//! For a sequential reader a chunk is fetched and cached whole (from its start to the last byte that the file uses);
-//! for a random reader in blocks of [`BLOCK_FETCH_BYTES`]. Each entry is an allocation of its own, so its weight is the
-//! memory it takes. Concurrent readers of the same bytes share one fetch.
+//! For a sequential reader a chunk is fetched and cached whole (from its start to the last byte that the file uses); for a random
+//! reader in blocks of [`BLOCK_FETCH_BYTES`]. Each entry is an allocation of its own, so its weight is the memory it takes.
+//! Concurrent readers of the same bytes share one fetch.
 //!
-//! Chunks are immutable, so entries are never stale. This module must not know files or the network: its caller passes
-//! the fetch.
+//! Chunks are immutable, so entries are never stale. This module must not know files or the network: its caller passes the fetch.
 
 use std::future::Future;
 use std::ops::Range;
@@ -21,10 +20,10 @@ use quorumfs_proto::{ChunkId, FsError};
 
 use crate::readahead::Pattern;
 
-/// Smallest fetch of a random read: the neighbours are likely next, and it costs about as much as 4 KiB.
+/// Minimum size of a fetch for a random read. It costs about as much as 4 KiB, and adjacent bytes are likely to be read next.
 pub const BLOCK_FETCH_BYTES: u32 = 64 << 10;
 
-/// Share of the cache for entries that were used more than once. The rest must hold the read-ahead of several readers.
+/// Share of the cache for entries that were used more than once. The rest must hold the readahead of several readers.
 const HOT_SHARE: f64 = 0.5;
 
 /// Bytes of one shard: large enough that the largest entry is a small part of it.
@@ -33,7 +32,7 @@ const SHARD_BYTES: u64 = 32 << 20;
 /// Memory of an entry in addition to its bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// Most attempts with a shared entry that is too short; then a reader fetches for itself.
+/// How often a reader retries when the shared entry is too short, before it fetches the bytes without the cache.
 const SHORT_ENTRIES_MAX: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -53,7 +52,6 @@ impl Weighter<(ChunkId, Span), Bytes> for ByteWeighter {
     }
 }
 
-/// The chunk cache of a mount.
 #[derive(Debug)]
 pub struct ChunkCache {
     lookups: AtomicU64,
@@ -62,7 +60,6 @@ pub struct ChunkCache {
 }
 
 impl ChunkCache {
-    /// Makes a cache of at most `bytes_max` bytes.
     pub fn new(bytes_max: u64) -> ChunkCache {
         let options = OptionsBuilder::new()
             .estimated_items_capacity((bytes_max / u64::from(BLOCK_FETCH_BYTES)).max(64) as usize)
@@ -194,7 +191,6 @@ impl ChunkCache {
         Ok(bytes.slice(in_entry))
     }
 
-    /// Returns the cached bytes.
     pub fn bytes(&self) -> u64 {
         self.entries.weight()
     }

@@ -1,8 +1,8 @@
 //! The extents of one file at one version of its content.
 //!
-//! Invariants: extents are disjoint; all are of the same version; an unknown range is never taken for a hole. The size
-//! is bounded by [`EXTENTS_MAX`]: beyond it only the ranges around the newest answer are kept. The caches of all files
-//! of a mount share one count ([`ExtentCount`]), and the caller clears other caches if it is exceeded. Pure.
+//! Invariants: extents are disjoint; all are of the same version; an unknown range is never taken for a hole. The size is bounded by
+//! [`EXTENTS_MAX`]: beyond that, only the ranges around the newest reply are kept. The caches of all files of a mount share one count
+//! ([`ExtentCount`]), and the caller clears other caches if it is exceeded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{self, Excluded, Included};
@@ -12,18 +12,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorumfs_proto::{ChunkId, Extent};
 
-/// Most extents cached of one file: those of 16 GiB in whole chunks, about 1 MiB of memory. (Exceeded only if a single
-/// read needs more.)
+/// Maximum number of cached extents per file, unless a single read needs more. They cover 16 GiB of full chunks in about 1 MiB.
 pub const EXTENTS_MAX: usize = 16_384;
 
-/// Bytes kept before the newest answer if there are too many extents: the largest read, so that a read which needs
-/// several answers finds them all.
+/// How much of the file before the newest reply stays cached at the limit. It equals the largest read, which may need several
+/// replies.
 const KEPT_BEFORE_BYTES: u64 = 1 << 20;
 
 /// Memory of an extent, with its share of the other maps.
 const EXTENT_COST_BYTES: usize = 128;
 
-/// Most memory for the extents of all files of a mount: those of 256 GiB in whole chunks.
+/// Maximum memory for the extents of all files of a mount, enough for 256 GiB of full chunks.
 const MOUNT_BYTES_MAX: usize = 32 << 20;
 
 /// The number of extents in all caches of a mount. Clones share it.
@@ -81,7 +80,7 @@ pub struct ExtentCache {
 }
 
 impl ExtentCache {
-    /// Makes an empty cache that adds to `count`.
+    /// Creates an empty cache that adds to `count`.
     pub fn with_count(count: &ExtentCount) -> ExtentCache {
         ExtentCache {
             count_share: CountShare {
@@ -106,8 +105,7 @@ impl ExtentCache {
             .set(self.extents.len().max(self.chunk_ends.len()));
     }
 
-    /// Returns the end of the known use of the extent's chunk by the file, so that a chunk of many extents is fetched
-    /// once.
+    /// Returns the offset up to which the file is known to use the extent's chunk, so that a chunk with many extents is fetched once.
     pub fn chunk_end(&self, extent: &Extent) -> u32 {
         let end = extent.chunk_offset + extent.length;
         self.chunk_ends
@@ -143,7 +141,7 @@ impl ExtentCache {
         Ok(extents.filter(|extent| extent.file_end() > range.start).collect())
     }
 
-    /// Stores the cluster's answer for `range` at `version`; `extents` may extend beyond the range.
+    /// Stores the cluster's reply for `range` at `version`; `extents` may extend beyond the range.
     pub fn store(&mut self, version: u64, range: Range<u64>, extents: Vec<Extent>) {
         if version != self.version {
             self.clear();
@@ -170,7 +168,7 @@ impl ExtentCache {
     /// content from version `after - 1` to `after`. A cache of another version is cleared.
     pub fn patch(&mut self, after: u64, extents: &[Extent]) {
         if self.version >= after {
-            return; // An answer that already has the change came first.
+            return; // A reply that includes the change arrived first.
         }
         if self.version + 1 != after || self.extents.len() + extents.len() > EXTENTS_MAX {
             self.clear();
@@ -190,7 +188,7 @@ impl ExtentCache {
     fn add(&mut self, extent: Extent) {
         self.extents.insert(extent.file_offset, extent);
         if self.chunk_ends.len() > 2 * EXTENTS_MAX.max(self.extents.len()) {
-            // It still has chunks that were overwritten.
+            // The map still contains chunks that were overwritten.
             self.chunk_ends.clear();
         }
         let known_end = self.chunk_ends.entry(extent.chunk).or_default();
@@ -212,7 +210,7 @@ impl ExtentCache {
         }
     }
 
-    /// Removes all extents in `range` and cuts those that extend beyond it.
+    /// Removes all extents in `range`, and trims those that extend beyond it.
     fn cut(&mut self, range: Range<u64>) {
         let touched = entries_around(&self.extents, range.start, Excluded(range.end));
         for (_, extent) in touched

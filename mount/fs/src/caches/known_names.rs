@@ -1,9 +1,9 @@
-//! The names of one directory, as far as they are known.
+//! The cached entries of one directory.
 //!
-//! Single names are known from lookups and from changes of this mount, and all names of a part of the listing from its
-//! pages. Pure; who calls makes sure that what is recorded is the newest state.
+//! Lookups and this mount's changes add single names; a page of a listing adds all names in a range of cookies. The caller ensures
+//! that it records only the newest state.
 //!
-//! Invariant: a name whose cookie lies in the listed part exists only if it is recorded as present, or as unknown.
+//! Invariant: a name whose cookie is in the listed range does not exist, unless it is recorded as present or unknown.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,7 +17,7 @@ const NAME_OVERHEAD_BYTES: usize = 96;
 const ENTRY_BYTES: usize = 24;
 const ENTRY_ATTRIBUTES_BYTES: usize = 104;
 
-/// What is known of a name.
+/// The cached state of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameState {
     /// It refers to this inode.
@@ -28,14 +28,13 @@ pub enum NameState {
     Unknown,
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct KnownNames {
     names: BTreeMap<(u64, Name), NameState>,
-    /// All names are listed whose cookie is above the first value and not above the second.
+    /// The range of cookies whose names are all known. The start is exclusive, and the end inclusive.
     listed: (u64, u64),
     bytes: usize,
-    /// Whether it answered anything since [`KnownNames::take_use`].
+    /// Whether there was a cache hit since [`KnownNames::take_use`].
     is_used: bool,
 }
 
@@ -54,13 +53,13 @@ impl KnownNames {
         self.bytes
     }
 
-    /// Whether it answered anything since the last call.
+    /// Whether there was a cache hit since the last call.
     pub fn take_use(&mut self) -> bool {
         std::mem::take(&mut self.is_used)
     }
 
-    /// Returns what is known of `name`. Only a name that exists counts as a use: the lookup before each creation must not keep a lease
-    /// that every change of another mount has to recall.
+    /// Returns what is known of `name`. Only a name that exists counts as a use: the lookup before each creation must not keep a
+    /// lease that every change of another mount has to recall.
     pub fn get(&mut self, name: &Name) -> NameState {
         let state = self.peek(name);
         self.is_used |= matches!(state, NameState::Present(..));
@@ -116,7 +115,7 @@ impl KnownNames {
         self.listed = if continues {
             (self.listed.0, self.listed.1.max(to))
         } else {
-            // What was implied by the other part is not known any more.
+            // The old range is dropped, so its names are unknown without a marker.
             self.names.retain(|_, state| *state != NameState::Unknown);
             (after, to)
         };

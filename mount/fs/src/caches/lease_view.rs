@@ -1,13 +1,12 @@
-//! What the mount may answer from memory under the leases of its session: attributes, extents, and the names of
-//! directories.
+//! The attributes, extents and directory entries that the mount caches under its leases. This module does no I/O.
 //!
-//! Pure. The leader tells the mount of every change that another session makes to an inode that is kept here, and waits
-//! until the mount has forgotten it ([`LeaseView::recall`]). Changes of this mount arrive as outcomes.
+//! When another session changes a cached inode, the leader waits until the mount has invalidated it ([`LeaseView::recall`]). The
+//! mount's own changes are applied from their outcomes.
 //!
 //! Invariants:
-//! - What is kept is the newest state of its inode, except for changes of this mount that are not answered yet. Answers and
-//!   recalls carry log indices; an answer that shows a state before a known change is not kept.
-//! - What was kept under one lease is removed under the next, because other sessions may have changed everything in between.
+//! - A cached entry is the newest state of its inode, apart from this mount's commands in flight. Replies and recalls carry log
+//!   indices, and a reply that predates a known change is not cached.
+//! - The cache is cleared when a new lease begins, because other sessions may have changed anything in between.
 
 use std::collections::HashMap;
 
@@ -19,23 +18,23 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Re
 
 use super::known_names::{KnownNames, NameState};
 
-/// Most inodes with kept attributes, about 16 MiB.
+/// Maximum number of inodes with cached attributes, about 16 MiB.
 const ATTRIBUTES_MAX: usize = 64 << 10;
-/// Most files with kept extents.
+/// Maximum number of files with cached extents.
 const EXTENTS_MAX: usize = 16 << 10;
-/// Most extents kept of one file: as many as an open asks for.
+/// Maximum number of cached extents per file, which is as many as an open queries.
 const EXTENTS_OF_FILE_MAX: u32 = 64;
-/// Most bytes of names of all directories; beyond it all directories are removed.
+/// Maximum memory for the names of all directories. At the limit, all directories are evicted.
 const NAMES_BYTES_MAX: usize = 32 << 20;
-/// Most directories; beyond it all are removed.
+/// Maximum number of directories; beyond that, all are removed.
 const DIRECTORIES_MAX: usize = 16 << 10;
-/// Most changes whose indices are remembered: answers are seldom overtaken by as many.
+/// Maximum number of changes whose log indices are remembered. A reply is rarely overtaken by more.
 const CHANGES_MAX: usize = 16 << 10;
 
 /// The number of a lease of this session.
 pub type LeaseNumber = u64;
 
-/// What is kept under one lease; see the module documentation.
+/// The metadata cached under one lease.
 pub struct LeaseView {
     lease: LeaseNumber,
     attributes: Cache<InodeNumber, Attributes>,
@@ -65,7 +64,6 @@ impl Default for LeaseView {
 }
 
 impl LeaseView {
-    /// Removes everything.
     pub fn clear(&mut self) {
         self.clears += 1;
         self.attributes = Cache::new(ATTRIBUTES_MAX);
@@ -73,7 +71,7 @@ impl LeaseView {
         self.forget_directories();
     }
 
-    /// Removes everything unless it is of `lease`. Returns false if `lease` is over.
+    /// Clears the cache if `lease` is new. Returns false if `lease` has been superseded.
     fn switch_to(&mut self, lease: LeaseNumber) -> bool {
         if self.lease < lease {
             self.lease = lease;
@@ -87,7 +85,7 @@ impl LeaseView {
         self.names_bytes = 0;
     }
 
-    /// Changes the names of a directory that is kept, or is to be if `is_new`.
+    /// Changes the cached names of a directory. An uncached directory is added if `is_new`, and ignored otherwise.
     fn with_names(&mut self, directory: InodeNumber, is_new: bool, change: impl FnOnce(&mut KnownNames)) {
         if is_new && self.directories.len() >= DIRECTORIES_MAX {
             self.forget_directories();
@@ -106,7 +104,7 @@ impl LeaseView {
         }
     }
 
-    /// Answers `query`, if that is possible under `lease`.
+    /// Returns the cached reply to `query`, if there is one under `lease`.
     pub fn answer(&mut self, lease: LeaseNumber, query: &Query) -> Option<Result<Reply, FsError>> {
         if !self.switch_to(lease) {
             return None;
@@ -143,7 +141,7 @@ impl LeaseView {
                     }))
                 })
             }
-            // Programs ask for the same few attributes of every file, which has none.
+            // Applications probe every file for the same few extended attributes, and most files have none.
             Query::GetXattr { inode, .. } => {
                 let has_none = self.attributes.get(inode)?.xattr_count == 0;
                 has_none.then_some(Err(FsError::NoAttribute))
@@ -156,12 +154,12 @@ impl LeaseView {
         }
     }
 
-    /// Returns how often everything was removed.
+    /// Returns how often the cache was cleared.
     pub fn clears(&self) -> u64 {
         self.clears
     }
 
-    /// Returns the attributes of `inode`, if they are certain under `lease`.
+    /// Returns the attributes of `inode`, if they are cached under `lease`.
     pub fn attributes(&mut self, lease: LeaseNumber, inode: InodeNumber) -> Option<Attributes> {
         if self.switch_to(lease) {
             self.attributes.get(&inode).cloned()
@@ -170,7 +168,7 @@ impl LeaseView {
         }
     }
 
-    /// Returns what is certain of `name` under `lease`.
+    /// Returns the cached state of `name` under `lease`.
     pub fn name(&mut self, lease: LeaseNumber, directory: InodeNumber, name: &Name) -> NameState {
         let names = if self.switch_to(lease) {
             self.directories.get_mut(&directory)
@@ -221,7 +219,7 @@ impl LeaseView {
         names.page(after, bytes_max, detail, |inode| attributes.get(&inode).cloned())
     }
 
-    /// Keeps the answer to `query` under `lease`; it shows the state at the index `as_of`.
+    /// Caches the reply to `query`, which shows the state at the log index `as_of`.
     pub fn keep(&mut self, lease: LeaseNumber, as_of: u64, query: &Query, answer: &Result<Reply, FsError>) {
         if !self.switch_to(lease) {
             return;
@@ -268,7 +266,7 @@ impl LeaseView {
         }
     }
 
-    /// Records the attributes after a change of this mount at `index`. Without a `lease` they are only forgotten.
+    /// Caches the attributes after a change by this mount at `index`. Without a `lease`, they are invalidated instead.
     pub fn changed(&mut self, lease: Option<LeaseNumber>, index: u64, touched: &[Attributes]) {
         let is_kept = lease.is_some_and(|lease| self.switch_to(lease));
         for attributes in touched {
@@ -286,7 +284,7 @@ impl LeaseView {
         }
     }
 
-    /// Records a name that a change of this mount at `index` has set. Without a `lease` it is only forgotten.
+    /// Caches a name that this mount changed at `index`. Without a `lease`, it is invalidated instead.
     pub fn renamed(
         &mut self,
         lease: Option<LeaseNumber>,
@@ -321,7 +319,6 @@ impl LeaseView {
         self.attributes.remove(&inode);
     }
 
-    /// Forgets everything about an inode.
     pub fn forget(&mut self, inode: InodeNumber) {
         self.attributes.remove(&inode);
         self.extents.remove(&inode);
@@ -341,8 +338,8 @@ impl LeaseView {
         self.names_bytes -= directories.map(|(_, names)| names.bytes()).sum::<usize>();
     }
 
-    /// Forgets what another session has changed at `index`. Returns the directories that were forgotten as a whole, because nothing of
-    /// them was used since the last change: the leader need not tell of further ones.
+    /// Invalidates the inodes that another session changed at `index`. Returns the directories that were evicted entirely, because
+    /// they were unused since the previous change. The leader need not recall those again.
     pub fn recall(&mut self, index: u64, inodes: &[RecalledInode]) -> Vec<InodeNumber> {
         let mut released = Vec::new();
         for recalled in inodes {
@@ -371,8 +368,8 @@ impl LeaseView {
         released
     }
 
-    /// Whether `attributes` are the newest state of their inode, or newer than what is kept, under `lease`: then the kernel
-    /// may keep them, and is told when they change.
+    /// Whether `attributes` are at least as new as those cached under `lease`. The kernel may then cache them until they are
+    /// recalled.
     pub fn covers(&mut self, lease: LeaseNumber, attributes: &Attributes) -> bool {
         let is_current = |kept: &Attributes| kept.ctime <= attributes.ctime;
         self.lease == lease && self.attributes.peek(&attributes.inode).is_some_and(is_current)

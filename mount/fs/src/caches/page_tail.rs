@@ -1,39 +1,35 @@
-//! The kernel's pages beyond the end of one open file.
+//! Tracks the kernel's pages beyond the end of one open file. This module does no I/O.
 //!
-//! The page with the end of a file is zero beyond it. When the kernel is told a larger size, a reader may see these
-//! zeros before the kernel drops the page: bytes that no program wrote. So before a larger size is reported, the pages
-//! from the old end on are dropped.
+//! The last page of a file is zero beyond the end. When the kernel learns a larger size, a reader may see these zeros, which nobody
+//! wrote, before the page is dropped. The pages from the old end onward must therefore be dropped first. This module decides which
+//! replies wait for that, and where the drop starts.
 //!
-//! This module decides which answers with a size must wait for that, and from which offset pages are dropped.
-//! Invariants, all under the lock of the file's state:
-//! - A short read is recorded ([`PageTail::record_short_read`]) in the same step that finds its end to be the newest
-//!   known size. A read that is answered later covers every size reported before.
-//! - A size is reported ([`PageTail::try_report`]) only if no page is zero below it; with attributes
-//!   ([`PageTail::try_report_attributes`]) only if it is no larger than the size reported before, or after a drop.
+//! Invariants, under the lock of the file's state:
+//! - A short read is recorded ([`PageTail::record_short_read`]) atomically with the check that it ends at the newest known size. A
+//!   read that completes later covers every size reported before it.
+//! - A size is reported ([`PageTail::try_report`]) only if no page has such zeros below it. In attributes
+//!   ([`PageTail::try_report_attributes`]), a larger size than before is reported only after a drop.
 //!
-//! The kernel copies a program's bytes into the page before it sends the WRITE. If the page is dropped, a read that is
-//! sent later fills a new one, with zeros in place of the write. So a write replaces the zeros of a short read only if
-//! that read was sent before it ([`Order`]: answers are not in the order of the requests). The first page of a longer
-//! write may be dropped and read again before the WRITE is sent, so such a write also replaces no zeros shortly after a
-//! drop.
+//! The kernel copies written bytes into a page before it sends the WRITE. If that page is dropped, a later read fills a new page with
+//! zeros in their place. A write thus replaces the zeros of a short read only if the read was sent first ([`Order`]; replies can be
+//! reordered). The first page of a longer write may even be dropped and reread before the WRITE is sent, so such a write replaces no
+//! zeros shortly after a drop.
 //!
-//! A read in progress delays a drop, because the kernel holds the lock of its pages until the answer. After it, when
-//! the reader gets a processor, it first looks at the size and then copies from the page, which may be dropped
-//! meanwhile (filemap_read in mm/filemap.c). So between a drop and the report these readers are waited for
-//! ([`PageTail::take_readers`]). Pure.
+//! A read in flight delays a drop, because its pages are locked until the reply. When the reader is next scheduled, it checks the
+//! size and then copies from the page, even if that was dropped meanwhile (filemap_read in mm/filemap.c). The report after a drop
+//! therefore waits for these readers ([`PageTail::take_readers`]).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Longest time from the kernel's copy of the first bytes of a write until the WRITE arrives: for 1 MiB, from memory
-/// that may have to be read from a disk first.
+/// Maximum time between the kernel copying the first bytes of a write and the arrival of the WRITE. It allows for 1 MiB of source
+/// memory that must first be paged in.
 const WRITE_COPY_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The smallest page size.
 const PAGE_BYTES: u64 = 4096;
 
-/// The order in which the kernel sent requests: later ones have larger numbers. (FUSE's `unique`, one counter per
-/// connection.)
+/// The order in which the kernel sent requests: later ones have larger numbers. (FUSE's `unique`, one counter per connection.)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Order(pub u64);
 
@@ -44,19 +40,16 @@ pub struct Reader(pub u32);
 /// A write through the kernel's pages.
 #[derive(Clone, Copy, Debug)]
 pub struct PageWrite {
-    /// The order of the request.
     pub order: Order,
-    /// The time of its arrival.
     pub arrived_at: Instant,
 }
 
-/// Most readers recorded; beyond it the oldest is dropped.
+/// Maximum number of readers recorded; beyond that, the oldest is dropped.
 const READERS_MAX: usize = 64;
 
 /// Time after which a reader has certainly copied its bytes.
 const READER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The state of one file's pages; see the module documentation.
 #[derive(Debug, Default)]
 pub struct PageTail {
     /// The offset from which pages may be zero because the file ended there. `None` if there are no such pages.
@@ -65,11 +58,10 @@ pub struct PageTail {
     dropping: bool,
     /// The order of the newest short read.
     newest_short: Order,
-    /// The readers of short reads since the last drop, with the time of the answer; the newest last.
+    /// The readers of short reads since the last drop, with the time of the reply; the newest last.
     readers: VecDeque<(Reader, Instant)>,
     /// The time of the last drop.
     dropped_at: Option<Instant>,
-    /// The last reported size.
     reported_size: Option<u64>,
 }
 
@@ -104,9 +96,8 @@ impl PageTail {
             .collect()
     }
 
-    /// Records a write of this mount to `offset..end` through the kernel's pages, into a file of `size_before`: the
-    /// pages have its bytes, and zeros only where the file has a hole. Must be called in the step that makes the bytes
-    /// visible to reads.
+    /// Records a write of this mount to `offset..end` through the kernel's pages, into a file of `size_before`: the pages have its
+    /// bytes, and zeros only where the file has a hole. Must be called in the step that makes the bytes visible to reads.
     pub fn record_write(&mut self, size_before: u64, offset: u64, end: u64, write: PageWrite) {
         let is_one_page = offset / PAGE_BYTES == end.saturating_sub(1) / PAGE_BYTES;
         let is_early = |dropped_at: Instant| dropped_at + WRITE_COPY_TIME_MAX < write.arrived_at;
@@ -130,20 +121,19 @@ impl PageTail {
         self.dropped_at = Some(now);
     }
 
-    /// Records an open of a file of `size`.
     pub fn record_open(&mut self, size: u64) {
         self.reported_size.get_or_insert(size);
     }
 
-    /// Reports `size` with attributes. Returns `false` if the answer must wait for a drop. A larger size than the
-    /// reported one must wait even if no page is known to be zero: the kernel zeroes the page beyond the size, possibly
-    /// only after a read in progress has filled more of it, unless the request is older than a drop.
+    /// Reports `size` with attributes. Returns `false` if the reply must wait for a drop. A larger size than the reported one must
+    /// wait even if no page is known to be zero: the kernel zeroes the page beyond the size, possibly only after a read in progress
+    /// has filled more of it, unless the request is older than a drop.
     #[must_use]
     pub fn try_report_attributes(&mut self, size: u64) -> bool {
         self.reported_size.is_none_or(|reported| size <= reported) && self.try_report(size)
     }
 
-    /// Reports `size`. Returns `false` if the answer must wait for a drop ([`PageTail::begin_drop`]).
+    /// Reports `size`. Returns `false` if the reply must wait for a drop ([`PageTail::begin_drop`]).
     #[must_use]
     pub fn try_report(&mut self, size: u64) -> bool {
         if self.dropping || self.has_zeros_below(size) {
@@ -153,7 +143,7 @@ impl PageTail {
         true
     }
 
-    /// Reports `size` in an answer that cannot wait.
+    /// Reports `size` in a reply that cannot wait.
     pub fn report(&mut self, size: u64) {
         if self.reported_size.is_some_and(|reported| size < reported) {
             // The kernel zeroes truncated bytes before it drops their pages.
@@ -162,7 +152,7 @@ impl PageTail {
         self.reported_size = Some(size);
     }
 
-    /// Reports the answer to a write up to `end`, which cannot wait.
+    /// Reports the reply to a write up to `end`, which cannot wait.
     pub fn report_write(&mut self, end: u64) {
         self.report(self.reported_size.map_or(end, |reported| end.max(reported)));
     }
@@ -175,11 +165,10 @@ impl PageTail {
     /// Begins a drop after which `size`, the newest known, can be reported; returns the offset from which to drop.
     pub fn begin_drop(&mut self, size: u64) -> u64 {
         self.dropping = true;
-        // A read that is answered from now on ends at `size` or later.
+        // A read that completes from now on ends at `size` or later.
         self.zeros_from.replace(size).unwrap_or(size)
     }
 
-    /// Ends a drop.
     pub fn end_drop(&mut self, now: Instant) {
         self.dropping = false;
         self.record_drop(now);

@@ -1,15 +1,14 @@
-//! The content version of the kernel's pages of each file.
+//! Tracks the content version of each file's pages in the kernel, to decide at open whether the kernel may keep them.
 //!
-//! It decides at open whether the kernel may keep its pages. Invariant: a version is confirmed only if every cached
-//! byte is of that version. An open that drops the pages does not confirm it: until its answer has arrived, the old
-//! bytes are still cached, and a second open must not keep them. The first request of the handle confirms it. The
-//! number of files is bounded; a file that falls out only costs the kernel its pages.
+//! Invariant: a version is confirmed only if every cached byte has that version. An open that drops the pages is not enough: until
+//! its reply arrives the old pages are still cached, and a second open must not keep them. The first request on the handle confirms
+//! the version. The table is bounded; evicting a file only makes the kernel drop its pages.
 
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::InodeNumber;
 
-/// Most files recorded, about 2 MiB.
+/// Maximum number of files recorded, about 2 MiB.
 const FILES_MAX: usize = 32_768;
 
 /// The number of an open that drops pages.
@@ -69,7 +68,7 @@ impl PageVersions {
         self.state.lock().files.insert(inode, pages);
     }
 
-    /// Records that the answer to the open with this number, or to another one with it, has arrived.
+    /// Records that the kernel has received the reply to an open with this `drop_id`.
     pub fn dropped(&self, inode: InodeNumber, drop_id: DropId) {
         if let Some(mut pages) = self.state.lock().files.get_mut(&inode)
             && pages.drop_id == Some(drop_id)
@@ -78,8 +77,7 @@ impl PageVersions {
         }
     }
 
-    /// Records that this mount changed the content from version `before` to `after`, and that the kernel's pages
-    /// contain the change.
+    /// Records that this mount changed the content from version `before` to `after`, and that the kernel's pages contain the change.
     pub fn changed_here(&self, inode: InodeNumber, before: u64, after: u64) {
         if let Some(mut pages) = self.state.lock().files.get_mut(&inode)
             && pages.version == before

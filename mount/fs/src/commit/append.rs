@@ -1,22 +1,14 @@
-//! Appending: writing at the end of the file as of the commit.
+//! Appends, whose offset the cluster determines at the commit. A sole writer may defer short appends instead ([`crate::write_back`]).
 //!
-//! An append is one command, so its bytes are contiguous. The kernel sends at most 1 MiB and at most 256 pages per
-//! request. So a write(2) of up to 1 MiB whose buffer does not begin on a page boundary (or which has several buffers)
-//! may arrive in two parts. The kernel holds the inode's lock meanwhile, so the second part is this mount's next append
-//! to the file, directly after the answer to the first.
+//! An append is one command, so its bytes are contiguous. But a kernel request carries at most 1 MiB and 256 pages, so a write of up
+//! to 1 MiB may arrive in two parts if its buffer is unaligned or it has several buffers. The kernel holds the inode lock meanwhile,
+//! so the second part is this mount's next append to the file. The total length is known for write(2), but not for other calls.
 //!
-//! A sole writer may defer a short append instead (`write_back::content`).
-//!
-//! The kernel shows the length of a write(2) while the call waits for an answer, but not that of other calls.
-//!
-//! Rule: an append that may be a first part ([`may_continue`]) is answered and held; if the next append fits into the
-//! same command, one command has both. If it is a write of its own, that does no harm. Held bytes are dirty bytes: they
-//! are committed before everything written after them, by the next commit or read of the file or by age, and a failure
-//! is recorded for the file's handles.
-//!
-//! Rule: a second part is joined to the first as soon as it arrives, before it waits for anything, the commit lock
-//! included. So a commit may wait for it while holding the lock, and what the second part itself waits for (queued
-//! closes, possibly of the same file) commits both parts together.
+//! - An append that may be a first part ([`may_continue`]) is acknowledged and held. If the next append fits, both share a command,
+//!   which is harmless if they were separate writes. Held bytes are dirty data: they are committed before all later writes, by the
+//!   next commit or read of the file or by age, and a failure is recorded for the file's handles.
+//! - A second part is joined to the first before it waits for anything. A commit can therefore wait for it while holding the commit
+//!   lock, and a queued close that the second part waits for commits both parts together.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -32,11 +24,11 @@ use crate::handles::{AppendStage, HeldAppend, Scope, SharedInode};
 use crate::interrupt::{interruptible, uninterruptible};
 use crate::{Cluster, OpenInode};
 
-/// Most bytes that the first part of a write of 1 MiB may lack: less than two pages of 4 KiB for each of up to eight
-/// buffers. With pages of 64 KiB it is more for several buffers, and the same for one.
+/// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight buffers. With 64 KiB pages,
+/// this covers only a single buffer.
 const SECOND_PART_BYTES_MAX: usize = 64 << 10;
 
-/// Most bytes per command.
+/// Maximum number of bytes per command.
 const APPEND_BYTES_MAX: usize = CHUNK_BYTES_MAX as usize;
 
 /// Whether an append of `bytes` may be the first part of a write of at most [`APPEND_BYTES_MAX`]. `more_bytes` is the
@@ -148,7 +140,7 @@ impl<C: Cluster> Committer<C> {
         };
         let appended = self.sender.append_once(node, &[data], held.privileges).await;
         if let Err(error) = appended {
-            tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit appended bytes; they are lost");
+            tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit appended data; it is lost, and the application gets an error");
             let mut state = node.state.lock();
             state.failures.record(error);
             state.held_append = None;

@@ -1,4 +1,4 @@
-//! Attributes and extended attributes.
+//! Attributes, extended attributes and quotas. A change of attributes is ordered after the earlier writes to its file.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Target, XattrMode};
@@ -56,7 +56,7 @@ impl<C: Cluster> Filesystem<C> {
         self.change(inode, set).await
     }
 
-    /// Takes set-group-id from an inode that was changed by somebody who is not in its group, as `is_in` says.
+    /// Clears the setgid bit after a change by a user outside the inode's group. `is_in` tests the user's membership of a group.
     pub async fn changed_by(
         &self,
         inode: InodeNumber,
@@ -73,8 +73,8 @@ impl<C: Cluster> Filesystem<C> {
         self.set_attributes(inode, None, changes).await.map(drop)
     }
 
-    /// Like [`Filesystem::changed_by`], after the content of an open file was changed. Where the group may execute, the cluster
-    /// takes the bit away itself.
+    /// Like [`Filesystem::changed_by`], after a write to an open file. If the file is group-executable, the cluster clears the bit
+    /// itself.
     pub async fn written_by(
         &self,
         handle: Handle,
@@ -95,7 +95,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Sends an operation on one inode together with the commit of earlier writes; returns the inode's new attributes.
     async fn change(&self, inode: InodeNumber, operation: Operation) -> Result<Attributes, FsError> {
         let resizes = operation.signature().reshapes();
-        // Before the wait for the journal: what is held back from then on must know that this may overtake it.
+        // Announce before waiting for the queue, because this change may overtake changes that are deferred meanwhile.
         let changing = self.leases.announce_change(inode);
         let outcome = match self.open.find(inode) {
             Some(node) => self.committer.commit_with(&node, operation).await?,
@@ -116,7 +116,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns the value of an extended attribute.
     pub async fn get_xattr(&self, inode: InodeNumber, name: &[u8]) -> Result<Bytes, FsError> {
         let name = XattrName::new(name.to_vec())?;
-        // The kernel asks before it writes, even if nobody can answer. What is open for writing here cannot be executed here.
+        // The kernel reads this before a write, even if the cluster is unreachable. A stale result is safe, because a file that is
+        // open for writing here cannot be executed here.
         if name.as_bytes() == CAPABILITY
             && let Some(node) = self.open.find(inode)
             && node.state.lock().has_no_attributes_for_writers()
@@ -149,8 +150,7 @@ impl<C: Cluster> Filesystem<C> {
             value,
             mode,
         };
-        // With the commit of earlier writes: a write removes `security.capability`, and must not remove the one set
-        // after it.
+        // Commit earlier writes first: a write removes `security.capability`, but must not remove a value that was set later.
         self.change(inode, set).await.map(|_| ())
     }
 
@@ -164,7 +164,7 @@ impl<C: Cluster> Filesystem<C> {
         self.options.writable()?;
         let name = XattrName::new(name.to_vec())?;
         if AclKind::of(&name).is_some() && self.attributes(inode, None).await?.xattr_count == 0 {
-            // An access control list that is not there can be removed.
+            // Removing an ACL that does not exist succeeds.
             return Ok(());
         }
         let inode = Target::Inode(inode);
@@ -188,8 +188,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(found)
     }
 
-    /// Returns the mode that says the same as the access control list `value`, if `name` is that of one, the mode can, and the
-    /// inode has none. `cp -p` sets such a list on every file, and a change of the mode can be held back.
+    /// If the attribute is an access ACL that mode bits can express, and the inode has no extended attributes, returns that mode. `cp
+    /// -p` sets such an ACL on every file, and unlike an ACL, a mode change can be deferred.
     async fn mode_for_acl(
         &self,
         inode: InodeNumber,
@@ -218,11 +218,11 @@ impl<C: Cluster> Filesystem<C> {
             .ok_or(FsError::NoAttribute)
     }
 
-    /// Limits what a directory may hold, or no longer.
+    /// Sets the quota of a directory, or removes it if `limits` is `None`.
     ///
     /// # Errors
-    /// [`FsError::NotDirectory`]; [`FsError::NoAttribute`] if there is no quota to remove; [`FsError::NoSpace`] if there are
-    /// too many.
+    /// [`FsError::NotDirectory`]; [`FsError::NoAttribute`] if there is no quota to remove; [`FsError::NoSpace`] if there are too
+    /// many.
     pub async fn set_quota(
         &self,
         directory: InodeNumber,
@@ -233,7 +233,7 @@ impl<C: Cluster> Filesystem<C> {
         self.metadata.mutate(set).await.map(|_| ())
     }
 
-    /// Returns the space that an inode and its neighbours have.
+    /// Returns the space that statfs(2) reports for `inode`.
     pub async fn room(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
         let (space, quotas) = futures::join!(
             self.metadata.ask(Query::space()),
@@ -247,7 +247,7 @@ impl<C: Cluster> Filesystem<C> {
             inodes: space.inodes,
             free_inodes: None,
         };
-        // A leader of an earlier version does not know the question.
+        // A leader that runs an older version does not support this query.
         let quotas = quotas.unwrap_or_default();
         quotas.iter().for_each(|quota| room.limit(quota));
         Ok(room)

@@ -1,11 +1,13 @@
-//! Writing: into the buffer, or, with O_APPEND, to the end of the file (`append`).
+//! Calls on the data of an open file: read, write, lseek, fallocate and copy_file_range.
 //!
-//! Each write states which, because fcntl(2) sets and clears O_APPEND of an open file. Fixed at open is only whether
-//! writes bypass the kernel's page cache. If a handle that was opened without O_APPEND appends, the kernel has put the
-//! bytes into its pages where it believes the end to be. If that is wrong, its size is wrong too, and it drops the
-//! pages when it learns the right one.
+//! Each write states whether it appends, because fcntl(2) can change O_APPEND. Only the use of the kernel's page cache is fixed at
+//! open. If a handle that was opened without O_APPEND appends, the kernel caches the bytes at the offset that it believes to be the
+//! end. If that offset is wrong, so is its file size, and it drops the pages when it learns the correct size.
 //!
-//! What must ask the cluster is boxed, as in `read`: a write into the buffer is shorter than moving these futures.
+//! With `sync`, O_SYNC or O_DSYNC, the kernel sends an fsync after each write through its page cache. It sends none after other
+//! writes or after copy_file_range(2), so the `sync_after_` functions commit those.
+//!
+//! Futures that contact the cluster are boxed, because moving them would take longer than a buffered write.
 
 use std::time::Instant;
 
@@ -36,7 +38,7 @@ pub enum WritePosition {
     },
 }
 
-/// What fallocate(2) does to a range.
+/// The mode of fallocate(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allocation {
     /// Whether the range becomes a hole (FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE).
@@ -46,12 +48,12 @@ pub struct Allocation {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file. `order` and `reader` are those of the
-    /// kernel's request.
+    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file. `order` and `reader` are those of the kernel's
+    /// request.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if it is not open
-    /// for reading; [`FsError::Io`] if no node has a chunk that the file names.
+    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if it is not open for reading;
+    /// [`FsError::Io`] if no node has a chunk that the file references.
     pub async fn read(
         &self,
         handle: Handle,
@@ -79,8 +81,8 @@ impl<C: Cluster> Filesystem<C> {
     /// ([`quorumfs_proto::Attributes::content_version`]).
     ///
     /// # Errors
-    /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no node has a
-    /// chunk that the file names.
+    /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no node has a chunk that the
+    /// file references.
     pub async fn read_version(
         &self,
         handle: Handle,
@@ -95,12 +97,11 @@ impl<C: Cluster> Filesystem<C> {
             .await
     }
 
-    /// Writes `data` and returns its length. An append is committed when this returns, each MiB in one command, unless
-    /// it is deferred or may be the first part of a longer one, and so is a write with O_DIRECT.
+    /// Writes `data` and returns its length. A write with O_DIRECT is committed before this returns. So is an append, one MiB per
+    /// command, unless it is deferred or may be the first part of a longer append.
     ///
     /// # Errors
-    /// [`FsError::ReadOnly`]; [`FsError::Stale`] if there is no such handle; [`FsError::NotPermitted`] if it is not
-    /// open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier writes.
+    /// [`FsError::NotPermitted`] if it is not open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier writes.
     pub async fn write(
         &self,
         handle: Handle,
@@ -129,7 +130,7 @@ impl<C: Cluster> Filesystem<C> {
         if self.write_back.is_stalled() {
             return Err(FsError::NoSpace);
         }
-        // Only a handle that bypasses the kernel's pages may defer: the kernel puts the bytes of others where it believes the end to be.
+        // Only appends that bypass the page cache are deferred: the kernel caches other appends where it believes the file to end.
         let may_defer = file.flags.append && !file.flags.direct && !file.flags.sync;
         match position {
             WritePosition::End { .. }
@@ -171,10 +172,10 @@ impl<C: Cluster> Filesystem<C> {
         Ok(length)
     }
 
-    /// Called before the answer to a write up to `end`, from which the kernel concludes that the file has this length.
+    /// Called before the reply to a write up to `end`, from which the kernel concludes that the file has this length.
     async fn prepare_reply(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
         if file.flags.append {
-            // The write bypassed the page cache, so the kernel holds no page lock until the answer.
+            // The write bypassed the page cache, so the kernel holds no page lock until the reply.
             return self.pages.prepare_size(&file.node, end).await;
         }
         match position {
@@ -188,12 +189,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Takes pages that programs modified through a shared mapping. The kernel writes them back with any handle of the
-    /// file, even one with O_APPEND, and after any close. Never extends the file: bytes beyond its end were truncated
-    /// meanwhile.
-    ///
-    /// # Errors
-    /// [`FsError::ReadOnly`]; [`FsError::Stale`] if there is no such handle.
+    /// Takes pages that applications modified through a shared mapping. The kernel writes them back with any handle of the file, even
+    /// one with O_APPEND, and after any close. Never extends the file: bytes beyond its end were truncated meanwhile.
     pub async fn write_pages(&self, handle: Handle, offset: u64, mut data: Bytes) -> Result<u32, FsError> {
         self.options.writable()?;
         let file = self.locks.file_of_request(handle)?;
@@ -213,11 +210,7 @@ impl<C: Cluster> Filesystem<C> {
         Ok(length)
     }
 
-    /// On a mount with `sync`, or if the present `flags` of the file ask for it, commits the write at `position` unless the kernel is
-    /// going to ask for that.
-    ///
-    /// # Errors
-    /// As [`Filesystem::fsync`].
+    /// Commits a write if the mount has `sync` or the file's current `flags` require it, unless the kernel will send an fsync itself.
     pub async fn sync_after_write(
         &self,
         handle: Handle,
@@ -242,10 +235,7 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// On a mount with `sync`, commits what was copied to the file of `handle`.
-    ///
-    /// # Errors
-    /// As [`Filesystem::fsync`].
+    /// On a mount with `sync`, commits the data that was copied to the file of `handle`.
     pub async fn sync_after_copy(&self, handle: Handle) -> Result<(), FsError> {
         if self.options.synchronous == Synchronous::Everything {
             self.fsync(handle).await?;
@@ -253,11 +243,11 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Changes which part of an open file is allocated. Without `clears` space is set aside, up to the end of the file.
+    /// Implements fallocate(2). Unless the range is cleared, space is reserved for it, up to the end of the file.
     ///
     /// # Errors
-    /// [`FsError::ReadOnly`]; [`FsError::Stale`] if there is no such handle; [`FsError::NotPermitted`] if it is not open for
-    /// writing; [`FsError::FileTooLarge`]; [`FsError::NoSpace`]; [`FsError::QuotaExceeded`].
+    /// [`FsError::NotPermitted`] if it is not open for writing; [`FsError::FileTooLarge`]; [`FsError::NoSpace`];
+    /// [`FsError::QuotaExceeded`].
     pub async fn allocate(
         &self,
         handle: Handle,
@@ -294,12 +284,12 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Makes part of one open file share the content of another, which is cut at the end of the source. Returns how many
-    /// bytes that were; there may be more.
+    /// Implements copy_file_range(2) by sharing chunks, without moving data. The range is clipped to the end of the source. Returns
+    /// the number of bytes copied, which may be fewer than requested.
     ///
     /// # Errors
-    /// As [`Filesystem::allocate`]; [`FsError::NotSupported`] if reading and writing is quicker;
-    /// [`FsError::InvalidArgument`] if the ranges overlap.
+    /// As [`Filesystem::allocate`]; [`FsError::NotSupported`] if reading and writing is quicker; [`FsError::InvalidArgument`] if the
+    /// ranges overlap.
     pub async fn copy_range(
         &self,
         (from, range): (Handle, FileRange),
@@ -312,8 +302,8 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NotPermitted);
         }
         let left = source.node.state.lock().size().saturating_sub(range.offset);
-        // The kernel reads and writes instead. A short copy then is part of the command that names the file; and with
-        // `durability=fsync` writing waits for nothing.
+        // For a short range, let the kernel fall back to reading and writing. The data then shares the command that creates the
+        // file, and with `durability=fsync` the write does not wait at all.
         let written_bytes_max = match self.options.durability {
             Durability::Close => INLINE_BYTES_MAX,
             Durability::Fsync => CHUNK_BYTES_MAX,
@@ -342,14 +332,14 @@ impl<C: Cluster> Filesystem<C> {
             _ => {
                 tracing::error!(
                     ?outcome,
-                    "the outcome of a change of a range does not tell how much is done"
+                    "the outcome of a range operation lacks the number of processed bytes"
                 );
                 Err(FsError::Io)
             }
         }
     }
 
-    /// Checks that the disks, whatever quotas permit, have space for `bytes` of the file, of which some may be written.
+    /// Checks that the disks have space for `bytes`, less the bytes that the file already occupies. Ignores quotas.
     async fn require_space(&self, node: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
         let attributes = node.state.lock().attributes();
         let written = attributes.map_or(0, |attributes| attributes.allocated_bytes);
@@ -360,7 +350,7 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Returns the first offset from `from` on at which the file has what is sought.
+    /// Returns the offset of the first data or hole at or after `from`.
     ///
     /// # Errors
     /// [`FsError::BeyondEnd`] if there is none, or `from` is not in the file.

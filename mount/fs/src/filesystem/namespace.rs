@@ -1,8 +1,7 @@
-//! Lookup, create, link, rename and unlink.
+//! Lookup, mkdir, link, rename and unlink, and the atomic multi-operation changes that WebDAV needs.
 //!
-//! Invariant: when this mount removes the last name of an inode, the same command asks the cluster to keep the inode
-//! (`Held::Open`); it is released soon after if it is not in use (`unlinked`). Deciding before the command would be too
-//! early: which inode the name refers to, and who opens it meanwhile, is only certain after the command.
+//! Invariant: a command that may remove the last name of an inode tells the cluster to keep the inode (`Held::Open`), which is
+//! released later ([`crate::unlinked`]). Only after the command is it certain which inode had the name, and whether it was opened.
 
 use std::sync::Arc;
 
@@ -29,16 +28,16 @@ pub struct MovedDirectories {
     pub exchanged: Option<InodeNumber>,
 }
 
-/// A directory without a name that this filesystem fills. It is removed when this is dropped, unless it has got its name.
+/// A directory that is filled before it is linked, so that its entries appear atomically. It is removed on drop unless it was linked.
 pub struct Detached<C: Cluster> {
     filesystem: Arc<Filesystem<C>>,
-    /// Its number.
+    /// The inode of the directory.
     pub inode: InodeNumber,
     has_name: bool,
 }
 
 impl<C: Cluster> Detached<C> {
-    /// Notes that a command has named the directory.
+    /// Records that a command has linked the directory.
     pub fn named(mut self) {
         self.has_name = true;
     }
@@ -67,7 +66,7 @@ impl<C: Cluster> Filesystem<C> {
             _ => {
                 let name = Name::new(name.to_vec())?;
                 let attributes = {
-                    // Must live until the inode is recorded; before that, its use here is not reported.
+                    // Until the lookup is recorded, only this guard keeps the inode from being reported as unused.
                     let _pending = self.unlinked.begin_call();
                     let attributes = self.snapshots.find_name(parent, name.clone()).await?;
                     self.recovery().note_found(&attributes, parent, &name);
@@ -111,8 +110,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(self.metadata.ask(Query::attributes(inode)).await?.parent)
     }
 
-    /// Creates a directory, a special file or a symbolic link, provided that `conditions` ([`Operation::Require`]) hold. `umask` applies as
-    /// in [`crate::NewFile`].
+    /// Creates a directory, a special file or a symbolic link, provided that `conditions` ([`Operation::Require`]) hold. `umask`
+    /// applies as in [`crate::NewFile`].
     pub async fn make_node(
         &self,
         parent: InodeNumber,
@@ -148,7 +147,7 @@ impl<C: Cluster> Filesystem<C> {
         Ok(target)
     }
 
-    /// Makes a hard link. Bytes written to the file are committed with it.
+    /// Creates a hard link, or gives an O_TMPFILE file its first name. The file's dirty data is committed no later than the link.
     pub async fn link(
         &self,
         inode: InodeNumber,
@@ -267,7 +266,7 @@ impl<C: Cluster> Filesystem<C> {
         })
     }
 
-    /// Commits bytes written to the file of this name, or appends them to the journal.
+    /// Commits bytes written to the file of this name, or appends them to the queue.
     async fn commit_named(&self, parent: InodeNumber, name: &Name) -> Result<(), FsError> {
         if self.dirty.is_empty() {
             return Ok(());
@@ -284,7 +283,7 @@ impl<C: Cluster> Filesystem<C> {
         if !self.write_back.defer_content(&node) {
             self.committer.commit_before_change(&node).await?;
         }
-        // A file that has lost bytes must not replace a good one before its program has heard of that.
+        // A file that has lost data must not replace an intact one before the application has seen the error.
         node.state.lock().failures.unreported()
     }
 
@@ -298,7 +297,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Records that `inode` has no name and is kept by the cluster for this mount.
     fn record_unlinked(&self, inode: InodeNumber) {
-        // Before the answer is sent: it may let the last user of the inode go on and release it.
+        // This must precede the reply, which may let the last user of the inode continue and release it.
         self.unlinked.add(inode, UnlinkedBy::ThisMount);
         if let Some(node) = self.open.find(inode)
             && let Some(committed) = &mut node.state.lock().committed
@@ -307,10 +306,7 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Makes `operations` take effect in one command.
-    ///
-    /// # Errors
-    /// The first verdict; then none of them takes effect.
+    /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails, none takes effect.
     pub async fn together(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
         self.options.writable()?;
         let _pending = self.unlinked.begin_call();
@@ -336,10 +332,10 @@ impl<C: Cluster> Filesystem<C> {
         Ok(outcome)
     }
 
-    /// Makes a directory that has no name yet, and is to have one in `parent`.
+    /// Creates an unnamed directory that will later be linked into `parent`.
     ///
     /// # Errors
-    /// [`FsError::NotSupported`] while some nodes run an earlier program.
+    /// [`FsError::NotSupported`] while some nodes run an older version.
     pub async fn create_detached(
         self: &Arc<Self>,
         parent: InodeNumber,
@@ -361,7 +357,7 @@ impl<C: Cluster> Filesystem<C> {
         })
     }
 
-    /// Returns the locks that concern the path with these names from the root.
+    /// Returns the WebDAV locks that affect `path`, which starts at the root.
     pub async fn path_locks(&self, path: Vec<Name>) -> Result<Vec<LockedPath>, FsError> {
         self.metadata.ask(Query::path_locks(path)).await
     }

@@ -17,7 +17,7 @@ use crate::send::entry_of;
 use crate::unlinked::UnlinkedBy;
 use crate::{Cluster, Durability, OpenInode, Put};
 
-/// Most extents queried at open: all of most files, and little work for a file that is opened to read its end.
+/// Maximum number of extents queried at open. That covers most files, and wastes little if only the end of a file is read.
 const EXTENTS_AT_OPEN_MAX: u32 = 64;
 
 /// The result of an open.
@@ -31,15 +31,15 @@ pub struct Opened {
     pub keep_cache: bool,
 }
 
-/// Most attempts at a creation whose name exists at the create but not at the lookup after it.
+/// Maximum number of attempts to create a file whose name exists during the creation, but is gone at the following lookup.
 const CREATE_ATTEMPTS_MAX: u32 = 16;
 
 /// Owner and permissions of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewFile {
-    /// The permission bits that the program wants.
+    /// The requested permission bits.
     pub mode: u16,
-    /// Those that it does not get, unless the directory says by its default access control list what new files get.
+    /// The bits to clear from `mode`, unless the directory has a default ACL.
     pub umask: u16,
     /// The owner.
     pub uid: u32,
@@ -62,8 +62,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Opens a file at its current version (close-to-open).
     ///
     /// # Errors
-    /// [`FsError::ReadOnly`]; [`FsError::IsDirectory`]; [`FsError::InvalidArgument`] for other inodes that are not
-    /// files; [`FsError::Stale`] if the inode is unlinked and not kept for this mount.
+    /// [`FsError::IsDirectory`]; [`FsError::InvalidArgument`] for other inodes that are not files; [`FsError::Stale`] if the inode is
+    /// unlinked and not kept for this mount.
     pub async fn open(&self, inode: InodeNumber, flags: OpenFlags) -> Result<Opened, FsError> {
         if flags.write {
             self.options.writable()?;
@@ -127,9 +127,6 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the newest attributes known of an open file, without a query.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if there is no such handle.
     pub fn known_attributes(&self, handle: Handle) -> Result<Attributes, FsError> {
         let file = self.open.get(handle)?;
         let attributes = file.node.state.lock().attributes();
@@ -158,10 +155,10 @@ impl<C: Cluster> Filesystem<C> {
     /// Creates a regular file and opens it.
     ///
     /// # Errors
-    /// If the name exists by now (made by another mount after the lookup): [`FsError::Exists`] if `flags` are
-    /// exclusive, otherwise [`FsError::Stale`], because the kernel has only permitted a creation and nothing has
-    /// checked whether the program may open or truncate the existing file. The kernel then repeats the lookup as
-    /// `caller`, receives the file found here ([`Filesystem::lookup_for`]), and sends an open.
+    /// If the name exists by now (made by another mount after the lookup): [`FsError::Exists`] if `flags` are exclusive, otherwise
+    /// [`FsError::Stale`], because the kernel has only permitted a creation and nothing has checked whether the application may open
+    /// or truncate the existing file. The kernel then repeats the lookup as `caller`, receives the file found here
+    /// ([`Filesystem::lookup_for`]), and sends an open.
     pub async fn create_for(
         &self,
         caller: ThreadId,
@@ -211,7 +208,7 @@ impl<C: Cluster> Filesystem<C> {
             }
         };
         let attributes = entry_of(&made?)?;
-        // The kernel may keep the name, and open the file by it later.
+        // The kernel may cache the name and later open the file without a lookup.
         self.recent_lookups.add(attributes.inode);
         self.recovery().note_found(&attributes, parent, &entry_name);
         let opened = self.open_created(&attributes, flags);
@@ -234,7 +231,7 @@ impl<C: Cluster> Filesystem<C> {
         self.opened(node, flags, None)
     }
 
-    /// Handles the close of a descriptor: commits the written bytes, unless the journal takes them.
+    /// Handles the close of a descriptor: commits the written data, or defers it to the write-back queue.
     ///
     /// # Errors
     /// The failure of an earlier commit, if it has not been reported to this handle.
@@ -242,7 +239,7 @@ impl<C: Cluster> Filesystem<C> {
         let file = self.locks.file_of_request(handle)?;
         let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
         if !file.flags.write {
-            // It may have created the file.
+            // Even a read-only open may have created the file.
             return if is_strict && self.write_back.follows_queue(node.inode) {
                 self.write_back.commit_queue().await.and(file.take_failure())
             } else {
@@ -271,8 +268,8 @@ impl<C: Cluster> Filesystem<C> {
             .and(self.write_back.report_to_sync(file.node.inode))
     }
 
-    /// Ends a handle, after its last descriptor is closed. Its locks count no more when this function returns, before the
-    /// future is awaited: close(2) may return before the kernel sends the request, but no later lock overtakes it.
+    /// Releases a handle after its last descriptor is closed. Its locks stop conflicting as soon as this function returns, before the
+    /// future is awaited: close(2) may already have returned, and a later lock request must not overtake the release.
     pub fn release(
         self: &Arc<Self>,
         handle: Handle,
@@ -300,10 +297,10 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Returns when the names in this directory are durable, and with `durability=fsync` all other changes.
+    /// Waits until the entries of this directory are durable, and with `durability=fsync` all other changes too.
     ///
     /// # Errors
-    /// Why they are not durable; [`FsError::Io`] if a deferred change in this directory was rejected.
+    /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
         self.write_back.commit_before(inode).await?;
         self.write_back.report_to_sync(inode)

@@ -1,12 +1,9 @@
-//! Files that are named last, so that a name refers to a whole file or to nothing.
+//! Files that are written first and linked last, so that their name never refers to partial data.
 //!
-//! A file is created without a name ([`Filesystem::create_unnamed`], like open(2) with O_TMPFILE), written to, and
-//! linked into place ([`Filesystem::link_into`]). A file whose bytes are all available takes one command
-//! ([`Filesystem::store`]). Both create missing directories, and replace a file of the same name if
-//! [`Destination::existing`] permits it.
-//!
-//! Invariant: the command that makes the name also contains the last bytes, and is sent only after all other bytes are
-//! committed. So a name never refers to a part of a file.
+//! [`Filesystem::tmpfile`] serves O_TMPFILE. Uploads use [`Filesystem::create_unnamed`] and [`Filesystem::link_into`], or
+//! [`Filesystem::store`] if all data is available. These create missing directories, and replace an existing file if
+//! [`Destination::existing`] allows it. The command that creates the name carries the last bytes, and is sent only after all earlier
+//! bytes are committed.
 
 use std::sync::Arc;
 
@@ -33,7 +30,7 @@ use crate::{Cluster, FreshContent as _};
 
 /// Directories created by one command, which holds at most 256 operations. Longer paths take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;
-/// The same for directories that each get two access control lists of up to 4 KiB.
+/// The lower limit for directories that each inherit two ACLs of up to 4 KiB.
 const INHERITING_DIRECTORIES_PER_COMMAND_MAX: usize = 8;
 
 /// The path at which a file is linked.
@@ -45,18 +42,18 @@ pub struct Destination {
     pub missing: Vec<Name>,
     /// Owner and permissions of created directories.
     pub new_directory: NewFile,
-    /// The default access control list of `directory`, which created directories inherit. Their creation then fails with
-    /// [`FsError::Exists`] if somebody else was faster, so that the permissions of that directory stay as they are.
+    /// The default ACL of `directory`, which new directories inherit. If it is set and another client creates one of them first, the
+    /// call fails with [`FsError::Exists`] rather than change the permissions of that directory.
     pub default_acl: Option<Acl>,
     /// The name of the file in the last directory.
     pub name: Name,
-    /// The extended attributes of the file. An access control list overrides its permissions.
+    /// The extended attributes of the file. An ACL overrides its permissions.
     pub attributes: Vec<(XattrName, Bytes)>,
-    /// When the file was written, if it was not now.
+    /// The modification time; `None` keeps the time of the write.
     pub mtime: Option<Timestamp>,
-    /// What comes before the name in the same command: conditions, and the removal of a directory that is replaced.
+    /// Operations that precede the link in the same command: conditions, and the removal of a directory that is replaced.
     pub before: Vec<Operation>,
-    /// What happens if the name exists: [`IfExists::Open`] replaces a file, as rename(2) does.
+    /// The behaviour if the name exists. [`IfExists::Open`] replaces a file, as rename(2) does.
     pub existing: IfExists,
 }
 
@@ -124,7 +121,8 @@ impl Destination {
 
 impl<C: Cluster> Filesystem<C> {
     /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the setgid group of `parent`,
-    /// and counts towards a quota once it is linked. It is freed after its last close, or when the session ends, unless [`Filesystem::link`] has given it a name.
+    /// and counts towards a quota once it is linked. It is freed after its last close, or when the session ends, unless
+    /// [`Filesystem::link`] has given it a name.
     pub async fn tmpfile(
         &self,
         parent: InodeNumber,
@@ -171,14 +169,11 @@ impl<C: Cluster> Filesystem<C> {
         Ok((attributes, opened))
     }
 
-    /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle unless it
-    /// is linked before.
-    ///
-    /// # Errors
-    /// [`FsError::ReadOnly`].
+    /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle unless it is linked
+    /// before.
     pub async fn create_unnamed(&self, new: NewFile) -> Result<Handle, FsError> {
         self.options.writable()?;
-        // Must live until the inode is acquired; before that, the cluster could be answered that it is not in use.
+        // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
         let _pending = self.unlinked.begin_call();
         let create = Operation::CreateUnlinked {
             inode: new_inode(NewKind::File, new),
@@ -188,12 +183,11 @@ impl<C: Cluster> Filesystem<C> {
         Ok(opened.handle)
     }
 
-    /// Commits the bytes written to an open file, and in the same step links it and sets the owner and permissions of
-    /// `new`.
+    /// Atomically commits the data of an open file, links the file, and gives it the owner and permissions of `new`.
     ///
     /// # Errors
-    /// Those of an impossible name or directory: the bytes are kept, and the file can be linked elsewhere. If bytes
-    /// written before are lost, the failure of their commit, in this and every later call.
+    /// If the destination is invalid, the data is kept and the file can be linked elsewhere. If earlier data was lost, this and every
+    /// later call return the error of that commit.
     pub async fn link_into(
         &self,
         handle: Handle,
@@ -235,10 +229,10 @@ impl<C: Cluster> Filesystem<C> {
         entry_of(&outcome)
     }
 
-    /// Creates a file with `content`, of at most one chunk, in one command.
+    /// Creates a file in one command. `content` must fit into one chunk.
     ///
     /// # Errors
-    /// [`FsError::ReadOnly`]; [`FsError::FileTooLarge`]; those of the destination.
+    /// [`FsError::FileTooLarge`], or the reason why the destination is invalid.
     pub async fn store(
         &self,
         new: NewFile,
@@ -300,22 +294,16 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Returns the failure that the next fsync of this handle would return, without consuming it.
-    ///
-    /// # Errors
-    /// That failure; [`FsError::Stale`] if there is no such handle.
+    /// Returns the error that the next fsync of this handle would return, without consuming it.
     pub fn failure(&self, handle: Handle) -> Result<(), FsError> {
         self.open.get(handle)?.failure()
     }
 
     /// Closes a file and drops its uncommitted bytes.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if there is no such handle.
     pub async fn discard(self: &Arc<Self>, handle: Handle) -> Result<(), FsError> {
         let file = self.open.get(handle)?;
         {
-            // A commit in progress needs its packs until it is answered.
+            // A commit in flight needs its packs until the reply arrives.
             let _lock = file.node.commit_lock.lock().await;
             let mut state = file.node.state.lock();
             state.buffer.seal_all();

@@ -1,4 +1,4 @@
-//! Which handles are told of a failed commit, and when a file leaves the table.
+//! The reporting of failed commits to handles, and the removal of files from the table.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What a command changes of what is kept under the leases. Pure.
+//! Determines which cached names and inodes a command changes, and applies its outcome to the cache. This module does no I/O.
 
 use quorumfs_proto::command::{NameUse, NewKind, Target};
 use quorumfs_proto::{Command, InodeNumber, Name, Operation, OperationResult, Outcome};
@@ -6,7 +6,7 @@ use quorumfs_proto::{Command, InodeNumber, Name, Operation, OperationResult, Out
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 
-/// What a command may change.
+/// The names and inodes that a command may change. Operations are identified by their index.
 pub struct Effects {
     /// Names in directories that are known by number, with the operation that changes them.
     pub names: Vec<(InodeNumber, Name, usize, NameUse)>,
@@ -16,7 +16,7 @@ pub struct Effects {
     pub written: Vec<InodeNumber>,
     /// Operations that create directories which are empty after the command.
     pub directories: Vec<usize>,
-    /// Operations whose effects are in the cache.
+    /// Deferred operations, whose effects are already in the cache.
     pub deferred: Vec<usize>,
     /// Whether names are created in directories that the command itself creates or, if they exist, opens.
     pub in_created: bool,
@@ -25,7 +25,7 @@ pub struct Effects {
 }
 
 impl Effects {
-    /// Returns the effects of `command`, without those of changes that were held back: they are in the cache.
+    /// Returns the effects of `command`, except those of deferred changes, which are already in the cache.
     pub fn of(command: &Command) -> Effects {
         let mut effects = Effects {
             names: Vec::new(),
@@ -71,19 +71,19 @@ impl Effects {
         }
     }
 
-    /// Records the outcome in the cache; without a `lease` what it concerns is only forgotten.
+    /// Records the outcome in the cache. Without a `lease`, the affected entries are invalidated instead.
     pub fn record(&self, view: &mut LeaseView, lease: Option<LeaseNumber>, outcome: &Outcome) {
         let index = outcome.index;
         view.changed(lease, index, &outcome.touched);
         outcome
             .changed_snapshots()
             .for_each(|leased| view.forget_past(index, leased));
-        // Only a piggybacked operation has names in its command, and they stay as they were if it was dropped.
+        // In a command with a piggybacked operation, only that operation changes names, and the leader may have dropped it.
         let is_dropped = self.has_piggyback && !outcome.has_piggyback();
         for (parent, name, at, change) in self.names.iter().filter(|_| !is_dropped) {
             let result = outcome.results.get(*at);
             if matches!(result, Some(OperationResult::Renamed { inode, other }) if *other == Some(*inode)) {
-                // Both are names of one file, and stay.
+                // Renaming a file onto one of its own hard links changes nothing.
                 continue;
             }
             let inode = match (result, change) {
@@ -111,7 +111,7 @@ impl Effects {
         for (at, result) in outcome.results.iter().enumerate() {
             match result {
                 OperationResult::Removed { inode, last: true } => view.forget(*inode),
-                // Without a lease on it nothing of it may be kept, its names neither.
+                // Without a lease, neither the new inode nor its entries may stay cached.
                 OperationResult::Entry { inode, created: true }
                     if lease.is_none() && self.deferred.contains(&at) =>
                 {

@@ -1,5 +1,5 @@
-//! What a new inode may be used for: by the mode that its creator wants, and the default access control list of its
-//! directory (acl(5), "Object creation and default ACLs"). Also the one permission check that the kernel cannot make.
+//! POSIX ACLs: the permissions that a new inode inherits (acl(5), "Object creation and default ACLs"), and the search permission
+//! inside snapshots, which the kernel cannot check.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, NewKind, Target, XattrMode};
@@ -8,8 +8,7 @@ use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, 
 use super::Metadata;
 use crate::Cluster;
 
-/// Sets the permissions of `inode`, which is about to be created in a directory with the list `default`. Returns the operations that
-/// give it its lists, once it is `created`.
+/// Sets the mode of a new `inode` from its directory's `default` ACL. Returns the operations that set the ACLs of `created`.
 pub(crate) fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> Vec<Operation> {
     let access = default.inherited(inode.mode);
     inode.mode = access.merged_into(inode.mode);
@@ -27,8 +26,8 @@ pub(crate) fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> V
 }
 
 impl<C: Cluster> Metadata<C> {
-    /// Sets the permissions of `inode`, which is about to be created in `parent`. Returns the operations that must follow
-    /// the creation, the first of its command, if it inherits access control lists.
+    /// Sets the mode of a new `inode` in `parent`. Returns the operations that set its inherited ACLs; they assume that the creation
+    /// is the first operation of their command.
     pub(crate) async fn inherit_permissions(
         &self,
         parent: InodeNumber,
@@ -45,7 +44,7 @@ impl<C: Cluster> Metadata<C> {
         Ok(inherit(&default, inode, Target::Created(0)))
     }
 
-    /// Whether the user `uid` may search `directory`, by the rules of the kernel for a program without capabilities.
+    /// Whether the user `uid` may search `directory`, by the rules of the kernel for an application without capabilities.
     pub(crate) async fn may_search(
         &self,
         directory: &Attributes,
@@ -65,12 +64,12 @@ impl<C: Cluster> Metadata<C> {
         Ok(directory.mode & if is_in_group(directory.gid) { 0o010 } else { 0o001 } != 0)
     }
 
-    /// Returns the default access control list of `directory`; `None` also if the directory is gone.
+    /// Returns the default ACL of `directory`; `None` also if the directory is gone.
     pub async fn default_acl(&self, directory: InodeNumber) -> Result<Option<Acl>, FsError> {
-        // Mostly there is none, and the attributes are known here.
+        // Most directories have no ACL, which their cached attributes show.
         match self.ask(Query::attributes(directory)).await {
             Ok(attributes) if attributes.xattr_count > 0 => {}
-            // The creation tells what is wrong with the directory.
+            // The creation itself will report a missing directory.
             Ok(_) | Err(FsError::Stale | FsError::NotFound) => return Ok(None),
             Err(error) => return Err(error),
         }

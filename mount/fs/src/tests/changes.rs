@@ -1,4 +1,4 @@
-//! `durability=fsync`: changes that are held back cost few commands, and nobody can tell that they are.
+//! With `durability=fsync`, deferred changes take few commands and behave like direct ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! `durability=fsync`: what a close has returned for, other mounts see; and what comes too late does no harm.
+//! With `durability=fsync`, other mounts see a file once it is closed, and a close that is committed after an eviction does no harm.
 
 use std::sync::Arc;
 use std::time::Duration;

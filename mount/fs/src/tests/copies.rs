@@ -1,4 +1,4 @@
-//! What a large copy leaves to other programs of its mount.
+//! A large copy does not starve other applications on its mount.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! New files whose names are held back: what they cost, and that nobody can tell.
+//! Deferred creations of files: their cost in commands, and their visibility to other mounts.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What the kernel relies on: answers are as new as their requests, and tasks it leaves to the filesystem are done.
+//! Guarantees to the kernel: replies are no older than their requests, and the work that it leaves to the filesystem is done.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Privileges};

@@ -1,4 +1,4 @@
-//! What is answered from memory under leases, and when it is not.
+//! Caching of metadata under leases, and its invalidation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Files that are named last.
+//! Files that are written first and linked last.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

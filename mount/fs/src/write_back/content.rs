@@ -1,10 +1,10 @@
-//! File data in the journal: closed files, and deferred appends.
+//! File data in the write-back queue: closed files and deferred appends.
 //!
-//! The bytes stay in the write buffer of their file. An entry only says up to which pack they are committed at its place in the order.
+//! The data stays in the write buffer of its file. An entry only records up to which pack it is committed at that position.
 //!
 //! Invariants:
-//! - Packs that an entry has are committed by the journal alone. While a [`DirectCommit`] of a file is pending, the journal takes none
-//!   of its bytes; so neither overtakes the other, and neither waits for the other's commit lock while the cluster waits for it.
+//! - Queued packs are committed only by the queue, and the queue accepts no data of a file with a pending [`DirectCommit`]. Thus
+//!   neither overtakes the other, and neither waits for the other's commit lock while the cluster is waiting for it.
 //! - A deferred append becomes an entry before any later change does, and before any write lease is returned.
 
 use std::sync::Arc;
@@ -22,24 +22,21 @@ use crate::leased::Leased;
 use crate::queue::WriteBackQueue;
 use crate::{Cluster, Durability, OpenInode, Put};
 
-/// Maximum length of an append that is deferred. The commit of a longer one costs little beside its transfer.
+/// Maximum length of a deferred append. For a longer one, the commit costs little compared with the transfer.
 const APPEND_BYTES_MAX: usize = 128 << 10;
 
-/// Who waits for content in the journal.
+/// Whether the call that queues data waits for its commit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiting {
-    /// Nobody: its call returns.
     Nobody,
-    /// Its call does.
     Caller,
 }
 
-/// A commit of a file's bytes that does not go through the journal, from before it waits for the journal until it has ended.
+/// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier entries.
 pub(crate) struct DirectCommit<'a, C: Cluster> {
     node: &'a SharedInode<Put<C>>,
-    /// The bytes that it commits.
     pub(crate) scope: Scope,
-    /// The last pack that was sealed before the wait for the journal.
+    /// The last pack that was sealed before the wait for the queue.
     last: u64,
 }
 
@@ -55,7 +52,7 @@ impl<C: Cluster> WriteBack<C> {
         self.options.durability == Durability::Fsync && self.append_content(node, Waiting::Nobody)
     }
 
-    /// Appends the bytes written to `node`, if there are any; returns false if the journal does not take them.
+    /// Queues the dirty data of `node`, if any. Returns false if the queue does not accept it.
     pub(crate) fn append_content(self: &Arc<Self>, node: &OpenInode<C>, waiting: Waiting) -> bool {
         if node.state.lock().is_clean() {
             return true;
@@ -66,7 +63,7 @@ impl<C: Cluster> WriteBack<C> {
         let state = &mut *node.state.lock();
         // Under both locks, so that no append is deferred between this and the entry.
         let last = self.dirty.seal_locked(node, state);
-        // A commit may have ended meanwhile; and the end of a handle follows its close.
+        // There may be nothing new: a commit may have finished meanwhile, and a release follows the close that queued the data.
         let is_queued = state.queued_through >= last
             && state.held_append.is_none()
             && state
@@ -79,7 +76,7 @@ impl<C: Cluster> WriteBack<C> {
         else {
             return false;
         };
-        // A crash must not leave a file empty that was truncated to be written again.
+        // If a file was truncated in order to be rewritten, a crash must not leave it empty.
         if state.committed_size() == 0
             && !state.is_unwritten()
             && waiting == Waiting::Nobody
@@ -153,7 +150,7 @@ impl<C: Cluster> WriteBack<C> {
         true
     }
 
-    /// Returns the present tenure, if the journal takes the bytes of a file that it does not have yet, and `more` bytes.
+    /// Returns the current tenure if the queue can accept the file's unqueued data plus `more` bytes.
     fn admit(
         &self,
         Leased { view, queue, .. }: &mut Leased<C>,
@@ -169,7 +166,7 @@ impl<C: Cluster> WriteBack<C> {
             bytes: (state.buffer.bytes_after(state.queued_through) + more).saturating_sub(counted),
             inodes: 0,
         };
-        // Bytes that were written under a lock are given up if its session ends, so their program must see the result.
+        // Data written under a lock is discarded if the session expires, so the application must wait for the result.
         let is_locked = || state.locked_in.is_some() || self.lock_table.is_locked(node.inode);
         let is_taken = queue.accepts(view, growth, self.queue_limits(&terms)?)
             && state.held_append.is_none()
@@ -179,7 +176,7 @@ impl<C: Cluster> WriteBack<C> {
         is_taken.then_some(terms.tenure)
     }
 
-    /// Whether commits should begin, so that programs need not wait for room in the journal after `bytes` more.
+    /// Whether `bytes` more would fill half of the queue. Commits start then, so that applications need not wait for space.
     fn is_half_full(&self, queue: &WriteBackQueue<OpenInode<C>>, bytes: u64) -> bool {
         let limits = self
             .cluster
@@ -188,7 +185,7 @@ impl<C: Cluster> WriteBack<C> {
         limits.is_some_and(|(allowance, _)| queue.content_bytes() + bytes > allowance.bytes / 2)
     }
 
-    /// Makes an entry of the deferred appends of `node`. Returns the number of the last entry, if there were any.
+    /// Turns the deferred appends of `node`, if any, into an entry, and returns the number of the last entry.
     pub(crate) fn queue_appends(&self, node: &OpenInode<C>) -> Option<u64> {
         let queue = &mut self.leases.lock().queue;
         let file = queue.take_appending(node.inode)?;
@@ -196,15 +193,15 @@ impl<C: Cluster> WriteBack<C> {
         Some(queue.last())
     }
 
-    /// Notes that others may get to know all that was created so far, and makes entries of all deferred appends. Returns the number of
-    /// the last entry, if there are any.
+    /// Turns all deferred appends into entries, and records that other mounts may learn of all new inodes. Returns the number of the
+    /// last entry, if any.
     pub(super) fn expose(&self, queue: &mut WriteBackQueue<OpenInode<C>>) -> Option<u64> {
         self.queue_other_appends(queue, None);
         queue.expose_all();
         (!queue.is_empty()).then(|| queue.last())
     }
 
-    /// Makes entries of the deferred appends of all files except `but`. The caller holds the state of no file.
+    /// Turns the deferred appends of all files except `but` into entries. The caller must not hold the state lock of any file.
     pub(super) fn queue_other_appends(
         &self,
         queue: &mut WriteBackQueue<OpenInode<C>>,
@@ -232,10 +229,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Begins a commit of the bytes of `node` in `scope`, and commits what must precede it. The caller holds no commit lock.
-    ///
-    /// # Errors
-    /// As [`WriteBack::commit_queue`].
+    /// Begins a direct commit of `node`, and commits the entries that must precede it. The caller must hold no commit lock.
     pub(crate) async fn begin_direct_commit<'a>(
         self: &Arc<Self>,
         node: &'a OpenInode<C>,
@@ -247,7 +241,7 @@ impl<C: Cluster> WriteBack<C> {
         Ok(direct)
     }
 
-    /// Like [`WriteBack::begin_direct_commit`]; the caller waits for the journal.
+    /// Like [`Self::begin_direct_commit`], but leaves it to the caller to wait for the queue.
     pub(crate) fn announce_direct_commit<'a>(
         &self,
         node: &'a OpenInode<C>,
@@ -272,7 +266,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 }
 
-/// Makes an entry of the packs of `node` up to `last`, unless earlier entries have them all.
+/// Queues the packs of `node` up to `last`, unless they are all queued already.
 fn add_entry<Put>(
     queue: &mut WriteBackQueue<Arc<SharedInode<Put>>>,
     node: &Arc<SharedInode<Put>>,

@@ -1,8 +1,8 @@
-//! Which calls return before their commit, and which wait for the journal.
+//! Decides which changes are deferred, and which must wait for the write-back queue.
 //!
-//! With [`Durability::Fsync`] all that can be predicted is held back, and any other change waits for the whole journal. With
-//! [`Durability::Close`] the journal has only new files that are not closed yet, so that name, attributes and content are one command;
-//! other changes go out at once, unless they depend on it.
+//! With [`Durability::Fsync`], every predictable change is deferred, and any other change waits for the whole queue. With
+//! [`Durability::Close`], the queue holds only new files that are still open, so that name, attributes and data take one command.
+//! Other changes are then sent immediately, unless they depend on the queue.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,13 +23,13 @@ use crate::leased::Leased;
 use crate::queue::{Deferral, Quota, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode};
 
-/// As many entries as one command has room for: they are committed without waiting for more.
+/// About as many entries as fit into one command. A full batch is committed without waiting for more.
 pub(super) const BATCH_ENTRIES: u64 = 120;
-/// How long nothing is held back after an unmount was announced. It may fail, and then the mount goes on.
+/// How long nothing is deferred after an unmount was announced. It is limited because the unmount may fail.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 
 impl<C: Cluster> WriteBack<C> {
-    /// Lets `operation` take effect here and appends it, if its call may return before the commit, and nobody else can tell.
+    /// Applies `operation` to the cache and queues it, if its call may return early and no other mount could observe the difference.
     pub(crate) fn defer(self: &Arc<Self>, operation: &Operation, how: Deferral) -> Option<Outcome> {
         let may_return = match (self.options.durability, operation) {
             (Durability::Fsync, _) => true,
@@ -63,7 +63,8 @@ impl<C: Cluster> WriteBack<C> {
         if !queue.accepts(view, growth, self.queue_limits(&terms)?) {
             return None;
         }
-        // After an eviction, another mount could remove the only name that it sees of a file that the cluster has.
+        // Defer links only to uncommitted files. After an eviction, another mount could remove the only name it sees of a committed
+        // file.
         if let Operation::Link { inode, .. } = operation
             && !queue.creates(inode.number()?)
         {
@@ -73,7 +74,7 @@ impl<C: Cluster> WriteBack<C> {
         let known = Known {
             view,
             lease,
-            // Under the lock: a recall comes before, or finds the entry.
+            // Checked under the lock, so that a recall either comes first or finds the entry.
             own: &|inode| self.own_quota(queue, inode),
             changing,
             number: numbers.next().filter(|_| creates),
@@ -87,7 +88,7 @@ impl<C: Cluster> WriteBack<C> {
         if let Operation::SetAttributes { inode, changes } = operation
             && let Some(node) = inode.number().and_then(|inode| self.open.find(inode))
         {
-            // Before a commit can find the entry: it puts earlier writes behind it.
+            // This must happen before a commit can see the entry, because the command places earlier writes after it.
             node.state.lock().attributes_set(changes);
         }
         queue.based_on(view);
@@ -111,7 +112,7 @@ impl<C: Cluster> WriteBack<C> {
         private.or_else(|| Some(self.cluster.write_lease(inode)?.quota))
     }
 
-    /// Returns how much the journal may add to the filesystem, and how many entries it may have; `None` while it cannot be committed.
+    /// Returns how much the queue may add to the filesystem, and how many entries it may have; `None` while it cannot be committed.
     pub(super) fn queue_limits(&self, terms: &WriteTerms) -> Option<(Allowance, usize)> {
         let limit = self.dirty.drain_limit();
         let allowance = Allowance {
@@ -141,7 +142,7 @@ impl<C: Cluster> WriteBack<C> {
         });
     }
 
-    /// Whether a change of `inode` that is not held back must wait for the journal.
+    /// Whether a change of `inode` that is not deferred must wait for the queue.
     pub(crate) fn follows_queue(&self, inode: InodeNumber) -> bool {
         let queue = &self.leases.lock().queue;
         match self.options.durability {
@@ -150,7 +151,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Whether a commit of the bytes of `inode` goes with the journal: because it must, or to share a command with other new files.
+    /// Whether the data of `inode` is committed through the queue, either to preserve order or to share a command with other new
+    /// files.
     pub(crate) fn goes_with_queue(&self, inode: InodeNumber) -> bool {
         self.follows_queue(inode) || {
             let queue = &self.leases.lock().queue;
@@ -158,10 +160,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Commits what must precede a change of `inode`. The caller holds no commit lock.
-    ///
-    /// # Errors
-    /// As [`WriteBack::commit_queue`].
+    /// Commits the entries that must precede a change of `inode`. The caller must hold no commit lock.
     pub(crate) async fn commit_before(self: &Arc<Self>, inode: InodeNumber) -> Result<(), FsError> {
         if self.follows_queue(inode) {
             self.commit_queue().await
@@ -170,7 +169,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Like [`WriteBack::make_way_for`], for all that `operations` may change.
+    /// Like [`Self::commit_before`], for every inode that `operations` may change.
     pub(crate) async fn commit_before_operations(
         self: &Arc<Self>,
         operations: &[Operation],
@@ -180,12 +179,12 @@ impl<C: Cluster> WriteBack<C> {
             .flat_map(Signature::names)
             .any(|(.., used)| used == NameUse::Given)
         {
-            // The new name may lie where others look.
+            // The new name may be visible to other mounts.
             self.expose(&mut self.leases.lock().queue);
         }
         let follows = |signature: Signature<'_>| {
             let mut targets = signature.inodes().filter_map(Target::number).peekable();
-            // What it finds by a name, or names otherwise, may be anything.
+            // An operation that does not identify all its inodes by number may affect any entry.
             signature.moves_directories
                 || targets.peek().is_none()
                 || targets.any(|inode| self.follows_queue(inode))
@@ -195,14 +194,14 @@ impl<C: Cluster> WriteBack<C> {
         }
         let rejections = self.rejections.load(Relaxed);
         self.commit_queue().await?;
-        // The call was made in the belief that the entries before it had taken effect, just like a later entry.
+        // Like a later entry, this call assumes that the earlier entries took effect, so it must not destroy anything.
         if rejections != self.rejections.load(Relaxed) && operations.iter().any(may_destroy) {
             return Err(FsError::Io);
         }
         Ok(())
     }
 
-    /// Commits the journal, and holds nothing back for some seconds: the mount is about to be unmounted.
+    /// Prepares for an unmount: commits the queue, and defers nothing for a few seconds.
     ///
     /// # Errors
     /// As [`WriteBack::commit_queue`]; [`FsError::Io`], once, if a deferred change was rejected since the mount began.
@@ -222,14 +221,17 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Notes that a program removes a name.
     pub(crate) fn note_removal(&self) {
         if self.options.durability == Durability::Fsync {
             *self.removed_at.lock() = Some(Instant::now());
         }
     }
 
-    /// Lists `directory` at the leader, whose first `page` was known here, if that brings write leases for a program that removes names.
+    /// Obtains write leases for `rm -r` after the first `page` of `directory` was listed from the cache.
+    ///
+    /// To a session that is removing names, the leader grants leases with each listing: on the directory, its subdirectories and, for
+    /// a tree, the directories that follow. A cached listing does not reach the leader, so it is repeated there. Otherwise the first
+    /// removal in each directory would wait for the whole queue.
     pub(crate) async fn lease_for_removals(&self, directory: InodeNumber, page: &DirectoryPage) {
         let (has_own, has_all) = {
             let queue = &self.leases.lock().queue;

@@ -1,4 +1,4 @@
-//! The inode numbers that this mount has reserved for creations that it holds back. Pure.
+//! The inode numbers that this mount has reserved for deferred creations.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::limits::RESERVED_INODES_MAX;
 
-/// When fewer are left, more are reserved: time for some thirty round trips at the highest rate.
+/// More numbers are reserved when fewer than this are left. At the highest creation rate, they last for about 30 round trips.
 const NUMBERS_MIN: usize = 512;
-/// Pause after a refusal: nodes of an earlier version reserve none.
+/// The pause after a failed reservation. Older nodes do not support reservations.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Numbers {
     free: VecDeque<InodeNumber>,
@@ -29,7 +28,7 @@ impl Numbers {
         is_needed
     }
 
-    /// Takes the numbers from `first` on; `None` if the cluster gave none.
+    /// Adds the reserved range that starts at `first`, which is `None` if the reservation failed.
     pub(super) fn reserved(&mut self, first: Option<InodeNumber>) {
         self.is_reserving = false;
         self.refused_at = first.is_none().then(Instant::now);
@@ -44,12 +43,12 @@ impl Numbers {
         self.free.front().copied()
     }
 
-    /// Notes that [`Numbers::next`] is in use.
+    /// Records that [`Numbers::next`] is in use.
     pub(super) fn used(&mut self) {
         self.free.pop_front();
     }
 
-    /// Gives all up: a cluster that was recovered by hand may not know that it gave them out.
+    /// Discards all numbers, because a cluster that was recovered manually may have forgotten the reservation.
     pub(super) fn give_up(&mut self) {
         self.free.clear();
     }

@@ -1,10 +1,10 @@
-//! Sends a creation or a rename in one command with the deferred content of the new file before it.
+//! Sends a creation or rename in the same command as the deferred data of the previous new file.
 //!
-//! In a shared directory each change of a name waits for the cluster, and for the journal before that. A program that writes one file
-//! after another would so wait for two commands for each file.
+//! In a directory that several mounts use, each change of a name waits first for the queue and then for its own command. Without
+//! piggybacking, an application that writes one file after another would wait for two commands per file.
 //!
-//! Invariant: the command waits for no other journal, like every commit of this one. The leader drops the piggybacked operation if it
-//! would have to wait, and the caller then sends it alone.
+//! Invariant: like every commit of the queue, the command never waits for another mount's queue. The leader drops the piggybacked
+//! operation if it would have to wait, and the caller then sends it separately.
 
 use std::sync::Arc;
 
@@ -17,10 +17,8 @@ use crate::send::{Entries, Part};
 use crate::{Cluster, OpenInode};
 
 impl<C: Cluster> WriteBack<C> {
-    /// Commits the journal and `operation` together, if that is possible. Returns `None` if the operation has had no effect.
-    ///
-    /// # Errors
-    /// Why it is not known whether the operation has taken effect.
+    /// Tries to commit the queue and `operation` together. `None` means that the operation had no effect; an error, that this is
+    /// unknown.
     pub(crate) async fn piggyback(
         self: &Arc<Self>,
         operation: &Operation,
@@ -64,7 +62,7 @@ impl<C: Cluster> WriteBack<C> {
                 return Ok(None);
             };
             if matches!(operation, Operation::Rename { .. }) {
-                // The new name may lie where others look.
+                // The new name may be visible to other mounts.
                 queue.expose_all();
             }
             (carrier, queue.last())
@@ -99,7 +97,7 @@ impl<C: Cluster> WriteBack<C> {
                 Ok(outcome.has_piggyback().then_some(outcome))
             }
             Err(error) if error.is_undecided() => Err(self.note_sent(through, error)),
-            // Both are sent separately, to find out which was refused.
+            // Both are sent separately, to find out which was rejected.
             Err(_) => Ok(None),
         }
     }

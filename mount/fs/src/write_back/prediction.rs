@@ -1,6 +1,6 @@
-//! The rules of the cluster ([`quorumfs_rules`]) on the rows that this mount knows. Pure.
+//! Predicts the outcome of an operation by applying the cluster's rules ([`quorumfs_rules`]) to cached metadata, without I/O.
 //!
-//! A prediction holds only if nobody else can change what it has read, or see what it has changed. Refusals are not predicted.
+//! A prediction is valid only if no other mount can change its inputs or observe its effects. Errors are never predicted.
 
 use quorumfs_proto::command::{NewInode, RenameMode, SeenState, Target};
 use quorumfs_proto::lease::Tenure;
@@ -15,13 +15,12 @@ use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::leased::Changing;
 use crate::queue::{Change, Quota};
 
-/// What a mount knows.
+/// The inputs of a prediction.
 pub(super) struct Known<'a> {
     pub(super) view: &'a mut LeaseView,
     pub(super) lease: LeaseNumber,
     /// Returns the quota of an inode, if only this mount can change the inode now.
     pub(super) own: &'a dyn Fn(InodeNumber) -> Option<Quota>,
-    /// What the commands of this mount change that are under way.
     pub(super) changing: &'a Changing,
     /// The number for a new inode.
     pub(super) number: Option<InodeNumber>,
@@ -29,7 +28,7 @@ pub(super) struct Known<'a> {
     pub(super) tenure: Tenure,
 }
 
-/// The cluster must decide.
+/// The outcome cannot be predicted, so the cluster must decide.
 struct Unknown;
 
 impl From<FsError> for Unknown {
@@ -45,7 +44,7 @@ struct Loaded {
     after: Attributes,
 }
 
-/// An operation in progress. It changes nothing of the view.
+/// An operation that is being evaluated. The view stays unchanged until it has succeeded.
 struct Prediction<'a> {
     known: Known<'a>,
     inodes: Vec<Loaded>,
@@ -56,7 +55,7 @@ struct Prediction<'a> {
     quota: Option<Quota>,
 }
 
-/// Lets `operation` take effect on the view; returns what programs see of it, and what the cluster must be told.
+/// Applies `operation` to the view. Returns the outcome for the application, and the change to queue.
 pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcome, Change)> {
     let mut prediction = Prediction {
         known,
@@ -135,8 +134,8 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
 }
 
 impl Prediction<'_> {
-    /// Returns what tells the cluster on what `operation` was decided; `inode` and `other` are those of its result.
-    /// `seen` are the inodes that must be unchanged if the operation comes late, as they were before it.
+    /// Returns the marker that tells the cluster what the prediction assumed. `inode` and `other` come from the predicted result.
+    /// `seen` is the prior state of the inodes that must be unchanged if the operation arrives after an eviction.
     fn statement(
         &self,
         operation: &Operation,
@@ -161,7 +160,7 @@ impl Prediction<'_> {
         }
         if let Operation::SetAttributes { changes, .. } = operation
             && (changes.mode.is_some() || changes.uid.or(changes.gid).is_some())
-            // This mount's own change may come first.
+            // A pending direct change by this mount could invalidate the expected values.
             && !self.known.changing.announced.contains(&inode)
             && let [
                 Loaded {
@@ -181,22 +180,23 @@ impl Prediction<'_> {
         Operation::Deferred { at, inode, other }
     }
 
-    /// Whether the change of an inode can be held back. One that is not this mount's own may lose or change its only name, which lies
-    /// in a directory that is: `rm -r` would otherwise need a lease on each file. Only who has it open can tell, by ctime and links.
+    /// Whether the change of an inode can be deferred. An inode that this mount does not own may still lose or change its only name
+    /// in a directory that it owns; otherwise `rm -r` would need a lease on every file. Only a process that has the file open can
+    /// notice the delay, through ctime and the link count.
     fn may_change(&self, Loaded { before, after }: &Loaded) -> bool {
         let Some(before) = before else {
             return true;
         };
         let keeps_the_rest = match before.kind {
-            // Others can create in it, so it may not be empty.
+            // Other mounts can create entries in the directory, so its removal cannot be predicted.
             FileKind::Directory => after.links > 0,
             _ => before.links == 1,
         };
         (self.found.contains(&before.inode) && keeps_the_rest) || (self.known.own)(before.inode).is_some()
     }
 
-    /// Checks that `inode` is this mount's own, and counts towards the same quota as the rest. Only the cluster knows whether something
-    /// fits into another quota.
+    /// Checks that `inode` is owned by this mount, and counts towards the same quota as the rest. Only the cluster knows whether
+    /// something fits into another quota.
     fn require_own(&mut self, inode: InodeNumber) -> Result<(), Unknown> {
         let quota = (self.known.own)(inode).ok_or(Unknown)?;
         if *self.quota.get_or_insert(quota) == quota {

@@ -1,10 +1,10 @@
-//! Stores files that cannot take their place in the recovery directory of the cluster, under their original paths:
+//! Saves the files of rejected changes in the cluster's recovery directory, under their original paths, for example
 //! `/quorumfs-recovered/TIME-SESSION/home/ann/notes`.
 //!
-//! The files keep their owner and mode. The directories that lead to them belong to root and have the mode 0700, because those on the
-//! original path may have kept anybody out.
+//! Files keep their owner and mode. Their parent directories belong to root and have mode 0700, because the original directories may
+//! have restricted access.
 //!
-//! All commands here bypass the journal, whose commit calls this module. Each step can be repeated after a failure.
+//! All commands here bypass the write-back queue, whose commit calls this module. Each step can be repeated after a failure.
 
 use std::collections::HashMap;
 use std::slice;
@@ -30,7 +30,7 @@ use crate::{Cluster, FreshContent as _, OpenInode};
 
 /// Maximum number of files whose names are remembered, about 3 MiB.
 const FILE_NAMES_MAX: usize = 32 << 10;
-/// Maximum number of attempts at one file. One fails if somebody removes the recovery directory just then.
+/// Maximum number of attempts to save one file. An attempt fails if the recovery directory is removed concurrently.
 const ATTEMPTS_MAX: usize = 3;
 
 const PRIVATE_DIRECTORY: NewInode = NewInode {
@@ -40,13 +40,12 @@ const PRIVATE_DIRECTORY: NewInode = NewInode {
     gid: 0,
 };
 
-/// A name in a directory.
 pub(super) type ParentAndName = (InodeNumber, Name);
 
 /// An inode in the recovery directory, and its path for the log.
 type Stored = (InodeNumber, String);
 
-/// What one incident has made in the recovery directory.
+/// The inodes that one incident has created in the recovery directory.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     /// The counterparts of directories; that of the root is the directory of the incident.
@@ -74,17 +73,14 @@ impl<C: Cluster> RecoveryDirectory<C> {
         })
     }
 
-    /// Notes the name under which the file `inode` is opened for writing. The kernel opens a file that it knows from a listing without
-    /// a lookup, and a copy in the recovery directory should have its name.
+    /// Records the name under which the file `inode` is opened for writing. The kernel opens a file that it knows from a listing
+    /// without a lookup, and a copy in the recovery directory should have its name.
     pub fn note_name(&self, inode: InodeNumber, parent: InodeNumber, name: Name) {
         self.file_names.lock().insert(inode, (parent, name));
     }
 
-    /// Makes the creation `change` in the recovery directory instead of at `place`. The inode keeps its number, so that its data and
-    /// all that is created in it follow. Returns the path; `None` if the cluster does not take it.
-    ///
-    /// # Errors
-    /// Why it must be tried again later.
+    /// Performs the creation `change` in the recovery directory. The inode keeps its number, so its data and its children follow it.
+    /// Returns the path, or `None` if the cluster rejects the creation. After an error, the caller must retry later.
     pub(super) async fn divert(
         &self,
         change: &Change,
@@ -106,11 +102,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
         Ok(None)
     }
 
-    /// Stores a copy of the file `inode` as this mount's programs see it: its data in the cluster, with the sealed packs of `file` over
-    /// it. Returns the path; `None` if it is no regular file, or the cluster does not take it. The caller holds the commit lock.
-    ///
-    /// # Errors
-    /// Why it must be tried again later.
+    /// Saves a copy of `inode` as applications on this mount see it: its committed data, overlaid with the sealed packs of `file`.
+    /// Returns the path, or `None` if it is not a regular file or the cluster rejects the copy. The caller holds the commit lock, and
+    /// must retry later after an error.
     pub(super) async fn store_copy(
         &self,
         inode: InodeNumber,
@@ -228,7 +222,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             .map(drop)
     }
 
-    /// Returns the counterpart of `directory` in the recovery directory, and makes what is missing of its path.
+    /// Returns the counterpart of `directory` in the recovery directory, creating missing directories on its path.
     async fn mirror(&self, directory: InodeNumber, recovery: &mut Recovery) -> Result<Stored, FsError> {
         let (mut missing, mut at) = (Vec::new(), directory);
         let mut mirror = loop {
@@ -300,7 +294,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. A `statement` of a deferred creation gives its number.
+    /// Creates `inode` in `parent` as `name`, or as `name.
+    /// N
+    /// ` if that is taken. A `statement` of a deferred creation gives its number.
     async fn create_beside(
         &self,
         (parent, path): &Stored,
@@ -323,7 +319,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             match self.leases.send_command(command, &[], 0).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
-                    // A deferred creation is taken to be in the cache already, and this one is not.
+                    // `send_command` assumes that a deferred creation is already cached, but this one has a different parent.
                     self.leases.lock().view.forget(*parent);
                     let path = format!("{path}/{}", String::from_utf8_lossy(free.as_bytes()));
                     return Ok((entry_of(&outcome?)?.inode, path));
@@ -355,10 +351,7 @@ fn name_by_number(kind: &str, inode: InodeNumber) -> Result<Name, FsError> {
     Name::new(format!("{kind}-{inode}"))
 }
 
-/// Returns the value of an attempt; `None` if the next attempt must begin with a new directory.
-///
-/// # Errors
-/// Why there must be a pause before the next attempt.
+/// Returns the value of an attempt, or `None` if the next attempt needs a new directory. An error calls for a pause first.
 fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Result<Option<T>, FsError> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -372,10 +365,7 @@ fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Resu
     }
 }
 
-/// Returns the value of a response, or `None` if the cluster has rejected the request.
-///
-/// # Errors
-/// Why the cluster has not decided.
+/// Maps a rejection by the cluster to `None`. Errors that leave the outcome unknown are passed on.
 pub(super) fn unless_rejected<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
     match result {
         Err(error) if error.is_undecided() => Err(error),

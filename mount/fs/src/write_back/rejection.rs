@@ -1,9 +1,9 @@
-//! What happens when the cluster rejects an entry. That takes an eviction of this mount, and a conflicting change by another one.
+//! Handles entries that the cluster rejects, which requires an eviction of this mount and a conflicting change by another.
 //!
-//! Programs have been told that the entry took effect, and have acted on that: `gzip` has removed its source. So:
-//! - The later entries of the journal remove, replace and overwrite nothing.
-//! - Data that cannot take its place is stored in the recovery directory (`recovery`). The entry stays in the journal until then.
-//! - Syncs of the affected files and directories fail (`reports`), and the log says what happened.
+//! Applications were told that the entry succeeded and may have acted on that; `gzip`, for example, has removed its input. Therefore:
+//! - Later entries in the queue do not remove, replace or overwrite anything.
+//! - Data that cannot be stored at its path is saved in the recovery directory. Its entry stays queued until then.
+//! - Syncs of the affected files and directories fail, and the log explains what happened.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::{Cluster, Durability, OpenInode};
 pub(super) struct Incident {
     /// The number of the last of these entries; 0 while nothing was rejected.
     through: u64,
-    /// The new inodes that are in the recovery directory instead of their place.
+    /// The new inodes that were created in the recovery directory instead of at their paths.
     diverted: HashSet<InodeNumber>,
     recovery: Recovery,
 }
@@ -57,10 +57,8 @@ impl Incident {
 }
 
 impl<C: Cluster> WriteBack<C> {
-    /// Handles a change that the cluster has rejected with `error`, or that was not sent because it destroys something.
-    ///
-    /// # Errors
-    /// Why its data is not saved yet. The entry stays then.
+    /// Handles a change that the cluster rejected with `error`, or that was withheld because it is destructive. Fails if its data
+    /// cannot be saved yet; the entry then stays queued.
     pub(super) async fn reject_change(
         &self,
         change: &Change,
@@ -132,7 +130,7 @@ impl<C: Cluster> WriteBack<C> {
         Ok(())
     }
 
-    /// Notes a change that has taken effect. If that was in a diverted directory, it is not where its program believes it to be.
+    /// Reports a committed change if it landed in a diverted directory, and thus not at the path that the application used.
     pub(super) fn follow_diversion(&self, change: &Change, incident: &mut Incident) {
         if change
             .names
@@ -144,11 +142,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Handles the data of `file` that the cluster has rejected with `error`, or that was not sent because it overwrites something.
-    /// The caller holds the commit lock.
-    ///
-    /// # Errors
-    /// Why the data is not saved yet. The entry stays then.
+    /// Like [`Self::reject_change`], for the data of `file`. The caller holds the commit lock.
     pub(super) async fn reject_content(
         &self,
         file: &OpenInode<C>,
@@ -190,7 +184,7 @@ impl<C: Cluster> WriteBack<C> {
         Ok(())
     }
 
-    /// Adds the queued bytes of `file` at the end that it has now, if they are all appends. Returns whether it did.
+    /// If all queued data of `file` was appended, appends it at the file's current end. Returns whether it did.
     async fn append_late(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
         self.queue_appends(file);
         let (packs, privileges) = {
@@ -207,7 +201,7 @@ impl<C: Cluster> WriteBack<C> {
         ) else {
             return Ok(false);
         };
-        // A pack of a whole cell is sealed before the bytes in front of it.
+        // Sort by offset, because a full cell is sealed earlier than the bytes that precede it.
         let mut parts = Vec::from_iter(packs.iter().flat_map(|pack| pack.parts()));
         parts.sort_by_key(|part| part.offset);
         let data = Bytes::from(Vec::from_iter(parts.iter().flat_map(|part| &part.bytes).copied()));
@@ -248,7 +242,7 @@ impl<C: Cluster> WriteBack<C> {
         })
     }
 
-    /// Forgets what the entries have shown to programs. No further entry is accepted until all are decided.
+    /// Invalidates all predicted state. The queue accepts no new entries until it is empty.
     fn forget_predictions(&self) {
         {
             let mut leased = self.leases.lock();
@@ -276,6 +270,6 @@ fn explain(error: Option<FsError>) -> &'static str {
     match error {
         None => "an earlier change was rejected, so this one must not remove or overwrite anything",
         Some(FsError::NoSpace) => "the disks are full",
-        Some(_) => "this mount was evicted, and another one has changed the same files",
+        Some(_) => "this mount was evicted, and another mount has changed the same files",
     }
 }

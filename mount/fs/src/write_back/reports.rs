@@ -1,4 +1,4 @@
-//! Which syncs are told that a deferred change was rejected: those of the affected files and directories, and that of an unmount. Pure.
+//! Reports a rejected deferred change to syncs of the affected files and directories, and to the unmount.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::limits::QUEUE_ENTRIES_MAX;
 use quorumfs_proto::{FsError, InodeNumber};
 
-/// For this time every sync of an affected inode fails, because the mount cannot know which program made the change. After it only
-/// the first one does: a directory must not stay unusable until the next mount.
+/// How long every sync of an affected inode fails, because the mount cannot know which application made the change. Afterwards a sync
+/// fails only if none has reported the rejection, so that a directory does not stay unusable until the next mount.
 const REPORTING_TIME: Duration = Duration::from_secs(60);
-/// Maximum number of affected inodes: all that a full journal can name, twice. Beyond it those of earlier rejections are forgotten.
+/// Maximum number of affected inodes: twice as many as a full queue can reference. At the limit, the older half is forgotten.
 const INODES_MAX: usize = 6 * QUEUE_ENTRIES_MAX;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     /// The time of the rejection, and whether a sync has reported it.

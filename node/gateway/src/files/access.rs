@@ -106,7 +106,7 @@ impl Access {
     }
 
     pub(super) async fn query<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
-        self.call(|filesystem| async move { filesystem.ask(query).await })
+        self.call(|filesystem| async move { filesystem.metadata().ask(query).await })
             .await
     }
 
@@ -202,7 +202,7 @@ impl Access {
             return Ok(None);
         }
         let inode = directory.inode;
-        self.call(|filesystem| async move { filesystem.default_acl(inode).await })
+        self.call(|filesystem| async move { filesystem.metadata().default_acl(inode).await })
             .await
     }
 
@@ -214,7 +214,7 @@ impl Access {
     ) -> Result<DirectoryPage, CallError> {
         loop {
             let mut page = self
-                .call(|filesystem| async move { filesystem.list_directory(inode, after).await })
+                .call(|filesystem| async move { filesystem.directories().list_directory(inode, after).await })
                 .await?;
             if inode.snapshot() != Some(SnapshotId::LIST) {
                 return Ok(page);

@@ -72,7 +72,7 @@ impl Program for Counter {
             wait_until("no lock is left", async || {
                 let locks = mount
                     .on("locks of", PATH, async |inode| {
-                        mount.fs.ask(Query::locks(inode)).await
+                        mount.fs.metadata().ask(Query::locks(inode)).await
                     })
                     .await?;
                 anyhow::ensure!(

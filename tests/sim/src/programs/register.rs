@@ -187,7 +187,7 @@ impl Register {
         );
         let change = async |action| {
             blocking_call(&format!("{action:?}"), async {
-                mount.fs.change_snapshots(action).await.map(drop)
+                mount.fs.snapshots().change_snapshots(action).await.map(drop)
             })
             .await
         };

@@ -79,7 +79,9 @@ fn metrics_count_what_mounts_and_http_clients_did() {
     let file = mount.stat("f2").expect("stat").inode;
     mount.at("", async |files, _| {
         let (fs, root) = (&files.fs, files.fs.root());
-        fs.make_node(root, b"pointer", pointer, 0).await.expect("symlink");
+        fs.make_node(root, b"pointer", pointer, 0, &[])
+            .await
+            .expect("symlink");
         fs.link(file, root, b"again").await.expect("link");
         assert!(fs.remove_directory(root, b"f3").await.is_err());
     });

@@ -1,4 +1,4 @@
-//! What is answered from memory, and what is not any more.
+//! Cache hits and invalidation in the lease view.
 
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::lease::ContentChange;

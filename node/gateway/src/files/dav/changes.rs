@@ -61,7 +61,7 @@ impl Call {
         let name = entry.name();
         let made = self.access.change(|filesystem| async move {
             filesystem
-                .make_node_if(entry.parent, name.as_bytes(), new, UMASK, &required)
+                .make_node(entry.parent, name.as_bytes(), new, UMASK, &required)
                 .await
         });
         match fs_result(made.await)? {

@@ -242,7 +242,7 @@ impl Call {
                     let made = self.access.change(|filesystem| async move {
                         let name = entry.name();
                         filesystem
-                            .make_node_if(entry.parent, name.as_bytes(), new, UMASK, &then)
+                            .make_node(entry.parent, name.as_bytes(), new, UMASK, &then)
                             .await
                     });
                     fs_result(made.await)?.map(|_| StatusCode::CREATED)

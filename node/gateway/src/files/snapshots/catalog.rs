@@ -66,7 +66,7 @@ impl Access {
         &self,
         action: SnapshotAction,
     ) -> Result<Option<Snapshot>, CallError> {
-        self.change(|filesystem| async move { filesystem.change_snapshots(action).await })
+        self.change(|filesystem| async move { filesystem.snapshots().change_snapshots(action).await })
             .await
     }
 
@@ -85,7 +85,7 @@ impl Access {
         };
         let action = SnapshotAction::Create(name.clone(), kind);
         let create = |filesystem: Arc<Filesystem<Client>>| {
-            without_time_limit(async move { filesystem.change_snapshots(action).await })
+            without_time_limit(async move { filesystem.snapshots().change_snapshots(action).await })
         };
         match fs_result(patient.change(create).await)? {
             Err(FsError::Exists) => Err(ApiError::conflict(
