@@ -37,8 +37,6 @@ mod position;
 mod recover;
 mod repeats;
 mod rescue;
-mod revocable;
-mod runtime;
 mod service;
 mod snapshot;
 mod startup_check;
@@ -124,7 +122,7 @@ struct Inner {
     /// The connections to the other members.
     network: NetworkFactory,
     /// The term in which, and the time at which, leadership was last handed on.
-    handed_on: Mutex<Option<(u64, Instant)>>,
+    transfer_term: Mutex<Option<u64>>,
     succession: Succession,
     intake: Intake,
     metadata: Arc<MetadataStore>,
@@ -294,7 +292,7 @@ impl Consensus {
             intake: Intake::new(log.clone(), options.wal.file_bytes),
             log,
             network: network.clone(),
-            handed_on: Mutex::default(),
+            transfer_term: Mutex::default(),
             succession: Succession::default(),
             metadata,
             flusher,

@@ -62,7 +62,6 @@ impl Consensus {
             self.bound_log(&mut asked).await;
             self.end_streams_that_hold_up(&mut asked);
             self.transfer_if_slow(&mut hand_on).await;
-            self.end_futile_transfer();
         }
     }
 

@@ -36,8 +36,6 @@ use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
 use super::heartbeats::{Doubt, Heartbeats, SlowLinks};
 use super::repeats::{Previous, REPEATS_KEY};
-use super::revocable::revocable;
-use super::runtime::VOTE_TIMEOUT;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
@@ -49,6 +47,10 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Most time for a node to answer whether it could lead.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Timeout of a vote request; openraft accepts late responses. It exceeds the maximum pause between two elections (see
+/// `elections`), so that a voter with a slow disk has that whole pause to save its vote.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -350,7 +352,6 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                     Some(first) => position.sends(first),
                     None => return,
                 }
-                let (input, _revoke) = revocable(input);
                 // Fused, since the encoder may poll once more after the end.
                 let outgoing = commit_only::merged(input).fuse().map(move |body| {
                     sent.fetch_add(1, Ordering::Relaxed);

@@ -52,8 +52,8 @@ impl Consensus {
 
     /// Whether this node has begun to transfer leadership in the current term.
     pub fn has_begun_transfer(&self) -> bool {
-        let handed_on = *self.0.handed_on.lock();
-        handed_on.is_some_and(|(term, _)| term == self.term())
+        let term = self.term();
+        *self.0.transfer_term.lock() == Some(term)
     }
 
     /// Waits briefly until `voter` is current enough to take over from this leader, and returns whether it is.

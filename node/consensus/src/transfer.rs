@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::Instant as _;
 use quorumfs_proto::NodeId;
 
-use super::fatal::Rebuild;
 use super::succession::LAG_MAX;
 use super::types::{VoterId, member};
 use super::{Consensus, ConsensusError, Ordering};
@@ -24,9 +23,6 @@ const RESIGN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most time for leadership to move to another node.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node that has handed on leadership and still leads after this time starts again: several elections would have
-/// taken place.
-const SUCCESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most time for the others to answer the leader: many heartbeats.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -69,7 +65,7 @@ impl Consensus {
             };
             match asked {
                 Ok(()) => {
-                    *self.0.handed_on.lock() = Some((self.term(), Instant::now()));
+                    *self.0.transfer_term.lock() = Some(self.term());
                     let transferred = self.0.raft.trigger().transfer_leader(id).await;
                     return match transferred {
                         Ok(()) => Ok(candidate),
@@ -83,17 +79,6 @@ impl Consensus {
             true => "no other voter has all entries".to_string(),
             false => refusals.join("; "),
         }))
-    }
-
-    /// A node that handed on leadership without a successor leads only in name: it starts again as one of the voters.
-    pub(super) fn end_futile_transfer(&self) {
-        let Some((term, at)) = *self.0.handed_on.lock() else {
-            return;
-        };
-        if at.elapsed() > SUCCESSION_TIMEOUT && self.term() == term && self.claims_to_lead() {
-            let nobody = Rebuild("leadership was handed on, and no node has taken over".to_string());
-            self.0.fatal.raise("hand leadership on", nobody);
-        }
     }
 
     /// Hands leadership to another voter before this node ends, so that no caller waits for an election. Returns when

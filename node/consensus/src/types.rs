@@ -3,9 +3,6 @@
 //! Leaders as in standard Raft (one for each term): a term identifies one leadership, as [`super::Consensus::term`]
 //! promises.
 
-// `declare_raft_types!` names the runtime by a path that this release of openraft deprecates.
-#![allow(deprecated)]
-
 use std::fmt;
 
 use quorumfs_proto::call::Mutation;
@@ -43,7 +40,6 @@ openraft::declare_raft_types!(
         NodeId = VoterId,
         Node = Addresses,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, VoterId>,
-        AsyncRuntime = super::runtime::PatientRuntime,
 );
 
 /// Term and index of a log entry.

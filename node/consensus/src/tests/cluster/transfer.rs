@@ -106,3 +106,49 @@ async fn p1_a_node_is_not_let_go_while_the_others_lack_what_was_acknowledged() {
     drop(consensus);
     cluster.shutdown().await;
 }
+
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
+async fn a_leader_whose_transfer_finds_no_successor_is_elected_again_without_a_restart() {
+    let mut cluster = Cluster::start(3, |_| {}).await;
+    cluster.open_sessions(1..5).await;
+    let leader = cluster.leader().await;
+    let others = cluster.others(leader);
+    for other in &others {
+        cluster.node(*other).consensus().stand_down();
+    }
+    let consensus = cluster.node(leader).consensus();
+    let term = consensus.term();
+    consensus
+        .0
+        .raft
+        .trigger()
+        .transfer_leader(VoterId(others[0]))
+        .await
+        .unwrap();
+    eventually("the leader is elected again", || {
+        consensus.is_leader() && consensus.term() > term
+    })
+    .await;
+    cluster.open_sessions(5..9).await;
+    assert_eq!(consensus.trouble(), None);
+    drop(consensus);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
+async fn a_leader_is_elected_although_saving_a_vote_takes_longer_than_the_election_timeout() {
+    for flush_ms in [SLOW_FLUSH_MS, 500, 900] {
+        let mut cluster = Cluster::start(3, |_| {}).await;
+        cluster.open_sessions(1..3).await;
+        let leader = cluster.leader().await;
+        for other in cluster.others(leader) {
+            cluster
+                .node(other)
+                .flush_delay_ms()
+                .store(flush_ms, Ordering::Relaxed);
+        }
+        cluster.kill(leader);
+        cluster.open_sessions(3..6).await;
+        cluster.shutdown().await;
+    }
+}
