@@ -34,7 +34,7 @@ pub struct Timings {
 impl Default for Timings {
     fn default() -> Timings {
         Timings {
-            heartbeat_ms: 80,
+            heartbeat_ms: 96,
             election_ms_min: 200,
             election_ms_max: 400,
         }
