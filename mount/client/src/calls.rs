@@ -61,7 +61,7 @@ impl Protocol for Calls {
         request.holds_changes = lease.queue().is_some_and(WriteBackHolder::holds_all_changes);
         request.hello = cluster.hello().filter(|hello| hello.session != *announced);
         if let Some(hello) = &request.hello {
-            request.local_addresses = cluster.local_addresses();
+            request.local_addresses = cluster.connector().local_addresses();
             *announced = hello.session;
         }
     }
@@ -179,13 +179,6 @@ pub(crate) fn describe_reply(reply: &ClientResponse) -> String {
 }
 
 impl LeaderLink<Calls> {
-    /// Sends an encoded call until the leader decides; returns the reply and the number of times the call was sent.
-    /// `None` if the client is being closed. The reply is never `NotLeader` or `Unavailable`.
-    pub(crate) async fn execute_encoded(&self, call: Bytes) -> Option<(ClientResponse, u32)> {
-        let (reply, sends) = self.execute_leased(call).await?;
-        Some((reply.value, sends))
-    }
-
     /// Like [`LeaderLink::execute_encoded`]; also returns how long the state may be kept that the reply shows.
     pub(crate) async fn execute_leased(&self, call: Bytes) -> Option<(Covered<ClientResponse>, u32)> {
         let request = CallRequest {
@@ -240,7 +233,7 @@ impl LeaderLink<Calls> {
                 let given_up = lease.give_up();
                 let committed = commit();
                 let forgotten = holder.forget_all();
-                let cluster = self.shared_cluster();
+                let cluster = Arc::clone(self.cluster());
                 Box::pin(async move {
                     committed.await;
                     cluster.lease().forget(given_up, forgotten).await;
@@ -272,7 +265,7 @@ impl LeaderLink<Calls> {
             statistics,
             answers_unlinked: true,
             certificate_ends_unix_s: self.cluster().connector().certificate_ends_unix_s(),
-            local_addresses: self.cluster().local_addresses(),
+            local_addresses: self.cluster().connector().local_addresses(),
             ..CallRequest::default()
         };
         let (response, _, _) = self.call(request).await?;
@@ -281,7 +274,7 @@ impl LeaderLink<Calls> {
 
     /// Encodes `call` and sends it until the leader decides, like [`LeaderLink::execute_encoded`].
     pub(crate) async fn execute(&self, call: &ClientRequest) -> Option<ClientResponse> {
-        let (reply, _) = self.execute_encoded(codec::encode(call)).await?;
-        Some(reply)
+        let (reply, _) = self.execute_leased(codec::encode(call)).await?;
+        Some(reply.value)
     }
 }

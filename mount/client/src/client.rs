@@ -26,7 +26,7 @@ use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
 use crate::disk_cache::DiskCache;
-use crate::interface::{Covered, LeaseHolder, LockHandler, WriteBackHolder};
+use crate::interface::{Cluster as _, Covered, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder};
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::{LeaderLink, Protocol};
 use crate::mutation::{Abandoned, Mutator};
@@ -280,55 +280,6 @@ impl Client {
         view.address.map(|address| address.to_string())
     }
 
-    /// Returns the remaining time of this client's leases, and their number: what may be kept under a number
-    /// ([`Covered`]) is valid while leases with this number are held, unless it is recalled. `None` if it holds none.
-    pub fn lease(&self) -> Option<(Duration, u64)> {
-        self.inner.cluster.lease().held()
-    }
-
-    /// Takes leases from now on; `holder` gives them back. Only the first call has an effect.
-    pub fn take_leases(&self, holder: Box<dyn LeaseHolder>) {
-        self.inner.cluster.lease().take(holder);
-        let renewing = (self.inner.closing.clone(), self.inner.mutator.calls.clone());
-        self.inner
-            .tasks
-            .supervise_until_done("client-leases", renewing, |(closing, calls)| async move {
-                closing.run_until_cancelled(renew_leases(calls)).await;
-            });
-    }
-
-    /// Takes write leases from now on, under which `holder` holds changes back. Only the first call has an effect.
-    pub fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
-        self.inner.cluster.lease().take_writes(holder);
-    }
-
-    /// Sets who is told of changes of locks; see [`crate::Cluster::on_changed_locks`].
-    pub fn on_changed_locks(&self, handler: LockHandler) {
-        self.inner.cluster.lease().on_changed_locks(handler);
-    }
-
-    /// Returns this session's write lease on `inode`: no other client can see or change the inode before the holder of
-    /// [`Client::take_writes`] has committed, unless this session is evicted.
-    pub fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
-        self.inner.cluster.lease().write_lease(inode)
-    }
-
-    /// Returns the terms under which write leases were granted last.
-    pub fn write_terms(&self) -> Option<WriteTerms> {
-        self.inner.cluster.lease().write_terms()
-    }
-
-    /// Returns the time of the leader's clock, for changes that this client stamps itself. It is never before the
-    /// stamp of an acknowledged change, and it never decreases.
-    pub fn now(&self) -> Timestamp {
-        self.inner.cluster.clock().now()
-    }
-
-    /// Whether a mutation that ended with a time-out may still take effect.
-    pub fn has_unsettled_changes(&self) -> bool {
-        self.inner.mutator.abandoned.any()
-    }
-
     /// Applies `command` once, however often it is sent. `stored` are the chunks that it names as stored; they are put
     /// again if a new leader asks for them. Waits for a lane, and for a leader.
     ///
@@ -347,47 +298,12 @@ impl Client {
         self.mutate_covered(command, stored).await.value
     }
 
-    /// Like [`Client::mutate`]; also returns how long the outcome may be kept.
-    pub async fn mutate_covered(
-        &self,
-        command: Command,
-        stored: &[FreshChunk],
-    ) -> Covered<Result<Outcome, FsError>> {
-        let decided = async { Ok(self.inner.mutator.mutate(command, stored).await) };
-        covered(self.bounded(decided).await)
-    }
-
     /// Reads metadata that includes every change acknowledged before (P5).
     ///
     /// # Errors
     /// The verdict on the query; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     pub async fn query(&self, query: Query) -> Result<Reply, FsError> {
         self.query_covered(query).await.value
-    }
-
-    /// Like [`Client::query`]; also returns how long the answer may be kept.
-    pub async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
-        let answered = self.bounded(async {
-            let permit = self.inner.queries.acquire().await;
-            let _permit = permit.expect("never closed");
-            let call = codec::encode(&ClientRequest::Query(query));
-            let (reply, _) = self
-                .inner
-                .mutator
-                .calls
-                .execute_leased(call)
-                .await
-                .ok_or(FsError::Io)?;
-            Ok(reply.map(|reply| match reply {
-                ClientResponse::Reply(answer) => answer,
-                ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
-                reply => {
-                    tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");
-                    Err(FsError::Io)
-                }
-            }))
-        });
-        covered(answered.await)
     }
 
     /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its checksums are
@@ -501,10 +417,6 @@ impl Client {
         self.inner.mutator.chunk_writer.close();
     }
 
-    async fn bounded<T>(&self, work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
-        self.bounded_by_silence(&self.inner.no_progress, work).await
-    }
-
     /// Runs `work` until the client is closed, or `progress` has stood still for the timeout of calls.
     async fn bounded_by_silence<T>(
         &self,
@@ -517,6 +429,109 @@ impl Client {
             Some(limit) => progress.timeout(limit, open).await.ok_or(FsError::TimedOut)?,
         };
         done.unwrap_or(Err(FsError::Io))
+    }
+}
+
+/// The futures are boxed. Each has several kilobytes, which every request of the kernel would otherwise copy, even one that is answered
+/// from a cache.
+impl crate::interface::Cluster for Client {
+    type Chunk = FreshChunk;
+
+    async fn mutate_covered(
+        &self,
+        command: Command,
+        stored: &[FreshChunk],
+    ) -> Covered<Result<Outcome, FsError>> {
+        let decided = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
+            Ok(self.inner.mutator.mutate(command, stored).await)
+        }));
+        covered(decided.await)
+    }
+
+    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
+        let answered = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
+            let permit = self.inner.queries.acquire().await;
+            let _permit = permit.expect("never closed");
+            let call = codec::encode(&ClientRequest::Query(query));
+            let (reply, _) = self
+                .inner
+                .mutator
+                .calls
+                .execute_leased(call)
+                .await
+                .ok_or(FsError::Io)?;
+            Ok(reply.map(|reply| match reply {
+                ClientResponse::Reply(answer) => answer,
+                ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
+                reply => {
+                    tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");
+                    Err(FsError::Io)
+                }
+            }))
+        }));
+        covered(answered.await)
+    }
+
+    fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
+        Client::new_chunk(self, payload, place)
+    }
+
+    async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
+        Box::pin(Client::put_chunk(self, chunk)).await
+    }
+
+    fn put_progress(&self) -> Activity {
+        Client::put_progress(self).clone()
+    }
+
+    async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
+        Box::pin(Client::get_chunk(self, id, offset, length)).await
+    }
+
+    fn lease(&self) -> Option<(Duration, u64)> {
+        self.inner.cluster.lease().held()
+    }
+
+    fn take_leases(&self, holder: Box<dyn LeaseHolder>) {
+        self.inner.cluster.lease().take(holder);
+        let renewing = (self.inner.closing.clone(), self.inner.mutator.calls.clone());
+        self.inner
+            .tasks
+            .supervise_until_done("client-leases", renewing, |(closing, calls)| async move {
+                closing.run_until_cancelled(renew_leases(calls)).await;
+            });
+    }
+
+    fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
+        self.inner.cluster.lease().take_writes(holder);
+    }
+
+    fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
+        self.inner.cluster.lease().write_lease(inode)
+    }
+
+    fn write_terms(&self) -> Option<WriteTerms> {
+        self.inner.cluster.lease().write_terms()
+    }
+
+    fn on_changed_locks(&self, handler: LockHandler) {
+        self.inner.cluster.lease().on_changed_locks(handler);
+    }
+
+    fn session(&self) -> SessionId {
+        Client::session(self)
+    }
+
+    fn now(&self) -> Timestamp {
+        self.inner.cluster.clock().now()
+    }
+
+    fn has_unsettled_changes(&self) -> bool {
+        self.inner.mutator.abandoned.any()
+    }
+
+    fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
+        Client::set_unlinked_handler(self, handler);
     }
 }
 

@@ -157,11 +157,6 @@ impl Cluster {
         self.keep_alive_wanted.notified().await;
     }
 
-    /// Returns the local addresses of the newest connections for calls.
-    pub(crate) fn local_addresses(&self) -> Vec<String> {
-        self.connector.local_addresses()
-    }
-
     /// Returns the estimate of the leader's clock.
     pub(crate) fn clock(&self) -> &LeaderClock {
         &self.clock

@@ -32,12 +32,6 @@ impl Suspect {
     }
 }
 
-/// The answer of one node.
-#[derive(Clone, Debug)]
-struct Vote {
-    leader: Option<Member>,
-}
-
 /// The answers of one round of a search.
 #[derive(Debug)]
 pub(crate) struct Replies {
@@ -45,7 +39,7 @@ pub(crate) struct Replies {
     suspect: Suspect,
     /// Known number of nodes of the cluster.
     nodes: usize,
-    votes: BTreeMap<NodeId, Vote>,
+    votes: BTreeMap<NodeId, Option<Member>>,
 }
 
 impl Replies {
@@ -60,7 +54,7 @@ impl Replies {
 
     /// Adds the answer of `node`, which names `leader`.
     pub(crate) fn add(&mut self, node: NodeId, leader: Option<Member>) {
-        self.votes.insert(node, Vote { leader });
+        self.votes.insert(node, leader);
     }
 
     /// Returns the leader if the missing answers are unlikely to change the result.
@@ -101,7 +95,7 @@ impl Replies {
     /// leader until they elect another.
     fn most_named(&self) -> Option<(Member, usize)> {
         let mut counts: BTreeMap<NodeId, (Member, usize)> = BTreeMap::new();
-        for leader in self.votes.values().filter_map(|vote| vote.leader.as_ref()) {
+        for leader in self.votes.values().flatten() {
             counts.entry(leader.id).or_insert_with(|| (leader.clone(), 0)).1 += 1;
         }
         counts.into_values().max_by_key(|(leader, votes)| {
@@ -113,12 +107,12 @@ impl Replies {
     }
 
     fn claims_leadership(&self, leader: &Member) -> bool {
-        let own = self.votes.get(&leader.id).and_then(|vote| vote.leader.as_ref());
+        let own = self.votes.get(&leader.id).and_then(Option::as_ref);
         own.is_some_and(|own| own.id == leader.id)
     }
 
     fn votes_for_suspect(&self) -> usize {
-        let named = self.votes.values().filter_map(|vote| vote.leader.as_ref());
+        let named = self.votes.values().flatten();
         named.filter(|leader| self.suspect.is(leader)).count()
     }
 }

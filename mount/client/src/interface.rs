@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorumfs_flow::Activity;
 
-use crate::{Client, FreshChunk};
+use crate::chunk::FreshChunk;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{RecalledInode, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
@@ -225,79 +225,5 @@ impl FreshContent for FreshChunk {
 
     fn inline(&self) -> NewChunk {
         FreshChunk::inline(self)
-    }
-}
-
-/// The futures are boxed. Each has several kilobytes, which every request of the kernel would otherwise copy, even one that is answered
-/// from a cache.
-impl Cluster for Client {
-    type Chunk = FreshChunk;
-
-    async fn mutate_covered(
-        &self,
-        command: Command,
-        stored: &[FreshChunk],
-    ) -> Covered<Result<Outcome, FsError>> {
-        Box::pin(Client::mutate_covered(self, command, stored)).await
-    }
-
-    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
-        Box::pin(Client::query_covered(self, query)).await
-    }
-
-    fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
-        Client::new_chunk(self, payload, place)
-    }
-
-    async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        Box::pin(Client::put_chunk(self, chunk)).await
-    }
-
-    fn put_progress(&self) -> Activity {
-        Client::put_progress(self).clone()
-    }
-
-    async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        Box::pin(Client::get_chunk(self, id, offset, length)).await
-    }
-
-    fn lease(&self) -> Option<(Duration, u64)> {
-        Client::lease(self)
-    }
-
-    fn take_leases(&self, holder: Box<dyn LeaseHolder>) {
-        Client::take_leases(self, holder);
-    }
-
-    fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
-        Client::take_writes(self, holder);
-    }
-
-    fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
-        Client::write_lease(self, inode)
-    }
-
-    fn write_terms(&self) -> Option<WriteTerms> {
-        Client::write_terms(self)
-    }
-
-    fn on_changed_locks(&self, handler: LockHandler) {
-        Client::on_changed_locks(self, handler);
-    }
-
-    fn session(&self) -> SessionId {
-        Client::session(self)
-    }
-
-    fn now(&self) -> Timestamp {
-        Client::now(self)
-    }
-
-    fn has_unsettled_changes(&self) -> bool {
-        Client::has_unsettled_changes(self)
-    }
-
-    fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
-        Client::set_unlinked_handler(self, handler);
     }
 }

@@ -207,12 +207,8 @@ impl<P: Protocol> LeaderLink<P> {
         drop(self.calls.submit(request, BootTime::now()));
     }
 
-    pub(crate) fn cluster(&self) -> &Cluster {
+    pub(crate) fn cluster(&self) -> &Arc<Cluster> {
         &self.cluster
-    }
-
-    pub(crate) fn shared_cluster(&self) -> Arc<Cluster> {
-        Arc::clone(&self.cluster)
     }
 
     /// Ends all outstanding and later requests.

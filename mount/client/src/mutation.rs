@@ -85,7 +85,7 @@ impl Drop for AbandonedGuard {
 /// The end of a mutation.
 enum Settled {
     /// The verdict of the cluster, or why the command was voided before it took effect.
-    LinkOutcome(Covered<Result<Outcome, FsError>>),
+    Decided(Covered<Result<Outcome, FsError>>),
     /// Its session has ended, and the mutation did not and will not take effect: the lanes of the session prove it, or
     /// it was sent once and the cluster did not know the session at that time.
     NotApplied,
@@ -137,11 +137,10 @@ impl Mutator {
             let settled = RunToCompletion {
                 work: Some(Box::pin(pending.run(given_up.clone()).instrument(span))),
                 given_up,
-                runtime: self.runtime.clone(),
-                abandoned: self.abandoned.clone(),
+                mutator: self,
             };
             match settled.await {
-                Settled::LinkOutcome(verdict) => return verdict,
+                Settled::Decided(verdict) => return verdict,
                 Settled::NotApplied => {}
                 Settled::Unknown => return refused(FsError::Io),
             }
@@ -233,7 +232,7 @@ impl PendingMutation {
                     };
                     // The verdict on a command that was sent before may be of an earlier time.
                     let lease = lease.filter(|_| sends == 1);
-                    return Settled::LinkOutcome(Covered { value, as_of, lease });
+                    return Settled::Decided(Covered { value, as_of, lease });
                 }
                 (ClientResponse::Refused(Refusal::PutAgain { chunks }), None) => {
                     let put_again = async {
@@ -251,7 +250,7 @@ impl PendingMutation {
                 (ClientResponse::Refused(Refusal::NeverDecided), given_up) => {
                     sessions.mark_lost(&self.epoch, "it has ended");
                     return match given_up {
-                        Some(error) => Settled::LinkOutcome(Covered::by_nothing(Err(error))),
+                        Some(error) => Settled::Decided(Covered::by_nothing(Err(error))),
                         None => Settled::NotApplied,
                     };
                 }
@@ -308,18 +307,17 @@ fn is_void(verdict: &Result<Outcome, FsError>) -> bool {
 }
 
 /// Runs work that is completed in the background if the caller drops the future.
-struct RunToCompletion<T: 'static> {
-    work: Option<BoxFuture<'static, T>>,
+struct RunToCompletion<'a> {
+    work: Option<BoxFuture<'static, Settled>>,
     /// Cancelled when the caller drops the future.
     given_up: CancellationToken,
-    runtime: Handle,
-    abandoned: Abandoned,
+    mutator: &'a Mutator,
 }
 
-impl<T> Future for RunToCompletion<T> {
-    type Output = T;
+impl Future for RunToCompletion<'_> {
+    type Output = Settled;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Settled> {
         let work = self.work.as_mut().expect("not polled after it was done");
         let done = work.as_mut().poll(context);
         if done.is_ready() {
@@ -329,13 +327,13 @@ impl<T> Future for RunToCompletion<T> {
     }
 }
 
-impl<T> Drop for RunToCompletion<T> {
+impl Drop for RunToCompletion<'_> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
             // Counted before the drop returns, so that a later mutation of the caller waits for this one.
-            let guard = self.abandoned.add();
+            let guard = self.mutator.abandoned.add();
             self.given_up.cancel();
-            self.runtime.spawn(async move {
+            self.mutator.runtime.spawn(async move {
                 drop(work.await);
                 drop(guard);
             });

@@ -10,6 +10,7 @@ use crate::calls::{
 use crate::fake::{Act, Fake};
 use crate::waiting::wait_until;
 use bytes::Bytes;
+use quorumfs_client::Cluster as _;
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, FsError, Operation, Refusal};
 
