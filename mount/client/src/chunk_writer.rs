@@ -130,9 +130,10 @@ impl ChunkWriter {
     async fn put_through_leader(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let mut damaged = 0;
         loop {
-            let answer = match chunk.payload().len() >= BULK_BYTES_MIN {
-                true => self.bulk.call(chunk.request()).await,
-                false => self.small.call(chunk.request()).await,
+            let answer = if chunk.payload().len() >= BULK_BYTES_MIN {
+                self.bulk.call(chunk.request()).await
+            } else {
+                self.small.call(chunk.request()).await
             };
             let Some((response, (), _)) = answer else {
                 return Err(FsError::Io);

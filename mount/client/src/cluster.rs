@@ -208,9 +208,10 @@ impl Cluster {
             .into_iter()
             .chain(problems.map(|(address, problem)| format!("{address}: {problem}")))
             .collect();
-        match clauses.is_empty() {
-            true => String::from("no node has answered yet"),
-            false => clauses.join("; "),
+        if clauses.is_empty() {
+            String::from("no node has answered yet")
+        } else {
+            clauses.join("; ")
         }
     }
 

@@ -212,9 +212,10 @@ impl Header {
     fn read(file: &File, id: ChunkId) -> io::Result<Header> {
         let mut header = Header([0; HEADER_BYTES as usize]);
         file.read_exact_at(&mut header.0, 0)?;
-        match header.0[..24] == Header::new(id).0[..24] {
-            true => Ok(header),
-            false => Err(ErrorKind::InvalidData.into()),
+        if header.0[..24] == Header::new(id).0[..24] {
+            Ok(header)
+        } else {
+            Err(ErrorKind::InvalidData.into())
         }
     }
 
@@ -254,9 +255,10 @@ fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes>
     let to = (blocks.end as u32 * BLOCK_BYTES).min(header.length());
     let mut payload = vec![0; (to - from) as usize];
     file.read_exact_at(&mut payload, HEADER_BYTES + u64::from(from))?;
-    match blocks_match(&payload, &crcs) {
-        true => Ok(Bytes::from(payload).slice((offset - from) as usize..(end - from) as usize)),
-        false => Err(ErrorKind::InvalidData.into()),
+    if blocks_match(&payload, &crcs) {
+        Ok(Bytes::from(payload).slice((offset - from) as usize..(end - from) as usize))
+    } else {
+        Err(ErrorKind::InvalidData.into())
     }
 }
 

@@ -123,9 +123,10 @@ impl KeepAlive {
             let asked = asked.iter().map(|inode| InodeNumber(*inode));
             // One call of the handler, because it compares the inodes with those of the previous call.
             let inodes: Vec<InodeNumber> = state.unlinked.iter().copied().chain(asked).collect();
-            let free: HashSet<InodeNumber> = match inodes.is_empty() {
-                true => HashSet::new(),
-                false => handler(&inodes).into_iter().collect(),
+            let free: HashSet<InodeNumber> = if inodes.is_empty() {
+                HashSet::new()
+            } else {
+                handler(&inodes).into_iter().collect()
             };
             if release.as_ref().is_none_or(JoinHandle::is_finished) {
                 let has_more = state.unlinked.len() >= HELD_ASKED_MAX;

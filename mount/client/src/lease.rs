@@ -217,9 +217,10 @@ impl Lease {
 
     /// Returns when nobody uses any more what was given up at `given_up`: when it is `forgotten`, or has lapsed.
     pub(crate) async fn forget(&self, given_up: BootTime, forgotten: BoxFuture<'static, bool>) {
-        match forgotten.await {
-            true => self.state.lock().lease.forgotten(given_up.0),
-            false => tokio::time::sleep(self.expires_in()).await,
+        if forgotten.await {
+            self.state.lock().lease.forgotten(given_up.0)
+        } else {
+            tokio::time::sleep(self.expires_in()).await
         }
     }
 

@@ -23,9 +23,10 @@ pub(crate) async fn renew_leases(calls: LeaderLink<Calls>) {
     loop {
         ticks.tick().await;
         let lease = calls.cluster().lease();
-        idle_intervals = match lease.take_use() {
-            true => 0,
-            false => idle_intervals.saturating_add(1),
+        idle_intervals = if lease.take_use() {
+            0
+        } else {
+            idle_intervals.saturating_add(1)
         };
         let (session, left) = lease.remaining();
         // Other answers renew the leases, too.

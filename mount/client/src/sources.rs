@@ -71,10 +71,7 @@ impl Health {
     /// Notes the result of a probe.
     pub(crate) fn probed(&mut self, back: bool, now: Instant) {
         self.probing = false;
-        match back {
-            true => self.recovered(),
-            false => self.failed(now),
-        }
+        if back { self.recovered() } else { self.failed(now) }
     }
 
     fn expected_us(&self, now: Instant) -> f64 {

@@ -28,10 +28,10 @@ use quorumfs_proto::{Chunk, ChunkBody, ChunkId};
 use super::blocking::blocking;
 use super::fatal::{FatalError, FatalSignal};
 use super::log::LogStore;
-use super::types::Entry;
+use super::types::{Entry, chunks_of};
 use super::unstored::Unstored;
 use quorumfs_content::{ContentError, ContentStore};
-use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, Position, StorageFault};
+use quorumfs_metadata::{MetadataStore, Position, StorageFault};
 
 /// Interval at which the thread looks for work.
 const TICK_MS: u64 = 250;
@@ -432,26 +432,15 @@ fn unstored_in_log(
     Ok(unstored)
 }
 
-fn command_of(entry: &Entry) -> Option<&quorumfs_proto::Command> {
-    match &entry.payload {
-        openraft::EntryPayload::Normal(LogCommand {
-            body: LogBody::Call(mutation),
-            ..
-        }) => Some(&mutation.command),
-        _ => None,
-    }
-}
-
 fn inline_ids(entry: &Entry) -> impl Iterator<Item = ChunkId> {
-    let chunks = command_of(entry).map_or(&[][..], |command| &command.chunks);
-    let inline = chunks
+    let inline = chunks_of(entry)
         .iter()
         .filter(|chunk| matches!(chunk.body, ChunkBody::Inline(_)));
     inline.map(|chunk| chunk.id)
 }
 
 fn inline_chunk(entry: &Entry, id: ChunkId) -> Option<Chunk> {
-    let chunk = command_of(entry)?.chunks.iter().find(|chunk| chunk.id == id)?;
+    let chunk = chunks_of(entry).iter().find(|chunk| chunk.id == id)?;
     match &chunk.body {
         ChunkBody::Inline(payload) => Chunk::with_sha256(id, chunk.sha256, payload.clone()).ok(),
         ChunkBody::Stored => None,

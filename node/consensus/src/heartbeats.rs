@@ -51,9 +51,10 @@ impl SlowLinks {
     /// Returns how long to wait for the answers of a quorum, where `usual` is enough on fast links. A leader that keeps its office
     /// over slow links must wait as long for other answers as for those to its heartbeats, or it could serve nothing.
     pub fn timeout(&self, usual: Duration) -> Duration {
-        match *self.0.lock() > Some(Instant::now()) {
-            true => usual.max(ROUND_TRIP_MAX),
-            false => usual,
+        if *self.0.lock() > Some(Instant::now()) {
+            usual.max(ROUND_TRIP_MAX)
+        } else {
+            usual
         }
     }
 }

@@ -546,9 +546,10 @@ impl Consensus {
         if self.0.stood_down.load(Ordering::Acquire) {
             return Err(status::STOOD_DOWN.to_string());
         }
-        match self.0.recovered.load(Ordering::Acquire) {
-            true => Ok(()),
-            false => Err("the state is being recovered from the log".to_string()),
+        if self.0.recovered.load(Ordering::Acquire) {
+            Ok(())
+        } else {
+            Err("the state is being recovered from the log".to_string())
         }
     }
 }

@@ -84,10 +84,7 @@ impl Drop for Handle {
     fn drop(&mut self) {
         // A task may need the thread that drops this.
         let is_task = matches!(*self.writer.lock(), Some(Running::Task(_)));
-        match is_task {
-            true => self.tell_to_stop(),
-            false => self.stop(),
-        }
+        if is_task { self.tell_to_stop() } else { self.stop() }
     }
 }
 

@@ -94,12 +94,8 @@ impl Consensus {
     /// Requests a snapshot when the log has grown by many bytes since the last, and purges whole files behind it. If
     /// the disk is full and the reserve used up, it does so as soon as that frees space, and as much as possible.
     async fn bound_log(&self, asked: &mut Asked) {
-        let (taken, raft) = {
-            let raft = &self.0.raft;
-            let metrics = raft.metrics();
-            let taken = metrics.borrow_watched().snapshot;
-            (taken, raft)
-        };
+        let raft = &self.0.raft;
+        let taken = self.0.watched.borrow_watched().snapshot;
         let is_pressed = self.0.log.is_pressed();
         let grown = self.0.log.bytes_after(taken.map(|id| id.index));
         let is_large = grown > self.0.options.snapshot_log_bytes + self.0.options.wal.file_bytes;

@@ -34,9 +34,10 @@ impl Consensus {
     /// that fails between them leaves both configurations needed.
     pub async fn finish_change(&self) -> Result<(), MembershipError> {
         let sets = self.voter_sets();
-        match sets.are_changing() {
-            true => self.change_voters(sets.newest()).await,
-            false => Ok(()),
+        if sets.are_changing() {
+            self.change_voters(sets.newest()).await
+        } else {
+            Ok(())
         }
     }
 

@@ -119,9 +119,7 @@ impl NetworkFactory {
             slow_links: SlowLinks::default(),
         }
     }
-}
 
-impl NetworkFactory {
     /// Asks `member` whether it is running and could lead.
     pub async fn ask_whether_it_can_lead(&self, member: &Member) -> Result<(), String> {
         let ask = async {

@@ -9,13 +9,12 @@
 
 use std::time::{Duration, Instant};
 
-use openraft::EntryPayload;
-use quorumfs_proto::{Chunk, ChunkBody, NewChunk};
+use quorumfs_proto::{Chunk, ChunkBody};
 
 use super::log::LogStore;
-use super::types::Entry;
+use super::types::chunks_of;
 use quorumfs_content::{ContentError, ContentStore};
-use quorumfs_metadata::{Failure, LogBody, LogCommand, View};
+use quorumfs_metadata::{Failure, View};
 
 /// Least time between two attempts to receive a snapshot for which, or for whose displaced content, there is no space:
 /// sending one is much work.
@@ -92,16 +91,6 @@ pub fn rescue_content(
         0 => Rescued::All,
         some => Rescued::AllBut(some),
     })
-}
-
-fn chunks_of(entry: &Entry) -> &[NewChunk] {
-    match &entry.payload {
-        EntryPayload::Normal(LogCommand {
-            body: LogBody::Call(mutation),
-            ..
-        }) => &mutation.command.chunks,
-        _ => &[],
-    }
 }
 
 /// The times at which snapshots were refused for lack of space.

@@ -200,9 +200,7 @@ impl Consensus {
         let answer = self.0.raft.install_full_snapshot(vote, snapshot).await;
         Ok(to_wire(&answer.map_err(stopped)?))
     }
-}
 
-impl Consensus {
     /// Stores the content that `state` refers to and the log has.
     async fn rescue(&self, state: View) -> Result<Rescued, Status> {
         let (flusher, log) = (self.0.flusher.clone(), self.0.log.clone());

@@ -59,15 +59,8 @@ pub fn held_snapshot(
 
 /// Builds a snapshot: flushes, and takes the durable state.
 pub struct Builder {
-    metadata: Arc<MetadataStore>,
-    flusher: Arc<Flusher>,
-}
-
-impl Builder {
-    /// Makes a builder for `metadata`.
-    pub fn new(metadata: Arc<MetadataStore>, flusher: Arc<Flusher>) -> Builder {
-        Builder { metadata, flusher }
-    }
+    pub metadata: Arc<MetadataStore>,
+    pub flusher: Arc<Flusher>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {

@@ -418,7 +418,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder::new(self.metadata.clone(), self.flusher.clone())
+        Builder {
+            metadata: self.metadata.clone(),
+            flusher: self.flusher.clone(),
+        }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {

@@ -75,9 +75,10 @@ impl Consensus {
                 Err(refusal) => refusals.push(format!("node {candidate}: {refusal}")),
             }
         }
-        Err(ConsensusError::HandOn(match refusals.is_empty() {
-            true => "no other voter has all entries".to_string(),
-            false => refusals.join("; "),
+        Err(ConsensusError::HandOn(if refusals.is_empty() {
+            "no other voter has all entries".to_string()
+        } else {
+            refusals.join("; ")
         }))
     }
 
@@ -141,9 +142,10 @@ impl Consensus {
     pub async fn step_down(&self, may_lead: impl Fn(NodeId) -> bool) -> SteppedDown {
         self.stand_down();
         let began = Instant::now();
-        let mut stepped = match self.has_begun_transfer() {
-            true => SteppedDown::InVain,
-            false => SteppedDown::NobodyCanLead,
+        let mut stepped = if self.has_begun_transfer() {
+            SteppedDown::InVain
+        } else {
+            SteppedDown::NobodyCanLead
         };
         while self.claims_to_lead() && began.elapsed() < STEP_DOWN_TIMEOUT {
             let mut candidates = self.voters_up_to_date();
@@ -157,9 +159,10 @@ impl Consensus {
         }
         // Callers that wait for entries that will not be applied here must ask the new leader.
         self.0.barrier.close();
-        match self.claims_to_lead() {
-            true => stepped,
-            false => SteppedDown::Follows,
+        if self.claims_to_lead() {
+            stepped
+        } else {
+            SteppedDown::Follows
         }
     }
 

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use quorumfs_proto::call::Mutation;
-use quorumfs_proto::{Addresses, Member, NodeId};
+use quorumfs_proto::{Addresses, Member, NewChunk, NodeId};
 use serde::{Deserialize, Serialize};
 
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, level};
@@ -87,5 +87,16 @@ pub fn unknown_feature_level(entry: &Entry) -> Option<u32> {
             ..
         }) if *level > level::NEWEST => Some(*level),
         _ => None,
+    }
+}
+
+/// Returns the chunks that the command in `entry` introduces.
+pub fn chunks_of(entry: &Entry) -> &[NewChunk] {
+    match &entry.payload {
+        openraft::EntryPayload::Normal(LogCommand {
+            body: LogBody::Call(mutation),
+            ..
+        }) => &mutation.command.chunks,
+        _ => &[],
     }
 }

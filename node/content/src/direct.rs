@@ -51,9 +51,10 @@ impl DirectFile {
         let mut in_place = Vec::new();
         for part in parts {
             let bounds = [part.as_ptr().addr(), part.len(), self.buffer.len() - self.start];
-            match bounds.iter().all(|bound| bound.is_multiple_of(PAGE)) {
-                true => in_place.push((self.buffer.len(), part)),
-                false => self.buffer.extend_from_slice(part),
+            if bounds.iter().all(|bound| bound.is_multiple_of(PAGE)) {
+                in_place.push((self.buffer.len(), part))
+            } else {
+                self.buffer.extend_from_slice(part)
             }
         }
         let copied_bytes = self.buffer.len() - self.start;

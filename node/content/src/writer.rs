@@ -186,9 +186,10 @@ impl SegmentWriter {
             let full_before = tail.full.len();
             let (segment, entry) = self.write(tail, chunk)?;
             self.index.insert(&segment, &entry);
-            Ok(match tail.full.len() > full_before {
-                true => Appended::SegmentFull,
-                false => Appended::Quietly,
+            Ok(if tail.full.len() > full_before {
+                Appended::SegmentFull
+            } else {
+                Appended::Quietly
             })
         })
     }

@@ -78,10 +78,10 @@ impl<S> Watched<S> {
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         while self.timer.as_mut().poll(context).is_ready() {
             self.timer.as_mut().reset(Instant::now() + self.period);
-            self.silent_periods = match std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained()
-            {
-                true => 0,
-                false => self.silent_periods + 1,
+            self.silent_periods = if std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained() {
+                0
+            } else {
+                self.silent_periods + 1
             };
             if self.silent_periods >= PERIODS {
                 let reason = format!("the peer was silent for {:?}", self.period * PERIODS);
@@ -188,9 +188,10 @@ mod tests {
         let peer = async {
             for step in 0..20 {
                 tokio::time::sleep(SILENCE / 2).await;
-                match step < 10 {
-                    true => far.write_u8(0).await.unwrap(),
-                    false => drop(far.read_u8().await.unwrap()),
+                if step < 10 {
+                    far.write_u8(0).await.unwrap()
+                } else {
+                    drop(far.read_u8().await.unwrap())
                 }
             }
         };

@@ -71,9 +71,10 @@ impl Window {
 
     /// Waits for room for a transfer of `bytes`.
     pub async fn admit(&self, bytes: usize) -> WindowPermit {
-        let lane = match bytes >= BULK_BYTES_MIN {
-            true => &self.bulk,
-            false => &self.small,
+        let lane = if bytes >= BULK_BYTES_MIN {
+            &self.bulk
+        } else {
+            &self.small
         };
         let cost = bytes.clamp(Self::COST_BYTES_MIN, lane.bytes_min);
         let permit = lane.free.acquire_many(cost as u32).await;

@@ -107,9 +107,10 @@ impl DirectWriter {
         let within = (at - first) as usize;
         let count = (within + bytes.len()).div_ceil(BLOCK_BYTES).max(1);
         let is_new = first + (count * BLOCK_BYTES) as u64 > self.written;
-        let ahead = match is_new && !bytes.is_empty() && count <= SMALL_BLOCKS_MAX {
-            true => BLOCKS_AHEAD.min(self.length.saturating_sub(first) as usize / BLOCK_BYTES),
-            false => 0,
+        let ahead = if is_new && !bytes.is_empty() && count <= SMALL_BLOCKS_MAX {
+            BLOCKS_AHEAD.min(self.length.saturating_sub(first) as usize / BLOCK_BYTES)
+        } else {
+            0
         };
         self.blocks.resize(count.max(ahead), ZEROS);
         let (mut left, mut from) = (bytes, within);

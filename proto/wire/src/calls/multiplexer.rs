@@ -405,9 +405,10 @@ where
             return;
         };
         for (call_id, call) in &mut state.outstanding {
-            match *call_id >= pending_from {
-                true => (call.last_sent_at, call.resend_after) = (now, resend.after_max),
-                false => call.resend_after = resend.after,
+            if *call_id >= pending_from {
+                (call.last_sent_at, call.resend_after) = (now, resend.after_max)
+            } else {
+                call.resend_after = resend.after
             }
         }
     }
