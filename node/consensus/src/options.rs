@@ -132,6 +132,7 @@ impl ConsensusOptions {
 
     /// Lets followers stand for election after `ms` to twice that without a heartbeat.
     pub fn set_elections_after(&mut self, ms: u64) {
+        self.timings.heartbeat_ms = self.timings.heartbeat_ms.min(ms / 2);
         self.timings.election_ms_min = ms;
         self.timings.election_ms_max = 2 * ms;
         // A leader hands on only where the flush takes longer than the election that follows.
