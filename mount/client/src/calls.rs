@@ -121,7 +121,7 @@ impl Protocol for Calls {
         });
     }
 
-    fn verdict(response: &CallResponse) -> LinkOutcome {
+    fn outcome(response: &CallResponse) -> LinkOutcome {
         match ClientResponse::encoded_refusal(&response.reply) {
             Some(Refusal::NotLeader { leader }) => LinkOutcome::NotLeader { hint: leader },
             Some(Refusal::Unavailable { reason }) => LinkOutcome::Unavailable { reason },

@@ -88,7 +88,7 @@ struct ChunkFile {
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Patience {
+enum MayWait {
     /// No: only what the kernel has in memory.
     None,
     /// Yes: on a thread for that.
@@ -124,10 +124,10 @@ impl ChunkFile {
         let position = self.position + from as u64;
         let file = self.open()?;
         let mut payload = Vec::with_capacity(bytes);
-        match fill(&file, &mut payload, bytes, position, Patience::None) {
+        match fill(&file, &mut payload, bytes, position, MayWait::None) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let reading = quorumfs_runtime::blocking(move || {
-                    fill(&file, &mut payload, bytes, position, Patience::Disk).map(|()| payload)
+                    fill(&file, &mut payload, bytes, position, MayWait::Disk).map(|()| payload)
                 });
                 payload = reading.await.map_err(io::Error::other)??;
             }
@@ -152,16 +152,10 @@ impl ChunkFile {
 ///
 /// # Errors
 /// [`io::ErrorKind::WouldBlock`] if the rest is not in memory and the read may not wait; `bytes` has what was read.
-fn fill(
-    file: &File,
-    bytes: &mut Vec<u8>,
-    length: usize,
-    position: u64,
-    patience: Patience,
-) -> io::Result<()> {
-    let flags = match patience {
-        Patience::None => libc::RWF_NOWAIT,
-        Patience::Disk => 0,
+fn fill(file: &File, bytes: &mut Vec<u8>, length: usize, position: u64, may_wait: MayWait) -> io::Result<()> {
+    let flags = match may_wait {
+        MayWait::None => libc::RWF_NOWAIT,
+        MayWait::Disk => 0,
     };
     while bytes.len() < length {
         let at = position + bytes.len() as u64;
@@ -180,7 +174,7 @@ fn fill(
             Err(_) => match io::Error::last_os_error() {
                 error if error.kind() == io::ErrorKind::Interrupted => {}
                 // The filesystem cannot tell what is in memory.
-                error if patience == Patience::None && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                error if may_wait == MayWait::None && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
                     return Err(io::ErrorKind::WouldBlock.into());
                 }
                 error => return Err(error),

@@ -89,7 +89,7 @@ struct Round {
 
 impl Round {
     /// Returns the error for the caller, or `None` if another round makes sense after `elapsed`.
-    fn verdict(&self, elapsed: Duration) -> Option<FsError> {
+    fn error(&self, elapsed: Duration) -> Option<FsError> {
         let timed_out = elapsed >= Duration::from_millis(RETRY_MS_MAX);
         // A chunk that f + 1 nodes hold cannot be missing on a majority.
         if self.not_found > self.nodes / 2 || (timed_out && self.not_found > 0 && self.damaged == 0) {
@@ -190,7 +190,7 @@ impl ChunkReader {
                     }
                 }
             }
-            if let Some(error) = round.verdict(began.elapsed()) {
+            if let Some(error) = round.error(began.elapsed()) {
                 return Err(error);
             }
             backoff.pause().await;
@@ -489,15 +489,15 @@ mod tests {
             damaged,
         };
         let (soon, late) = (Duration::ZERO, Duration::from_millis(RETRY_MS_MAX));
-        assert_eq!(round(3, 3, 0).verdict(soon), Some(FsError::Stale));
-        assert_eq!(round(3, 2, 0).verdict(soon), Some(FsError::Stale));
-        assert_eq!(round(3, 1, 0).verdict(soon), None);
-        assert_eq!(round(3, 1, 0).verdict(late), Some(FsError::Stale));
-        assert_eq!(round(3, 1, 1).verdict(late), Some(FsError::Io));
-        assert_eq!(round(3, 0, 3).verdict(soon), None);
-        assert_eq!(round(3, 0, 3).verdict(late), Some(FsError::Io));
+        assert_eq!(round(3, 3, 0).error(soon), Some(FsError::Stale));
+        assert_eq!(round(3, 2, 0).error(soon), Some(FsError::Stale));
+        assert_eq!(round(3, 1, 0).error(soon), None);
+        assert_eq!(round(3, 1, 0).error(late), Some(FsError::Stale));
+        assert_eq!(round(3, 1, 1).error(late), Some(FsError::Io));
+        assert_eq!(round(3, 0, 3).error(soon), None);
+        assert_eq!(round(3, 0, 3).error(late), Some(FsError::Io));
         assert_eq!(
-            round(3, 0, 0).verdict(late),
+            round(3, 0, 0).error(late),
             None,
             "no node can be reached: the read waits (P6)"
         );

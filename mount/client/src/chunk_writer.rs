@@ -52,7 +52,7 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
         cluster.put_progress.advance();
     }
 
-    fn verdict(response: &PutChunkResponse) -> LinkOutcome {
+    fn outcome(response: &PutChunkResponse) -> LinkOutcome {
         match response.status() {
             ChunkStatus::NotLeader => LinkOutcome::NotLeader {
                 hint: Some(response.leader.clone()).filter(|leader| !leader.is_empty()),

@@ -86,7 +86,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     fn ended(_cluster: &Arc<Cluster>) {}
 
     /// Returns whether the leader decided.
-    fn verdict(response: &Self::Response) -> LinkOutcome;
+    fn outcome(response: &Self::Response) -> LinkOutcome;
 }
 
 /// The part of an answer that concerns the link.
@@ -190,7 +190,7 @@ impl<P: Protocol> LeaderLink<P> {
             let submitted = self.calls.submit(request.clone(), BootTime::now());
             let ((response, learned), more) = submitted.answer().await.ok()?;
             sends += more;
-            let LinkOutcome::Unavailable { reason } = P::verdict(&response) else {
+            let LinkOutcome::Unavailable { reason } = P::outcome(&response) else {
                 return Some((response, learned, sends));
             };
             tracing::debug!(
@@ -357,7 +357,7 @@ impl<P: Protocol> Stream<'_, P> {
         // If the request was sent several times, this may be the answer to the first.
         let sent_at = calls.note_reply(call_id);
         let learned = sent_at.map(|sent_at| P::learn(&answer, cluster, sent_at));
-        let verdict = P::verdict(&answer);
+        let verdict = P::outcome(&answer);
         self.is_refusing = verdict != LinkOutcome::Decided;
         if !self.is_refusing {
             P::progressed(cluster);

@@ -134,7 +134,7 @@ impl Mutator {
             let span = debug_span!(target: "requests", "request", id = %lane.request());
             debug!(target: "requests", parent: &span, "sent: {command}");
             let pending = PendingMutation::new(self.clone(), epoch, lane, command.clone(), stored.to_vec());
-            let settled = RunToCompletion {
+            let settled = AbandonOnDrop {
                 work: Some(Box::pin(pending.run(given_up.clone()).instrument(span))),
                 given_up,
                 mutator: self,
@@ -307,14 +307,14 @@ fn is_void(verdict: &Result<Outcome, FsError>) -> bool {
 }
 
 /// Runs work that is completed in the background if the caller drops the future.
-struct RunToCompletion<'a> {
+struct AbandonOnDrop<'a> {
     work: Option<BoxFuture<'static, Settled>>,
     /// Cancelled when the caller drops the future.
     given_up: CancellationToken,
     mutator: &'a Mutator,
 }
 
-impl Future for RunToCompletion<'_> {
+impl Future for AbandonOnDrop<'_> {
     type Output = Settled;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Settled> {
@@ -327,7 +327,7 @@ impl Future for RunToCompletion<'_> {
     }
 }
 
-impl Drop for RunToCompletion<'_> {
+impl Drop for AbandonOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
             // Counted before the drop returns, so that a later mutation of the caller waits for this one.

@@ -23,7 +23,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::network::{Dialogue, NetworkFactory, PeerNetwork};
+use super::network::{AppendChannel, NetworkFactory, PeerNetwork};
 use super::types::{TypeConfig, Vote, VoterId};
 use super::voters::VoterSets;
 use super::{BarrierError, Consensus};
@@ -33,9 +33,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a new leader checks whether its first entry is committed.
 const FIRST_COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause before a voter that could not be reached is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time without a question after which the stream to a voter is ended.
-const DIALOGUE_IDLE_MAX: Duration = Duration::from_secs(2);
+const CHANNEL_IDLE_MAX: Duration = Duration::from_secs(2);
 
 type Waiter = oneshot::Sender<Result<(), BarrierError>>;
 
@@ -108,7 +108,7 @@ enum VoterReply {
 
 /// The question whether the leader of `vote` leads, and the channel for the answers. Each voter answers once.
 #[derive(Clone)]
-struct Question {
+struct Confirmation {
     vote: Vote,
     /// The longest wait for one answer.
     timeout: Duration,
@@ -116,15 +116,15 @@ struct Question {
 }
 
 /// One task for each peer, which asks the newest question when it has finished the previous one.
-struct Askers {
+struct Confirmers {
     network: NetworkFactory,
-    question: watch::Sender<Option<Question>>,
+    question: watch::Sender<Option<Confirmation>>,
     tasks: BTreeMap<VoterId, (Addresses, AbortOnDropHandle<()>)>,
 }
 
-impl Askers {
-    fn new(network: NetworkFactory) -> Askers {
-        Askers {
+impl Confirmers {
+    fn new(network: NetworkFactory) -> Confirmers {
+        Confirmers {
             network,
             question: watch::Sender::new(None),
             tasks: BTreeMap::new(),
@@ -143,30 +143,34 @@ impl Askers {
         for (peer, addresses) in peers {
             if !self.tasks.contains_key(&peer) {
                 let network = self.network.new_client(peer, &addresses).await;
-                let task = quorumfs_runtime::spawn(answer_for(peer, network, self.question.subscribe()));
+                let task = quorumfs_runtime::spawn(confirm_with(peer, network, self.question.subscribe()));
                 self.tasks.insert(peer, (addresses, AbortOnDropHandle::new(task)));
             }
         }
-        let (answers, said) = mpsc::unbounded_channel();
-        self.question.send_replace(Some(Question {
+        let (answers, reply) = mpsc::unbounded_channel();
+        self.question.send_replace(Some(Confirmation {
             vote,
             timeout,
             answers,
         }));
-        said
+        reply
     }
 }
 
 /// Asks `peer` each question that is the newest when the task is free.
-async fn answer_for(peer: VoterId, network: PeerNetwork, mut questions: watch::Receiver<Option<Question>>) {
+async fn confirm_with(
+    peer: VoterId,
+    network: PeerNetwork,
+    mut questions: watch::Receiver<Option<Confirmation>>,
+) {
     // Kept for the next question: to open and end a stream costs both nodes more than the question itself.
-    let mut dialogue = None;
+    let mut channel = None;
     loop {
-        match timeout(DIALOGUE_IDLE_MAX, questions.changed()).await {
+        match timeout(CHANNEL_IDLE_MAX, questions.changed()).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return,
             Err(_) => {
-                dialogue = None;
+                channel = None;
                 continue;
             }
         }
@@ -175,17 +179,17 @@ async fn answer_for(peer: VoterId, network: PeerNetwork, mut questions: watch::R
         };
         let mut is_newest = true;
         while is_newest && !question.answers.is_closed() {
-            let is_new = dialogue.is_none();
-            if let Ok(Some(said)) =
-                timeout(question.timeout, ask(&network, &mut dialogue, question.vote)).await
+            let is_new = channel.is_none();
+            if let Ok(Some(reply)) =
+                timeout(question.timeout, ask(&network, &mut channel, question.vote)).await
             {
                 // If the receiver is gone, the round is over.
-                let _ = question.answers.send((peer, said));
+                let _ = question.answers.send((peer, reply));
                 break;
             }
-            // An old dialogue may have ended with a restart of the peer, which is there again.
+            // An old channel may have ended with a restart of the peer, which is there again.
             if is_new {
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             is_newest = questions.has_changed().is_ok_and(|changed| !changed);
         }
@@ -193,16 +197,16 @@ async fn answer_for(peer: VoterId, network: PeerNetwork, mut questions: watch::R
 }
 
 /// Asks once whether the leader of `vote` leads; returns `None` if there was no answer.
-async fn ask(network: &PeerNetwork, dialogue: &mut Option<Dialogue>, vote: Vote) -> Option<VoterReply> {
+async fn ask(network: &PeerNetwork, channel: &mut Option<AppendChannel>, vote: Vote) -> Option<VoterReply> {
     let request = AppendEntriesRequest::<TypeConfig> {
         vote,
         prev_log_id: None,
         entries: Vec::new(),
         leader_commit: None,
     };
-    match network.append_in(dialogue.take(), request).await? {
+    match network.append_in(channel.take(), request).await? {
         (Ok(_), open) => {
-            *dialogue = Some(open);
+            *channel = Some(open);
             Some(VoterReply::StillLeads)
         }
         (Err(StreamAppendError::HigherVote(_)), _) => Some(VoterReply::Superseded),
@@ -214,7 +218,7 @@ async fn ask(network: &PeerNetwork, dialogue: &mut Option<Dialogue>, vote: Vote)
 impl Consensus {
     pub(super) async fn run_barrier(self, network: NetworkFactory) {
         let barrier = &self.0.barrier;
-        let mut askers = Askers::new(network);
+        let mut confirmers = Confirmers::new(network);
         loop {
             barrier.wake.notified().await;
             let waiting = barrier.waiting.lock().as_mut().map(std::mem::take);
@@ -222,7 +226,7 @@ impl Consensus {
                 continue;
             };
             barrier.rounds.fetch_add(1, Ordering::Relaxed);
-            let result = self.barrier_round(&mut askers).await;
+            let result = self.barrier_round(&mut confirmers).await;
             for waiter in waiting {
                 // A caller that has gone does not receive the result.
                 let _ = waiter.send(result.clone());
@@ -233,14 +237,14 @@ impl Consensus {
     /// Each voter of the confirming quorum had, when it answered, promised nothing to a leader newer than this node. So
     /// no newer leader had been elected when the round began, and the commit index here covered everything acknowledged
     /// until then.
-    async fn barrier_round(&self, askers: &mut Askers) -> Result<(), BarrierError> {
+    async fn barrier_round(&self, confirmers: &mut Confirmers) -> Result<(), BarrierError> {
         let unavailable = |reason: &str| BarrierError::Unavailable {
             reason: reason.to_string(),
         };
         self.recovered()
             .map_err(|reason| BarrierError::Unavailable { reason })?;
         let usual = Duration::from_millis(self.0.options.timings.election_ms_max);
-        let timeout = askers.network.slow_links.timeout(usual);
+        let timeout = confirmers.network.slow_links.timeout(usual);
         let deadline = Instant::now() + timeout;
         let RoundRole {
             vote,
@@ -248,16 +252,16 @@ impl Consensus {
             voter_sets,
             mut nodes,
             ..
-        } = self.standing_as_leader(deadline).await?;
+        } = self.role_as_leader(deadline).await?;
         // This node has promised nothing to a newer leader, because it leads.
         let mut confirmed = BTreeSet::from([self.0.id]);
         let are_quorum =
             |nodes: &BTreeSet<VoterId>| voter_sets.is_quorum(|voter| nodes.contains(&VoterId(*voter)));
         if !are_quorum(&confirmed) {
             nodes.retain(|id, _| *id != self.0.id && voter_sets.contains(&id.0));
-            let mut said = askers.ask(vote, nodes, timeout).await;
+            let mut reply = confirmers.ask(vote, nodes, timeout).await;
             while !are_quorum(&confirmed) {
-                match tokio::time::timeout_at(deadline, said.recv()).await {
+                match tokio::time::timeout_at(deadline, reply.recv()).await {
                     Ok(Some((peer, VoterReply::StillLeads))) => confirmed.insert(peer),
                     Ok(Some((_, VoterReply::Superseded))) => {
                         return Err(unavailable("another node stands for election or leads"));
@@ -280,9 +284,9 @@ impl Consensus {
 
     /// Returns the role of this node once it leads and has committed an entry of its term. Before that it does not know
     /// what earlier leaders acknowledged.
-    async fn standing_as_leader(&self, deadline: Instant) -> Result<RoundRole, BarrierError> {
+    async fn role_as_leader(&self, deadline: Instant) -> Result<RoundRole, BarrierError> {
         loop {
-            let standing = self.0.raft.with_raft_state(|state| {
+            let role = self.0.raft.with_raft_state(|state| {
                 let committed = state.local_committed();
                 let membership = state.membership_state.effective().membership();
                 RoundRole {
@@ -294,16 +298,16 @@ impl Consensus {
                     nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
                 }
             });
-            let standing = standing.await.map_err(|fatal| BarrierError::Unavailable {
+            let role = role.await.map_err(|fatal| BarrierError::Unavailable {
                 reason: fatal.to_string(),
             })?;
-            if standing.state != ServerState::Leader || !standing.vote.is_committed() {
+            if role.state != ServerState::Leader || !role.vote.is_committed() {
                 return Err(BarrierError::NotLeader {
                     leader: self.leader(),
                 });
             }
-            if standing.committed_term == Some(standing.vote.leader_id().term) {
-                return Ok(standing);
+            if role.committed_term == Some(role.vote.leader_id().term) {
+                return Ok(role);
             }
             if Instant::now() >= deadline {
                 return Err(BarrierError::Unavailable {

@@ -7,7 +7,7 @@
 //!
 //! Nor does a follower need each commit by itself: it applies several entries at once for less than one after the other.
 //! So while a request without entries waits, requests with entries pass it, and keep its commit index back too, until the
-//! follower has been told nothing for [`TOGETHER`].
+//! follower has been told nothing for [`BATCH_TIME`].
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use super::types::TypeConfig;
 const WAIT: Duration = Duration::from_millis(5);
 /// Time for which commits are gathered; less than [`WAIT`], so that a request with entries brings them before the timer
 /// rings.
-const TOGETHER: Duration = Duration::from_millis(3);
+const BATCH_TIME: Duration = Duration::from_millis(3);
 
 /// Returns `requests` without those that a later one includes. No request is delayed by more than [`WAIT`], and none is
 /// lost when `requests` ends.
@@ -75,7 +75,7 @@ where
                 }
                 Some(mut request) => {
                     let waits_on = held.as_ref().is_some_and(|(waiting, due)| {
-                        waiting.leader_commit == request.leader_commit && Instant::now() + (WAIT - TOGETHER) < *due
+                        waiting.leader_commit == request.leader_commit && Instant::now() + (WAIT - BATCH_TIME) < *due
                     });
                     if waits_on {
                         request.leader_commit = told;

@@ -89,12 +89,12 @@ fn pause(took: Duration, without_leader: u32) -> Duration {
 
 impl Consensus {
     /// Heeds a vote that openraft saves.
-    pub(super) fn heed_vote(&self, step: VoteStep<'_>) {
+    pub(super) fn note_vote(&self, step: VoteStep<'_>) {
         match step {
             VoteStep::Saving(vote) => self.0.elections.saving(vote),
             VoteStep::Saved(took) => self.0.elections.saved(took),
         }
-        self.decide_whether_to_stand();
+        self.update_election_switch();
     }
 
     /// Stands for election at the usual pace until there is a leader, however long elections are set to take. Founders begin
@@ -106,18 +106,18 @@ impl Consensus {
                 return;
             }
             // With a pre-vote, which deposes nobody.
-            if self.may_stand() && self.0.raft.trigger().elect(true).await.is_err() {
+            if self.may_campaign() && self.0.raft.trigger().elect(true).await.is_err() {
                 return;
             }
         }
     }
 
     /// Tells openraft whether this node may stand for election now. Called again and again, since pauses end.
-    pub(super) fn decide_whether_to_stand(&self) {
-        self.0.raft.runtime_config().elect(self.may_stand());
+    pub(super) fn update_election_switch(&self) {
+        self.0.raft.runtime_config().elect(self.may_campaign());
     }
 
-    fn may_stand(&self) -> bool {
+    fn may_campaign(&self) -> bool {
         !self.0.stood_down.load(Ordering::Acquire)
             && !self.0.log.waits_for_space()
             && !self.0.elections.is_awaited()

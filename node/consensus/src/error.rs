@@ -64,7 +64,7 @@ pub enum ConsensusError {
     Raft(Box<Fatal<TypeConfig>>),
     /// None of the nodes that were asked can lead.
     #[error("leadership cannot be handed on: {0}")]
-    HandOn(String),
+    Transfer(String),
     /// The cluster cannot be created now.
     #[error("cannot create the cluster: {0}")]
     Initialize(Box<InitializeError<TypeConfig>>),

@@ -32,7 +32,7 @@ impl FatalError {
     }
 }
 
-/// A reason to stop after which the node only has to start again: nothing on its disk is in doubt.
+/// A reason to stop after which the node only has to start again: nothing on its disk is in liveness_epoch.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Rebuild(pub String);

@@ -175,7 +175,7 @@ impl Flusher {
                 oldest = Some(Instant::now());
             }
             // If the log waits for a purge, the purge waits for this flush.
-            let age_max = if self.log.is_pressed() {
+            let age_max = if self.log.is_out_of_reserve() {
                 Duration::from_millis(TICK_MS).min(self.age_max)
             } else {
                 self.age_max
@@ -343,7 +343,7 @@ impl Flusher {
 
     /// Whether [`Flusher::wait_for_space`] would return at once.
     pub fn has_room(&self) -> bool {
-        self.metadata.overlay_bytes() < self.overlay_bytes_max / 2 && !self.log.is_pressed()
+        self.metadata.overlay_bytes() < self.overlay_bytes_max / 2 && !self.log.is_out_of_reserve()
     }
 
     /// Waits until the overlay has space and, if the log may have to wait for space on the disk, until the log has
@@ -358,7 +358,7 @@ impl Flusher {
     }
 
     fn wait_until_there_is_space(&self, last: u64) -> Result<(), FatalError> {
-        if self.log.is_pressed() {
+        if self.log.is_out_of_reserve() {
             let flushed = self.log.wait_flushed(last);
             flushed.map_err(|error| self.fatal.raise("wait for the log", error))?;
         }

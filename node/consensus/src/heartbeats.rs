@@ -6,7 +6,7 @@
 //!
 //! This makes openraft's time of the last acknowledgement too recent by at most [`ROUND_TRIP_MAX`] and [`FRESH_FOR`]. No read or commit
 //! depends on that time: the read barrier counts only the answers to its own questions. A caller that needs proof of life uses
-//! [`Doubt`].
+//! [`LivenessEpoch`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,9 +34,9 @@ fn unanswered() -> Reply {
 
 /// The time before which heartbeats prove nothing any more. Clones share it.
 #[derive(Clone, Default)]
-pub struct Doubt(Arc<Mutex<Option<Instant>>>);
+pub struct LivenessEpoch(Arc<Mutex<Option<Instant>>>);
 
-impl Doubt {
+impl LivenessEpoch {
     /// From now on a peer is reported as alive only after it has answered a heartbeat that is sent after this call.
     pub fn raise(&self) {
         *self.0.lock() = Some(Instant::now());
@@ -76,16 +76,16 @@ struct Link {
 #[derive(Clone)]
 pub struct Heartbeats {
     link: Arc<Mutex<Link>>,
-    doubt: Doubt,
+    liveness_epoch: LivenessEpoch,
     slow_links: SlowLinks,
 }
 
 impl Heartbeats {
-    pub fn new(doubt: Doubt, slow_links: SlowLinks) -> Heartbeats {
+    pub fn new(liveness_epoch: LivenessEpoch, slow_links: SlowLinks) -> Heartbeats {
         let link = Arc::default();
         Heartbeats {
             link,
-            doubt,
+            liveness_epoch,
             slow_links,
         }
     }
@@ -129,7 +129,7 @@ impl Heartbeats {
     }
 
     fn has_stand_in(&self, vote: Vote) -> bool {
-        let (link, doubted_before) = (self.link.lock(), *self.doubt.0.lock());
+        let (link, doubted_before) = (self.link.lock(), *self.liveness_epoch.0.lock());
         let counts = |latest: &Acknowledgement| {
             latest.vote == vote
                 && latest.arrived.elapsed() <= FRESH_FOR
@@ -160,8 +160,8 @@ mod tests {
     #[tokio::test(crate = "quorumfs_machines")]
     async fn an_acknowledgement_stands_in_only_on_a_slow_link_for_a_short_time_and_without_doubt() {
         const NEVER: u64 = 100_000;
-        let doubt = Doubt::default();
-        let heartbeats = Heartbeats::new(doubt.clone(), SlowLinks::default());
+        let liveness_epoch = LivenessEpoch::default();
+        let heartbeats = Heartbeats::new(liveness_epoch.clone(), SlowLinks::default());
         assert!(beat(&heartbeats, 1).await.0);
         assert!(!beat(&heartbeats, NEVER).await.0);
 
@@ -173,7 +173,7 @@ mod tests {
         assert!((8..=10).contains(&stand_ins), "{stand_ins}");
 
         assert!(beat(&heartbeats, 300).await.0);
-        doubt.raise();
+        liveness_epoch.raise();
         assert!(!beat(&heartbeats, NEVER).await.0);
     }
 }

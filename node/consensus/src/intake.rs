@@ -3,7 +3,7 @@
 //! Only a bounded number of bytes of entries is taken and not yet on disk. Work that waits for the disk in other places
 //! continues, and may be what frees space.
 //!
-//! **While the log has no reserve** ([`LogStore::is_pressed`]) the node must stay able to take a snapshot, since the
+//! **While the log has no reserve** ([`LogStore::is_out_of_reserve`]) the node must stay able to take a snapshot, since the
 //! log can only be purged behind one, and openraft asks the thread that applies for it. That thread waits for the log
 //! ([`Flusher::wait_for_space`](super::flusher::Flusher::wait_for_space)), which may wait for the purge. So in this state
 //! one message with entries is taken at a time, after all entries before it are on disk, and the commit index in it is
@@ -88,7 +88,7 @@ impl Intake {
 
     /// Waits until a vote for a candidate can be saved at once.
     pub async fn admit_vote(&self) {
-        while self.log.is_pressed() && self.waiting_bytes() > 0 && self.log.is_healthy() {
+        while self.log.is_out_of_reserve() && self.waiting_bytes() > 0 && self.log.is_healthy() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -118,14 +118,14 @@ impl Stream {
             let Some(answers) = self.answers.upgrade() else {
                 return false;
             };
-            let is_pressed = self.intake.log.is_pressed();
-            let waiting_max = if is_pressed {
+            let is_out_of_reserve = self.intake.log.is_out_of_reserve();
+            let waiting_max = if is_out_of_reserve {
                 0
             } else {
                 self.intake.waiting_bytes_max
             };
             let is_space = self.intake.waiting_bytes() <= waiting_max;
-            let is_written = bytes > 0 || is_pressed && self.intake.log.is_new_vote(&request.vote);
+            let is_written = bytes > 0 || is_out_of_reserve && self.intake.log.is_new_vote(&request.vote);
             // A failed log reports its failure to the append.
             if !is_written || is_space || !self.intake.log.is_healthy() {
                 answers.unanswered.lock().push_back(bytes);
@@ -139,7 +139,7 @@ impl Stream {
     /// Lowers the commit index of an admitted `request`, if it would let entries be applied before they are on disk and
     /// that may take for ever.
     pub fn defer(&self, request: &mut AppendEntriesRequest<TypeConfig>) {
-        if !self.intake.log.is_pressed() {
+        if !self.intake.log.is_out_of_reserve() {
             return;
         }
         if !request.entries.is_empty() {

@@ -139,7 +139,7 @@ struct Inner {
     /// Whether this node is about to set its state aside, and serves nothing more.
     stood_down: Arc<AtomicBool>,
     /// The time at which this node last accepted a message, even one without news, from the leader it follows.
-    heard_of_leader: Arc<Mutex<Option<Instant>>>,
+    last_leader_contact: Arc<Mutex<Option<Instant>>>,
     /// Whether commands that take space are admitted.
     has_room: AtomicBool,
     meters: Arc<Meters>,
@@ -201,7 +201,7 @@ impl Consensus {
         if let Some(known) = &options.log_only {
             startup_check::stand_in(&metadata, &log, known)?;
         }
-        startup_check::fit_log(&log, &metadata.durable_position()).await?;
+        startup_check::reconcile_log(&log, &metadata.durable_position()).await?;
         let age_max = Duration::from_millis(options.flush_age_ms);
         let flusher = {
             let (metadata, log, fatal) = (metadata.clone(), log.clone(), fatal.clone());
@@ -210,7 +210,7 @@ impl Consensus {
             let started = quorumfs_runtime::blocking(start).await;
             started.map_err(std::io::Error::other)??
         };
-        let started = Consensus::take_part(
+        let started = Consensus::start_raft(
             options,
             metadata,
             log.clone(),
@@ -234,7 +234,7 @@ impl Consensus {
     }
 
     /// Brings the state up to the entries that the log proves committed, and takes part.
-    async fn take_part(
+    async fn start_raft(
         options: ConsensusOptions,
         metadata: Arc<MetadataStore>,
         log: LogStore,
@@ -304,7 +304,7 @@ impl Consensus {
             recovered: AtomicBool::new(false),
             elections: Elections::default(),
             stood_down,
-            heard_of_leader: Arc::default(),
+            last_leader_contact: Arc::default(),
             has_room: AtomicBool::new(true),
             meters,
             suspects: AtomicBool::new(false),
@@ -316,7 +316,7 @@ impl Consensus {
         let voter = Arc::downgrade(&consensus.0);
         consensus.0.log.on_vote(move |step| {
             if let Some(voter) = voter.upgrade() {
-                Consensus(voter).heed_vote(step);
+                Consensus(voter).note_vote(step);
             }
         });
         consensus.spawn_tasks(network);

@@ -84,12 +84,12 @@ impl Drop for Handle {
     fn drop(&mut self) {
         // A task may need the thread that drops this.
         let is_task = matches!(*self.writer.lock(), Some(Running::Task(_)));
-        if is_task { self.tell_to_stop() } else { self.stop() }
+        if is_task { self.request_stop() } else { self.stop() }
     }
 }
 
 impl Handle {
-    fn tell_to_stop(&self) {
+    fn request_stop(&self) {
         let ticket = self.shared.memory.lock().ticket_last;
         let stop = Queued {
             ticket,
@@ -102,7 +102,7 @@ impl Handle {
 
     /// Ends the writer and waits for its end.
     fn stop(&self) {
-        self.tell_to_stop();
+        self.request_stop();
         let running = self.writer.lock().take();
         match running {
             Some(Running::Thread(thread)) => {
@@ -237,7 +237,7 @@ impl LogStore {
         let _ = self.0.vote_observer.set(VoteObserver(Box::new(told)));
     }
 
-    fn tell_of_vote(&self, step: VoteStep<'_>) {
+    fn notify_vote_observer(&self, step: VoteStep<'_>) {
         if let Some(VoteObserver(told)) = self.0.vote_observer.get() {
             told(step);
         }
@@ -265,14 +265,14 @@ impl LogStore {
 
     /// Whether the reserve for a full disk is used up: from now on every purge matters, and a write may wait long for
     /// space.
-    pub fn is_pressed(&self) -> bool {
+    pub fn is_out_of_reserve(&self) -> bool {
         let counters = &self.0.shared.counters;
         counters.disk_full.load(Ordering::Relaxed) || !counters.reserve_held.load(Ordering::Relaxed)
     }
 
     /// Creates the reserve for a full disk if it is missing and there is space. Blocking.
-    pub fn look_after_reserve(&self) {
-        self.0.shared.try_look_after_reserve(&self.0.directory);
+    pub fn ensure_reserve(&self) {
+        self.0.shared.try_ensure_reserve(&self.0.directory);
     }
 
     /// Whether entry `index`, which has been appended, is on stable storage (or purged).
@@ -494,7 +494,7 @@ where
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (flushed, done) = oneshot::channel();
         let vote = *vote;
-        self.tell_of_vote(VoteStep::Saving(&vote));
+        self.notify_vote_observer(VoteStep::Saving(&vote));
         let start = Instant::now();
         self.queue(0, Operation::Vote { vote, flushed }, |memory, _| {
             memory.vote = Some(vote);
@@ -502,7 +502,7 @@ where
         })?;
         match done.await {
             Ok(result) => {
-                self.tell_of_vote(VoteStep::Saved(start.elapsed()));
+                self.notify_vote_observer(VoteStep::Saved(start.elapsed()));
                 result
             }
             Err(_) => Err(io::Error::other("the log was closed before the vote was written")),
@@ -534,7 +534,7 @@ where
             sized.push((Arc::new(entry), bytes));
         }
         self.room().await?;
-        crate::types::tell_of_requests(sized.iter().map(|(entry, _)| &**entry), "in the log");
+        crate::types::trace_requests(sized.iter().map(|(entry, _)| &**entry), "in the log");
         let bytes = sized.iter().map(|(_, bytes)| u64::from(*bytes)).sum();
         let operation = Operation::Append {
             entries: sized.iter().map(|(entry, _)| entry.clone()).collect(),

@@ -14,7 +14,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 const PRESSED_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time that a purge may wait for a follower that streams from the log, if the log is too long or its disk too
 /// full.
-const PURGE_PATIENCE: Duration = Duration::from_secs(1);
+const PURGE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Least time between two handovers of leadership: if all disks are slow, leadership would move in circles.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 /// Below this many log files of free space, commands that take space are refused.
@@ -37,7 +37,7 @@ impl Last {
 
 /// The requests to openraft that bound the log's length.
 #[derive(Default)]
-struct Asked {
+struct LogRequests {
     snapshot: Last,
     /// The entry up to which a purge was requested.
     purge_upto: u64,
@@ -47,30 +47,30 @@ struct Asked {
 
 impl Consensus {
     pub(super) async fn run_maintenance(self) {
-        let (mut asked, mut hand_on) = (Asked::default(), Last::default());
+        let (mut requests, mut hand_on) = (LogRequests::default(), Last::default());
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            self.decide_whether_to_stand();
-            self.look_for_space().await;
-            // A node in trouble keeps its log unchanged, since it may have nothing else: see `StateMachine::held_up`.
+            self.update_election_switch();
+            self.check_free_space().await;
+            // A node in trouble keeps its log unchanged, since it may have nothing else: see `StateMachine::stall_or_fail`.
             // Only the space on its disk bounds the log then.
             if self.trouble().is_some() {
                 continue;
             }
-            self.bound_log(&mut asked).await;
-            self.end_streams_that_hold_up(&mut asked);
+            self.bound_log(&mut requests).await;
+            self.end_streams_that_block_purge(&mut requests);
             self.transfer_if_slow(&mut hand_on).await;
         }
     }
 
-    async fn look_for_space(&self) {
+    async fn check_free_space(&self) {
         let status = self.0.log.status();
         if !status.reserve_held {
             // Not awaited: creating the reserve takes long on a slow disk, and a lack of space is noticed at once.
             let log = self.0.log.clone();
-            drop(quorumfs_runtime::blocking(move || log.look_after_reserve()));
+            drop(quorumfs_runtime::blocking(move || log.ensure_reserve()));
         }
         let directory = self.0.options.directory.clone();
         let needed_bytes = SPACE_FILES_MIN * self.0.options.wal.file_bytes;
@@ -93,46 +93,46 @@ impl Consensus {
 
     /// Requests a snapshot when the log has grown by many bytes since the last, and purges whole files behind it. If
     /// the disk is full and the reserve used up, it does so as soon as that frees space, and as much as possible.
-    async fn bound_log(&self, asked: &mut Asked) {
+    async fn bound_log(&self, requests: &mut LogRequests) {
         let raft = &self.0.raft;
         let taken = self.0.watched.borrow_watched().snapshot;
-        let is_pressed = self.0.log.is_pressed();
+        let is_out_of_reserve = self.0.log.is_out_of_reserve();
         let grown = self.0.log.bytes_after(taken.map(|id| id.index));
         let is_large = grown > self.0.options.snapshot_log_bytes + self.0.options.wal.file_bytes;
-        let gives_space = is_pressed
-            && self.purgeable_behind(self.0.metadata.durable_position().index, 0) > asked.purge_upto;
+        let gives_space = is_out_of_reserve
+            && self.purgeable_behind(self.0.metadata.durable_position().index, 0) > requests.purge_upto;
         let is_behind = taken.map_or(0, |id| id.index) < self.0.metadata.durable_position().index;
-        if is_large && asked.snapshot.due(REQUEST_INTERVAL)
-            || gives_space && is_behind && asked.snapshot.due(PRESSED_REQUEST_INTERVAL)
+        if is_large && requests.snapshot.due(REQUEST_INTERVAL)
+            || gives_space && is_behind && requests.snapshot.due(PRESSED_REQUEST_INTERVAL)
         {
             // An error means that openraft has stopped, which is reported elsewhere.
             let _ = raft.trigger().snapshot().await;
         }
         let Some(taken) = taken else { return };
-        let keep_bytes = if is_pressed {
+        let keep_bytes = if is_out_of_reserve {
             0
         } else {
             self.0.options.keep_log_bytes
         };
         let upto = self.purgeable_behind(taken.index, keep_bytes);
-        if upto > asked.purge_upto {
-            asked.purge_upto = upto;
+        if upto > requests.purge_upto {
+            requests.purge_upto = upto;
             let _ = raft.trigger().purge_log(upto).await;
         }
     }
 
     /// openraft does not purge entries that a follower still gets from the log. A follower that is slightly behind
     /// delays the purge; if the log becomes too long or the disk too full, the follower gets a snapshot instead.
-    fn end_streams_that_hold_up(&self, asked: &mut Asked) {
+    fn end_streams_that_block_purge(&self, requests: &mut LogRequests) {
         let purged = self.metrics().purged.map_or(0, |log_id| log_id.index);
-        if purged >= asked.purge_upto || !self.is_leader() {
-            asked.waits_since = None;
+        if purged >= requests.purge_upto || !self.is_leader() {
+            requests.waits_since = None;
             return;
         }
-        let waits_since = *asked.waits_since.get_or_insert_with(Instant::now);
+        let waits_since = *requests.waits_since.get_or_insert_with(Instant::now);
         let is_long = self.0.log.weight_bytes() >= self.0.options.hold_log_bytes_max;
-        if waits_since.elapsed() >= PURGE_PATIENCE && (is_long || self.0.log.is_pressed()) {
-            self.0.cutoff.raise(asked.purge_upto);
+        if waits_since.elapsed() >= PURGE_WAIT_MAX && (is_long || self.0.log.is_out_of_reserve()) {
+            self.0.cutoff.raise(requests.purge_upto);
         }
     }
 

@@ -34,7 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::commit_only;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
-use super::heartbeats::{Doubt, Heartbeats, SlowLinks};
+use super::heartbeats::{Heartbeats, LivenessEpoch, SlowLinks};
 use super::repeats::{Previous, REPEATS_KEY};
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
@@ -94,7 +94,7 @@ pub struct NetworkFactory {
     fatal: FatalSignal,
     /// Whether the sender's state is unreliable: its log is sent to others, its state is not.
     stood_down: Arc<AtomicBool>,
-    pub(super) doubt: Doubt,
+    pub(super) liveness_epoch: LivenessEpoch,
     pub(super) slow_links: SlowLinks,
 }
 
@@ -115,13 +115,13 @@ impl NetworkFactory {
             cutoff,
             fatal,
             stood_down,
-            doubt: Doubt::default(),
+            liveness_epoch: LivenessEpoch::default(),
             slow_links: SlowLinks::default(),
         }
     }
 
     /// Asks `member` whether it is running and could lead.
-    pub async fn ask_whether_it_can_lead(&self, member: &Member) -> Result<(), String> {
+    pub async fn check_can_lead(&self, member: &Member) -> Result<(), String> {
         let ask = async {
             let peer = self.transport.peer(member, Purpose::Raft);
             let mut peer = peer.map_err(|error| error.to_string())?;
@@ -156,7 +156,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     async fn new_heartbeat_client(&mut self, target: VoterId, node: &Addresses) -> PeerNetwork {
         PeerNetwork {
             heartbeats: Some((
-                Heartbeats::new(self.doubt.clone(), self.slow_links.clone()),
+                Heartbeats::new(self.liveness_epoch.clone(), self.slow_links.clone()),
                 Arc::default(),
             )),
             ..self.new_client(target, node).await
@@ -171,7 +171,7 @@ pub struct PeerNetwork {
     target: VoterId,
     addresses: Addresses,
     /// Set if its appends are heartbeats, with the dialogues in which none is in flight.
-    heartbeats: Option<(Heartbeats, Arc<Mutex<Vec<Dialogue>>>)>,
+    heartbeats: Option<(Heartbeats, Arc<Mutex<Vec<AppendChannel>>>)>,
 }
 
 impl PeerNetwork {
@@ -204,17 +204,17 @@ impl PeerNetwork {
     /// which matters on a slow link.
     async fn heartbeat(
         self,
-        idle: Arc<Mutex<Vec<Dialogue>>>,
+        idle: Arc<Mutex<Vec<AppendChannel>>>,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        let dialogue = idle.lock().pop();
-        let Some((answer, dialogue)) = self.append_in(dialogue, request).await else {
+        let channel = idle.lock().pop();
+        let Some((answer, channel)) = self.append_in(channel, request).await else {
             // The others have most likely lost their connection too.
             idle.lock().clear();
             return unanswered();
         };
         // The peer ends the stream after a refusal.
-        idle.lock().extend(answer.is_ok().then_some(dialogue));
+        idle.lock().extend(answer.is_ok().then_some(channel));
         Ok(answer)
     }
 
@@ -239,7 +239,7 @@ impl PeerNetwork {
 }
 
 /// A stream of appends to one peer, beside that of openraft, on which each is answered before the next is sent.
-pub struct Dialogue {
+pub struct AppendChannel {
     requests: mpsc::Sender<wire::RaftMessage>,
     answers: tonic::Streaming<wire::RaftMessage>,
     /// `None` if the peer does not understand abbreviations.
@@ -248,30 +248,30 @@ pub struct Dialogue {
 }
 
 impl PeerNetwork {
-    /// Sends `request` in `dialogue`, or in a new one; returns the answer, and the dialogue for the next request. `None` if it fails.
+    /// Sends `request` in `channel`, or in a new one; returns the answer, and the channel for the next request. `None` if it fails.
     ///
-    /// A caller that gives up loses the dialogue, so no late answer is taken for that of another request.
+    /// A caller that gives up loses the channel, so no late answer is taken for that of another request.
     pub async fn append_in(
         &self,
-        dialogue: Option<Dialogue>,
+        channel: Option<AppendChannel>,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Option<(StreamAppendResult<TypeConfig>, Dialogue)> {
+    ) -> Option<(StreamAppendResult<TypeConfig>, AppendChannel)> {
         let message = to_wire(&self.address(request));
-        let mut dialogue = match dialogue {
-            Some(mut dialogue) => {
-                let message = match &mut dialogue.previous_request {
+        let mut channel = match channel {
+            Some(mut channel) => {
+                let message = match &mut channel.previous_request {
                     Some(previous) => previous.abbreviate(message),
                     None => message,
                 };
-                dialogue.requests.try_send(message).ok()?;
-                dialogue
+                channel.requests.try_send(message).ok()?;
+                channel
             }
             None => {
                 let (requests, outgoing) = mpsc::channel(1);
                 requests.try_send(message).ok()?;
                 let mut peer = self.peer(Purpose::Raft).ok()?;
                 let opened = peer.append_entries(ReceiverStream::new(outgoing)).await.ok()?;
-                Dialogue {
+                AppendChannel {
                     requests,
                     previous_request: opened
                         .metadata()
@@ -282,9 +282,9 @@ impl PeerNetwork {
                 }
             }
         };
-        let answer = dialogue.answers.message().await.ok()??;
-        let answer = dialogue.previous_reply.expand(answer);
-        Some((from_wire(&answer).ok()?, dialogue))
+        let answer = channel.answers.message().await.ok()??;
+        let answer = channel.previous_reply.expand(answer);
+        Some((from_wire(&answer).ok()?, channel))
     }
 }
 

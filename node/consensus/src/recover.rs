@@ -13,7 +13,7 @@ use super::fatal::FatalSignal;
 use super::log::{LogStore, read_held};
 use super::options::ConsensusOptions;
 use super::position::decode_position;
-use super::startup_check::{fit_log, missed_cut};
+use super::startup_check::{missed_truncation, reconcile_log};
 use super::types::{Entry, LogId, TypeConfig, Vote, VoterId, member};
 use super::wal::WalError;
 use super::wal::files::WalDirectory;
@@ -24,7 +24,7 @@ use quorumfs_metadata::Position;
 /// # Errors
 /// [`WalError::UnknownVersion`].
 pub fn require_known_log(directory: &std::path::Path) -> Result<(), WalError> {
-    match WalDirectory::look_at(directory) {
+    match WalDirectory::inspect(directory) {
         Err(later @ WalError::UnknownVersion { .. }) => Err(later),
         _ => Ok(()),
     }
@@ -48,14 +48,14 @@ impl Remains {
     /// Reads the log that belongs to metadata at `state`, and changes nothing. Blocking. An error that costs the incarnation
     /// means that this node has lost entries or promises: the cluster must not be continued from it.
     pub fn read(options: ConsensusOptions, state: Position) -> Result<Remains, ConsensusError> {
-        let mut log = WalDirectory::look_at(&options.directory)?;
+        let mut log = WalDirectory::inspect(&options.directory)?;
         if log.is_empty() {
             return Err(match state.log_id {
                 Some(_) => ConsensusError::LogLost { index: state.index },
                 None => ConsensusError::AllLost,
             });
         }
-        if let Some(applied) = missed_cut(&log, &state)? {
+        if let Some(applied) = missed_truncation(&log, &state)? {
             log.truncate_after(None);
             log.purge(applied);
         }
@@ -88,7 +88,7 @@ impl Remains {
         let opened =
             quorumfs_runtime::blocking(move || LogStore::open(&directory, &wal, FatalSignal::default()));
         let mut log = opened.await.map_err(std::io::Error::other)??;
-        fit_log(&log, &self.state).await?;
+        reconcile_log(&log, &self.state).await?;
         let id = VoterId(own.id);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let (last_term, next) = self.last.map_or((0, 0), |(term, index)| (term, index + 1));

@@ -59,7 +59,7 @@ impl Consensus {
             client_abbreviates.fetch_or(request.payload.is_empty(), Ordering::Relaxed);
             previous_request.expand(request)
         });
-        let answers = self.answer_appends(requests).map_ok(move |answer| {
+        let answers = self.respond_to_appends(requests).map_ok(move |answer| {
             if may_abbreviate.load(Ordering::Relaxed) {
                 previous_reply.abbreviate(answer)
             } else {
@@ -73,7 +73,7 @@ impl Consensus {
         response
     }
 
-    fn answer_appends<S>(&self, incoming: S) -> BoxStream<'static, Result<wire::RaftMessage, Status>>
+    fn respond_to_appends<S>(&self, incoming: S) -> BoxStream<'static, Result<wire::RaftMessage, Status>>
     where
         S: Stream<Item = Result<wire::RaftMessage, Status>> + Send + 'static,
     {
@@ -98,7 +98,7 @@ impl Consensus {
                 let request = request.map_err(|status| *refused.lock() = Some(status)).ok();
                 futures::future::ready(request)
             });
-        let heard = self.0.heard_of_leader.clone();
+        let heard = self.0.last_leader_contact.clone();
         let answers = self.0.raft.stream_append(requests).map(move |answer| {
             taken.answered();
             match answer {

@@ -19,8 +19,8 @@ use super::wal::memory::LogMemory;
 use quorumfs_metadata::{MetadataStore, Position};
 
 /// Makes `log` fit the state at position `state`, if possible.
-pub async fn fit_log(log: &LogStore, state: &Position) -> Result<(), ConsensusError> {
-    let Some(applied) = log.with_index(|index| missed_cut(index, state))? else {
+pub async fn reconcile_log(log: &LogStore, state: &Position) -> Result<(), ConsensusError> {
+    let Some(applied) = log.with_index(|index| missed_truncation(index, state))? else {
         return Ok(());
     };
     tracing::warn!(%applied, "the log was not cut behind the last snapshot; it is cut now");
@@ -34,7 +34,7 @@ pub async fn fit_log(log: &LogStore, state: &Position) -> Result<(), ConsensusEr
 }
 
 /// Checks that `log` and `state` belong together. Returns the last applied entry if the log must be cut to end there.
-pub fn missed_cut(log: &LogMemory, state: &Position) -> Result<Option<LogId>, ConsensusError> {
+pub fn missed_truncation(log: &LogMemory, state: &Position) -> Result<Option<LogId>, ConsensusError> {
     let (applied, _) = decode_position(state)?;
     let held = log.range();
     let next = applied.map_or(0, |applied| applied.index + 1);

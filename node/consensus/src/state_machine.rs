@@ -66,7 +66,7 @@ pub struct Outlets {
     pub effects: mpsc::Sender<AppliedEffects>,
     /// The state at the last entry that asked for a comparison, until it is taken.
     pub audited: Arc<Mutex<Option<View>>>,
-    /// Whether the node already takes part: see [`StateMachine::held_up`].
+    /// Whether the node already takes part: see [`StateMachine::stall_or_fail`].
     pub takes_part: Arc<AtomicBool>,
     /// Whether nothing is applied, because there is no state to apply it to.
     pub log_only: bool,
@@ -117,8 +117,8 @@ impl StateMachine {
     ) -> Result<StateMachine, codec::DecodeError> {
         let position = metadata.position();
         let (_, membership) = decode_position(&position)?;
-        let told_through = &meters.effects.through_index;
-        told_through.store(position.index, Ordering::Release);
+        let set_effects_through = &meters.effects.through_index;
+        set_effects_through.store(position.index, Ordering::Release);
         Ok(StateMachine {
             metadata,
             flusher,
@@ -134,7 +134,7 @@ impl StateMachine {
     /// Applies some entries; on a full disk only those that the log has on disk, since the rest may wait for a purge
     /// behind them.
     fn apply_some(&mut self, mut entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
-        if self.log.is_pressed() {
+        if self.log.is_out_of_reserve() {
             let flushed = entries.partition_point(|(entry, _)| self.log.is_flushed(entry.log_id.index));
             if flushed > 0 && flushed < entries.len() {
                 let rest = entries.split_off(flushed);
@@ -174,7 +174,7 @@ impl StateMachine {
                             .map_err(|bad| self.fatal.raise("read the content of a command", bad))?;
                         self.flusher.store(log_id.index, &chunk)?;
                     }
-                    crate::types::tell_of_requests([&entry], "applied");
+                    crate::types::trace_requests([&entry], "applied");
                     consequences.named.extend(applied.effects.named);
                     consequences.dead.extend(applied.effects.dead);
                     let (by, changed) = (applied.effects.changed_by, &applied.effects.changed);
@@ -230,10 +230,10 @@ impl StateMachine {
         if !(named.is_empty() && dead.is_empty()) {
             self.tell(AppliedEffects::Entries { index, named, dead });
         }
-        self.told_through(index);
+        self.set_effects_through(index);
     }
 
-    fn told_through(&self, index: u64) {
+    fn set_effects_through(&self, index: u64) {
         let through = &self.meters.effects.through_index;
         through.store(index, Ordering::Release);
     }
@@ -258,7 +258,7 @@ impl StateMachine {
     /// Handles a failed step. If only the state is lost, the node continues to vote and to keep the log until it may
     /// leave, so that other nodes that fail at the same time can be healed: applying waits, and openraft is not told.
     /// The code that runs the node is told ([`FatalSignal`]), and makes sure that the node does not lead.
-    async fn held_up<T>(&self, error: FatalError) -> io::Result<T> {
+    async fn stall_or_fail<T>(&self, error: FatalError) -> io::Result<T> {
         // The first failure shows what is lost; later ones may be its consequences.
         let error = self.fatal.raised().unwrap_or(error);
         if error.costs_state() && self.outlets.takes_part.load(Ordering::Acquire) {
@@ -318,7 +318,7 @@ impl StateMachine {
         self.tell(AppliedEffects::Installed {
             index: position.index,
         });
-        self.told_through(position.index);
+        self.set_effects_through(position.index);
         Ok(())
     }
 }
@@ -402,7 +402,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 Wait::InPlace
             };
             if let Err(error) = self.or_stop(wait, "apply commands", |this| this.apply_some(batch)) {
-                return self.held_up(error).await;
+                return self.stall_or_fail(error).await;
             }
         }
         Ok(())
@@ -430,7 +430,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         });
         match installed {
             Ok(()) => Ok(()),
-            Err(error) => self.held_up(error).await,
+            Err(error) => self.stall_or_fail(error).await,
         }
     }
 
@@ -439,7 +439,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> io::Result<Option<openraft::alias::SnapshotOf<TypeConfig, SnapshotData>>> {
         let snapshot = match held_snapshot(&self.metadata) {
             Ok(snapshot) => snapshot,
-            Err(error) => return self.held_up(self.fatal.raise("open a snapshot", error)).await,
+            Err(error) => {
+                return self
+                    .stall_or_fail(self.fatal.raise("open a snapshot", error))
+                    .await;
+            }
         };
         Ok(Some(snapshot).filter(|snapshot| snapshot.meta.last_log_id.is_some()))
     }

@@ -151,7 +151,7 @@ impl Consensus {
         }
         let silence_ms_max = u128::from(2 * self.0.options.timings.election_ms_max);
         if !self.is_leader()
-            && let Some(heard) = *self.0.heard_of_leader.lock()
+            && let Some(heard) = *self.0.last_leader_contact.lock()
             && heard.elapsed().as_millis() > silence_ms_max
         {
             let seconds = heard.elapsed().as_secs();

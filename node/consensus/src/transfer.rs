@@ -41,7 +41,7 @@ impl Consensus {
     /// Asks the voter `to` to take over. It does so if it can lead and its log is as long.
     ///
     /// # Errors
-    /// [`ConsensusError::HandOn`] if it cannot lead.
+    /// [`ConsensusError::Transfer`] if it cannot lead.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), ConsensusError> {
         self.hand_on([to]).await.map(drop)
     }
@@ -50,7 +50,7 @@ impl Consensus {
     /// [`Consensus::rank_successors`] takes precedence over the order of `candidates`.
     ///
     /// # Errors
-    /// [`ConsensusError::HandOn`] with the refusals if none can lead.
+    /// [`ConsensusError::Transfer`] with the refusals if none can lead.
     pub async fn hand_on(
         &self,
         candidates: impl IntoIterator<Item = NodeId>,
@@ -60,7 +60,7 @@ impl Consensus {
             let id = VoterId(candidate);
             let membership = self.metrics().membership_config;
             let asked = match membership.get_node(&id) {
-                Some(node) => self.0.network.ask_whether_it_can_lead(&member(id, node)).await,
+                Some(node) => self.0.network.check_can_lead(&member(id, node)).await,
                 None => Err("it is no member".to_string()),
             };
             match asked {
@@ -75,7 +75,7 @@ impl Consensus {
                 Err(refusal) => refusals.push(format!("node {candidate}: {refusal}")),
             }
         }
-        Err(ConsensusError::HandOn(if refusals.is_empty() {
+        Err(ConsensusError::Transfer(if refusals.is_empty() {
             "no other voter has all entries".to_string()
         } else {
             refusals.join("; ")
@@ -134,7 +134,7 @@ impl Consensus {
     /// From now on this node serves nothing and does not stand for election.
     pub fn stand_down(&self) {
         self.0.stood_down.store(true, Ordering::Release);
-        self.decide_whether_to_stand();
+        self.update_election_switch();
     }
 
     /// Stands down, and hands leadership to a voter for which `may_lead` returns true. Returns when this node does not
@@ -180,7 +180,7 @@ impl Consensus {
         if let Some(trouble) = self.trouble() {
             return Err(format!("the leader cannot check this: {trouble}"));
         }
-        self.0.network.doubt.raise();
+        self.0.network.liveness_epoch.raise();
         let asked = Instant::now();
         let _ = self.0.raft.trigger().heartbeat().await;
         let mut must_hold = None;

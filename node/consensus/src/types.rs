@@ -64,7 +64,7 @@ pub fn member(id: VoterId, addresses: &Addresses) -> Member {
 }
 
 /// Tells who follows requests (`requests=debug`) that the commands of sessions among `entries` have made a `step` on this node.
-pub fn tell_of_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &str) {
+pub fn trace_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &str) {
     if !tracing::enabled!(target: "requests", tracing::Level::DEBUG) {
         return;
     }

@@ -247,7 +247,7 @@ impl Index {
 
     /// Sets aside the copy of `id` at `place`, which failed its check: it is no longer held, but its record stays as
     /// long as at most `bytes_max` are set aside. Returns the copies that must be removed for that.
-    pub fn set_aside(&self, id: ChunkId, place: RecordLocation, bytes_max: u64) -> Vec<Removed> {
+    pub fn quarantine(&self, id: ChunkId, place: RecordLocation, bytes_max: u64) -> Vec<Removed> {
         let mut inner = self.inner.write();
         if inner.places.get(&id) != Some(&place) {
             return Vec::new();
@@ -265,7 +265,7 @@ impl Index {
     }
 
     /// Removes the copies of these chunks that were set aside.
-    pub fn take_aside(&self, ids: &[ChunkId]) -> Vec<Removed> {
+    pub fn take_quarantined(&self, ids: &[ChunkId]) -> Vec<Removed> {
         let mut inner = self.inner.write();
         let mut gone = Vec::new();
         for id in ids {
@@ -280,12 +280,12 @@ impl Index {
     }
 
     /// Whether a copy of `id` was set aside.
-    pub fn is_aside(&self, id: ChunkId) -> bool {
+    pub fn is_quarantined(&self, id: ChunkId) -> bool {
         self.inner.read().aside.contains_key(&id)
     }
 
     /// Whether `segment` has a record that was set aside.
-    pub fn has_aside(&self, segment: &Segment) -> bool {
+    pub fn has_quarantined(&self, segment: &Segment) -> bool {
         let inner = self.inner.read();
         inner
             .aside

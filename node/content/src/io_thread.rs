@@ -138,7 +138,7 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
             if together.is_empty() {
                 break;
             }
-            writer.append_whole(together.iter().map(|put| &put.chunk));
+            writer.append_full_size(together.iter().map(|put| &put.chunk));
             for put in together {
                 match writer.append(&put.chunk) {
                     Ok(_) => put_waiters.push((put.done, put.admission)),

@@ -34,12 +34,12 @@ pub(super) fn set_aside(path: &Path) -> Result<PathBuf, ContentError> {
 
 /// Returns the files in `directory` that were set aside, now or by an earlier process, by name.
 pub(super) fn files_set_aside(directory: &Path) -> Vec<PathBuf> {
-    let is_aside = |path: &PathBuf| {
+    let is_quarantined = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default();
         name.to_string_lossy().starts_with(QUARANTINE_PREFIX)
     };
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_aside).collect();
+    let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_quarantined).collect();
     files.sort();
     files
 }

@@ -31,7 +31,7 @@ const SPARSE_PART: u64 = 2;
 const SPARSE_BYTES_MIN: u64 = 64 << 10;
 
 /// Most bytes of bad copies that are kept until good ones have been written; beyond it they are removed at once.
-const ASIDE_BYTES_MAX: u64 = 256 << 20;
+const QUARANTINE_BYTES_MAX: u64 = 256 << 20;
 
 /// The result of [`ContentStore::quarantine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl ContentStore {
             Err(error) if !error.is_bad_copy() => return Err(error),
             Ok(_) | Err(_) => {}
         }
-        let gone = self.index.set_aside(id, place, ASIDE_BYTES_MAX);
+        let gone = self.index.quarantine(id, place, QUARANTINE_BYTES_MAX);
         if let Err(error) = self.release(gone) {
             // The space is freed with the segment.
             tracing::warn!(%error, chunk = %id, "cannot free the space of a bad copy; it is freed with its segment");
@@ -121,7 +121,7 @@ impl ContentStore {
     pub fn forget_aside(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
         self.writer.fault.check()?;
         let _one_at_a_time = self.reclaim.lock();
-        let removed = self.index.take_aside(ids);
+        let removed = self.index.take_quarantined(ids);
         if removed.is_empty() {
             return Ok(0);
         }
@@ -138,7 +138,7 @@ impl ContentStore {
         let mut sparse = Vec::new();
         for segment in self.index.segments() {
             let is_sealed = segment.is_sealed();
-            let is_sparse = is_sealed && !self.index.has_aside(&segment) && {
+            let is_sparse = is_sealed && !self.index.has_quarantined(&segment) && {
                 let (taken, live) = (allocated_bytes(&segment)?, segment.live_bytes());
                 live <= taken / SPARSE_PART && taken - live >= SPARSE_BYTES_MIN
             };

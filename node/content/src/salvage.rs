@@ -32,7 +32,7 @@ pub(super) struct Salvaged {
     /// Pages that could not be read.
     pub(super) unreadable_pages: u64,
     /// Offset from which the file was not read, because of too many unreadable pages.
-    pub(super) not_looked_at_from: Option<u64>,
+    pub(super) unread_from: Option<u64>,
 }
 
 impl ContentStore {
@@ -43,8 +43,8 @@ impl ContentStore {
             match self.salvage(&path, salt) {
                 Ok((salvaged, aside)) => {
                     set_aside.files += 1;
-                    set_aside.partly_read += u64::from(salvaged.not_looked_at_from.is_some());
-                    let advice = match salvaged.not_looked_at_from {
+                    set_aside.partly_read += u64::from(salvaged.unread_from.is_some());
+                    let advice = match salvaged.unread_from {
                         None => String::from("all of it was read: remove the file"),
                         Some(offset) => format!(
                             "it was not read beyond offset {offset}, where readable chunks may be: keep \
@@ -104,12 +104,12 @@ impl ContentStore {
         let records = readable_records(file, salt, file_bytes, &mut tolerance)
             .map_err(|source| ContentError::io("scan a segment in", &self.writer.directory, source))?;
         salvaged.unreadable_pages = tolerance.unreadable_pages();
-        salvaged.not_looked_at_from = tolerance.gave_up_at();
+        salvaged.unread_from = tolerance.gave_up_at();
         for header in records {
             if header.mark == Mark::Dead || self.contains(header.id) {
                 continue;
             }
-            match whole_record(file, &header, salt) {
+            match intact_record(file, &header, salt) {
                 Some(chunk) => {
                     self.append(&chunk)?;
                     salvaged.chunks += 1;
@@ -122,7 +122,7 @@ impl ContentStore {
 }
 
 /// Returns the chunk of a record; `None` if it cannot be read whole or does not match its checksums.
-fn whole_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
+fn intact_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
     let layout = header.layout;
     let mut head = vec![0; layout.head_bytes()];
     read_exact_at(file, &mut head, layout.position).ok()?;

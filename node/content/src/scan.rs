@@ -59,7 +59,7 @@ pub struct Condition {
 ///
 /// # Errors
 /// [`ContentError::UnknownVersion`] if a later program wrote it.
-pub fn has_whole_header(file: &File, path: &Path) -> Result<bool, ContentError> {
+pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError> {
     let mut header = [0; SEGMENT_HEADER_BYTES as usize];
     match read_exact_at(file, &mut header, 0) {
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
@@ -87,7 +87,7 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         .map_err(failed("open"))?;
     let file_bytes = file.metadata().map_err(failed("inspect"))?.len();
     let mut condition = Condition {
-        header_corrupt: !has_whole_header(&file, &path)?,
+        header_corrupt: !has_intact_header(&file, &path)?,
         ..Condition::default()
     };
 

@@ -25,7 +25,7 @@ use super::io_thread::IoThread;
 use super::options::{ContentOptions, Unlisted};
 use super::quarantine::{Unreadable, files_set_aside, quarantine_directory};
 use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
-use super::scan::{Condition, has_whole_header, open_segment};
+use super::scan::{Condition, has_intact_header, open_segment};
 use super::segment::{Segment, drop_cached, parse_file_name};
 use super::space::Space;
 use super::writer::{Appended, OpenSegment, SegmentWriter};
@@ -106,7 +106,7 @@ impl ContentStore {
     /// [`ContentError::UnknownVersion`].
     pub fn require_known_format(directory: &Path) -> Result<(), ContentError> {
         for (_, _, path) in list_segments(directory).unwrap_or_default() {
-            let header = File::open(&path).map(|file| has_whole_header(&file, &path));
+            let header = File::open(&path).map(|file| has_intact_header(&file, &path));
             if let Ok(Err(later @ ContentError::UnknownVersion { .. })) = header {
                 return Err(later);
             }

@@ -308,7 +308,7 @@ impl SegmentWriter {
         let length = chunk.length();
         // At an opening the record in the newest segment counts, and that must not be a bad one.
         let is_late_enough = |active: &OpenSegment| {
-            active.segment.sequence + 1 == tail.next_sequence || !self.index.is_aside(chunk.id())
+            active.segment.sequence + 1 == tail.next_sequence || !self.index.is_quarantined(chunk.id())
         };
         let fits = |active: &OpenSegment| active.fits(length) && is_late_enough(active);
         if !tail.active.as_ref().is_some_and(fits) {

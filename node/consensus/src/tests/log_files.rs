@@ -494,7 +494,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
             () = is_full => break index - 1,
         }
     };
-    assert!(log.status().disk_full && log.is_pressed());
+    assert!(log.status().disk_full && log.is_out_of_reserve());
     assert!(log.is_flushed(last - 1) && !log.is_flushed(last));
     log.wait_flushed(last - 1).unwrap();
     // No more is taken from the leader, and nothing that waits is applied; requests that ask who leads are answered.
@@ -533,7 +533,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
     answers.answered();
     assert!(stream.admit(&more, 8 << 10).await);
     stream.defer(&mut more);
-    let said = if log.is_pressed() { last } else { last + 1 };
+    let said = if log.is_out_of_reserve() { last } else { last + 1 };
     assert_eq!(more.leader_commit, Some(log_id(1, said)));
     drop(answers);
     assert!(!stream.admit(&more, 8 << 10).await, "nobody waits for its answer");

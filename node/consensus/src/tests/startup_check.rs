@@ -7,7 +7,7 @@ use super::{append, entry, log_id, vote};
 use crate::error::ConsensusError;
 use crate::fatal::FatalSignal;
 use crate::log::LogStore;
-use crate::startup_check::fit_log;
+use crate::startup_check::reconcile_log;
 use crate::types::LogId;
 use crate::wal::WalOptions;
 use quorumfs_metadata::Position;
@@ -34,7 +34,7 @@ async fn a_state_before_a_purged_log_is_not_applied_to() {
     log.purge(log_id(3, 4)).await.unwrap();
     // The metadata are gone, or older.
     for state in [Position::default(), state(log_id(3, 3))] {
-        let refused = fit_log(&log, &state).await.unwrap_err();
+        let refused = reconcile_log(&log, &state).await.unwrap_err();
         assert!(
             matches!(refused, ConsensusError::Hole { first: 5, .. }),
             "{refused}"
@@ -42,13 +42,13 @@ async fn a_state_before_a_purged_log_is_not_applied_to() {
         assert!(refused.costs_incarnation());
     }
     for applied in [4, 7, 9, 20] {
-        fit_log(&log, &state(log_id(3, applied))).await.unwrap();
+        reconcile_log(&log, &state(log_id(3, applied))).await.unwrap();
     }
     assert_eq!(log.range(), 5..10);
     // The result is the same after all entries are purged.
     log.purge(log_id(3, 9)).await.unwrap();
-    assert!(fit_log(&log, &Position::default()).await.is_err());
-    fit_log(&log, &state(log_id(3, 9))).await.unwrap();
+    assert!(reconcile_log(&log, &Position::default()).await.is_err());
+    reconcile_log(&log, &state(log_id(3, 9))).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -72,7 +72,7 @@ async fn a_log_that_was_not_cut_behind_a_snapshot_is_cut() {
     for applied in [log_id(5, 9), log_id(5, 7), log_id(5, 0)] {
         let folder = tempfile::tempdir().unwrap();
         let mut log = log_of(&folder, 9).await;
-        fit_log(&log, &state(applied)).await.unwrap();
+        reconcile_log(&log, &state(applied)).await.unwrap();
         let found = log.get_log_state().await.unwrap();
         assert_eq!(
             (found.last_purged_log_id, found.last_log_id),
@@ -93,7 +93,7 @@ async fn a_log_that_knows_better_than_the_state_costs_the_incarnation() {
     let folder = tempfile::tempdir().unwrap();
     let log = log_of(&folder, 9).await;
     for applied in [log_id(2, 5), log_id(2, 12)] {
-        let refused = fit_log(&log, &state(applied)).await.unwrap_err();
+        let refused = reconcile_log(&log, &state(applied)).await.unwrap_err();
         assert!(
             matches!(refused, ConsensusError::Contradiction { .. }),
             "{refused}"

@@ -277,7 +277,7 @@ impl WalDirectory {
     }
 
     /// Returns the log at `path`, which is empty if there is none. Changes nothing.
-    pub fn look_at(path: &Path) -> Result<LogMemory, WalError> {
+    pub fn inspect(path: &Path) -> Result<LogMemory, WalError> {
         let mut memory = LogMemory::new(0);
         if path.exists() {
             let path = path.to_path_buf();

@@ -97,13 +97,13 @@ pub struct Shared {
 
 impl Shared {
     /// Checks whether the reserve exists, and creates it if there is space.
-    fn look_after_reserve(&self, directory: &WalDirectory) {
+    fn ensure_reserve(&self, directory: &WalDirectory) {
         let _alone = self.reserve.lock();
         self.note_reserve(directory.ensure_reserve());
     }
 
-    /// Like `look_after_reserve`, unless another thread is doing it.
-    pub fn try_look_after_reserve(&self, directory: &WalDirectory) {
+    /// Like `ensure_reserve`, unless another thread is doing it.
+    pub fn try_ensure_reserve(&self, directory: &WalDirectory) {
         if let Some(_alone) = self.reserve.try_lock() {
             self.note_reserve(directory.ensure_reserve());
         }
@@ -146,7 +146,7 @@ impl WalWriter {
         options: &WalOptions,
     ) -> WalWriter {
         // Before anybody can ask: a log without its reserve counts as full.
-        shared.look_after_reserve(&directory);
+        shared.ensure_reserve(&directory);
         let written = {
             let memory = shared.memory.lock();
             Start {
@@ -386,7 +386,7 @@ impl WalWriter {
         }
         self.open = next;
         self.entries = 0;
-        self.shared.look_after_reserve(&self.directory);
+        self.shared.ensure_reserve(&self.directory);
         Ok(())
     }
 
@@ -471,7 +471,7 @@ impl WalWriter {
         for queued in operations {
             match queued.operation {
                 Operation::Append { flushed, entries } => {
-                    crate::types::tell_of_requests(entries.iter().map(|entry| &**entry), "on the disk");
+                    crate::types::trace_requests(entries.iter().map(|entry| &**entry), "on the disk");
                     flushed.io_completed(Ok(()));
                 }
                 Operation::Vote { flushed, .. } => {
@@ -502,7 +502,7 @@ impl WalWriter {
         }
         // The reserve is created first: content would leave no space for it.
         if gives_space && !self.shared.counters.reserve_held.load(Ordering::Relaxed) {
-            self.shared.look_after_reserve(&self.directory);
+            self.shared.ensure_reserve(&self.directory);
         }
     }
 

@@ -26,11 +26,11 @@ pub(super) struct Stream {
 
 impl SegmentWriter {
     /// Writes those of `chunks` that are whole, and not in the store. Not durable.
-    pub fn append_whole<'a>(&self, chunks: impl Iterator<Item = &'a Chunk>) {
+    pub fn append_full_size<'a>(&self, chunks: impl Iterator<Item = &'a Chunk>) {
         let mut whole = Vec::from_iter(chunks.filter(|chunk| chunk.length() == CHUNK_BYTES_MAX));
         whole.sort_by_key(|chunk| chunk.id());
         whole.dedup_by_key(|chunk| chunk.id());
-        whole.retain(|chunk| !self.index.contains(chunk.id()) && !self.index.is_aside(chunk.id()));
+        whole.retain(|chunk| !self.index.contains(chunk.id()) && !self.index.is_quarantined(chunk.id()));
         let mut left = &whole[..];
         while !left.is_empty() && self.fault.check().is_ok() {
             let stream = &mut *self.stream.lock();

@@ -83,10 +83,10 @@ impl Reserves {
         });
     }
 
-    /// Gives `session` an allowance in each of `rooms`, which show the state at the index `as_of`, or in none of them.
-    pub(super) fn reserve(&mut self, session: SessionId, rooms: &[QuotaSpace], as_of: u64) -> bool {
+    /// Gives `session` an allowance in each of `quota_spaces`, which show the state at the index `as_of`, or in none of them.
+    pub(super) fn reserve(&mut self, session: SessionId, quota_spaces: &[QuotaSpace], as_of: u64) -> bool {
         let mut new = Vec::new();
-        for room in rooms {
+        for room in quota_spaces {
             let reserve = self.quotas.get(&room.directory);
             if reserve.is_some_and(|reserve| reserve.of(session).is_some()) {
                 continue;
@@ -120,20 +120,20 @@ impl LeaseTable {
         allowances.fold(Allowance::MAX, |least, one| least.with(one, u64::min))
     }
 
-    /// Reserves the maximum allowance for `session` in `rooms`, the quotas above the write leases that it got from earlier leaders.
+    /// Reserves the maximum allowance for `session` in `quota_spaces`, the quotas above the write leases that it got from earlier leaders.
     /// Recalls the leases if a quota does not cover that. Must follow all calls of [`LeaseTable::inherit_writes`].
-    pub fn inherit_allowance(&mut self, session: SessionId, rooms: &[QuotaSpace], now: Time) {
+    pub fn inherit_allowance(&mut self, session: SessionId, quota_spaces: &[QuotaSpace], now: Time) {
         if !self.has_write_leases(session) {
             return;
         }
-        for room in rooms {
+        for room in quota_spaces {
             let reserve = self.reserves.quotas.entry(room.directory).or_default();
             if reserve.of(session).is_none() {
                 reserve.allowances.push((session, Allowance::MAX));
             }
         }
         // No holder is connected yet. Each gets its open recalls with its first call.
-        self.recall_uncovered(rooms, now, &mut Vec::new());
+        self.recall_uncovered(quota_spaces, now, &mut Vec::new());
     }
 
     /// Notes that a command in flight may add `growth` to the quotas of these directories, until [`LeaseTable::end_claim`].
@@ -161,15 +161,15 @@ impl LeaseTable {
         self.reserves.release(|_| false);
     }
 
-    /// Recalls all write leases of the sessions whose allowances `rooms` no longer cover. Returns whether there are such sessions.
+    /// Recalls all write leases of the sessions whose allowances `quota_spaces` no longer cover. Returns whether there are such sessions.
     pub fn recall_uncovered(
         &mut self,
-        rooms: &[QuotaSpace],
+        quota_spaces: &[QuotaSpace],
         now: Time,
         recalls: &mut Vec<(SessionId, Recall)>,
     ) -> bool {
         let mut holders = Vec::new();
-        for room in rooms {
+        for room in quota_spaces {
             let reserve = self.reserves.quotas.get(&room.directory);
             let uncovered = reserve.filter(|reserve| !room.left.covers(reserve.total()));
             let allowances = uncovered.into_iter().flat_map(|reserve| &reserve.allowances);

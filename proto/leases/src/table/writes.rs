@@ -168,13 +168,13 @@ impl LeaseTable {
     /// Grants `session` a write lease on `inode`, whose state at the index `as_of` it gets together with a read lease.
     ///
     /// `recorded_at` is the index of the log entry that has recorded the lease; without one, only a lease that the session holds
-    /// already is granted again. `rooms` are the quotas that count the inode, with the index of the state that they show.
+    /// already is granted again. `quota_spaces` are the quotas that count the inode, with the index of the state that they show.
     pub fn grant_write(
         &mut self,
         session: SessionId,
         inode: InodeNumber,
         (as_of, recorded_at): (u64, Option<u64>),
-        (rooms, rooms_as_of): (&[QuotaSpace], u64),
+        (quota_spaces, quotas_as_of): (&[QuotaSpace], u64),
         now: Time,
     ) -> bool {
         let is_recorded = self.writes.holder(inode) == Some(session)
@@ -185,7 +185,7 @@ impl LeaseTable {
             && !self.is_leased_by_others(session, inode, now)
             && !self.pending.contains_key(&inode)
             && self.changes.is_current(inode, as_of);
-        if !may_grant || !self.reserves.reserve(session, rooms, rooms_as_of) {
+        if !may_grant || !self.reserves.reserve(session, quota_spaces, quotas_as_of) {
             return false;
         }
         self.add_write(session, inode, now + self.options.idle_check);

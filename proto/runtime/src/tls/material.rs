@@ -100,7 +100,7 @@ impl Material {
         // While one authority replaces another the file has both.
         let mut ends_unix_s = i64::MIN;
         for certificate in texts.authority.certificates()? {
-            ends_unix_s = ends_unix_s.max(end_of(&certificate));
+            ends_unix_s = ends_unix_s.max(expiry_of(&certificate));
             authorities
                 .add(certificate)
                 .map_err(|error| texts.authority.unusable(error))?;
@@ -110,7 +110,7 @@ impl Material {
         let (mut own, mut uris, mut refusal) = (None, Vec::new(), None);
         if let Some((certificate, key)) = &texts.identity {
             let chain = certificate.certificates()?;
-            ends_unix_s = ends_unix_s.min(end_of(&chain[0]));
+            ends_unix_s = ends_unix_s.min(expiry_of(&chain[0]));
             uris = uris_of(&chain[0]);
             refusal = clients
                 .clone()
@@ -157,7 +157,7 @@ impl Material {
 }
 
 /// Whether a certificate can be used at all is for rustls to say.
-fn end_of(certificate: &[u8]) -> i64 {
+fn expiry_of(certificate: &[u8]) -> i64 {
     parse_x509_certificate(certificate)
         .map_or(i64::MAX, |(_, parsed)| parsed.validity().not_after.timestamp())
 }

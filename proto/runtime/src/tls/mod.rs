@@ -98,7 +98,7 @@ impl Certificates {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let own = self.clone();
-            let problem = match crate::tasks::blocking(move || own.read_again()).await {
+            let problem = match crate::tasks::blocking(move || own.reload()).await {
                 Ok(Err(error)) => Some(format!("{error:#}; the certificates of before stay in use")),
                 _ => ending(self.ends_unix_s()).map(|ends| format!("the certificate of this program {ends}")),
             };
@@ -112,7 +112,7 @@ impl Certificates {
         }
     }
 
-    fn read_again(&self) -> anyhow::Result<()> {
+    fn reload(&self) -> anyhow::Result<()> {
         let (texts, before) = (Texts::read(&self.files)?, self.present());
         if texts != before.texts {
             let next = Material::of(texts)?;

@@ -41,7 +41,7 @@ fn only_files_that_can_serve_replace_those_in_use() {
     let (folder, certificates) = (folder.path(), first(folder.path()));
     let ends = certificates.ends_unix_s();
     let refused = |words| {
-        let error = certificates.read_again().unwrap_err().to_string();
+        let error = certificates.reload().unwrap_err().to_string();
         assert!(error.contains(words), "{error}");
         assert_eq!(certificates.ends_unix_s(), ends);
     };
@@ -59,7 +59,7 @@ fn only_files_that_can_serve_replace_those_in_use() {
     std::fs::write(folder.join("ca"), other).unwrap();
     refused("do not fit together");
     write(folder, "a:node", 3001);
-    certificates.read_again().unwrap();
+    certificates.reload().unwrap();
     assert!(certificates.ends_unix_s() > ends);
 }
 
