@@ -1,10 +1,10 @@
 //! Chooses the ids of bulk chunks so that their replicas load all nodes evenly.
 //!
-//! The holders of a chunk follow from a hash of its id. That is even in the long run, but among the few dozen chunks in flight one node
-//! often has half as many again as another, and the busiest link sets the pace. A session may skip counters, so it takes the one among
-//! the next few whose holders have received the least. Nodes need not know this, and only speed depends on it.
+//! The holders of a chunk follow from a hash of its id. The load is even in the long run, but among the few dozen chunks in
+//! flight one node often has 50 % more than another, and the busiest link sets the pace. A session may skip counters, so it takes
+//! the one among the next few whose holders have received the least. Nodes need not know this, and only speed depends on it.
 //!
-//! Pure: no sockets, no clock.
+//! This module does no I/O and reads no clock.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! The stream of metadata calls: [`ClientRequest`] in `CallRequest`, [`ClientResponse`] in `CallResponse`.
 //!
-//! Knows the encoding and which refusals concern the stream instead of the caller; does not know lanes or sessions.
-//! Callers decode replies, so that a long listing does not delay the task that reads the stream; that task only
-//! decodes refusals.
+//! This module knows the encoding, and which refusals the stream handles itself. It does not know lanes or sessions. Callers
+//! decode replies, so that a long listing does not delay the task that reads the stream; that task only decodes refusals.
 
 use std::sync::Arc;
 
@@ -26,9 +25,9 @@ use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
 use crate::node_addresses::NodeAddresses;
 
-/// Most concurrent queries of one client; further ones wait. This number of small answers fills a connection.
+/// Maximum number of concurrent queries of one client; further ones wait. This number of small responses fills a connection.
 pub(crate) const QUERIES_MAX: usize = 256;
-/// Most concurrent calls that open, keep alive and close sessions.
+/// Maximum number of concurrent calls that open, keep alive and close sessions.
 const SESSION_CALLS_MAX: usize = 4;
 
 /// The protocol of metadata calls.
@@ -41,7 +40,7 @@ impl Protocol for Calls {
     const RESEND_AFTER_MS: u64 = 2_000;
     type Request = CallRequest;
     type Response = CallResponse;
-    /// The number of the lease under which the state may be kept that the answer shows.
+    /// The number of the lease under which the response may be cached.
     type Learned = Option<u64>;
 
     async fn open(
@@ -51,7 +50,7 @@ impl Protocol for Calls {
         client.calls(with_notices(requests)).await
     }
 
-    /// Sets what the leader must know of this client's leases and, once on each stream, which session uses the stream.
+    /// Adds this client's lease state to `request` and, once per stream, its session credentials.
     fn prepare(request: &mut CallRequest, cluster: &Cluster, announced: &mut u64) {
         let lease = cluster.lease();
         lease.describe(request);
@@ -89,7 +88,7 @@ impl Protocol for Calls {
         }
         match codec::decode::<Recall>(&response.recall) {
             Ok(recall) => link.take_recall(&recall),
-            // The leases lapse.
+            // The leases expire.
             Err(error) => tracing::error!(%error, "cannot decode a recall of leases"),
         }
         true
@@ -116,7 +115,7 @@ impl Protocol for Calls {
         let cluster = Arc::clone(cluster);
         quorumfs_runtime::spawn(async move {
             cluster.lease().forget(given_up, forgotten).await;
-            // The next leader is told of it.
+            // The keep-alive tells the next leader that the leases are gone.
             cluster.request_keep_alive();
         });
     }
@@ -139,7 +138,7 @@ fn decode(reply: &[u8]) -> ClientResponse {
     })
 }
 
-/// Whether a call was refused for `reason` because the leader's program does not know it.
+/// Whether `reason` means that the leader's version does not know the call.
 pub(crate) fn is_unknown_call(reason: &str) -> bool {
     reason.starts_with("malformed")
 }
@@ -179,7 +178,8 @@ pub(crate) fn describe_reply(reply: &ClientResponse) -> String {
 }
 
 impl LeaderLink<Calls> {
-    /// Like [`LeaderLink::execute_encoded`]; also returns how long the state may be kept that the reply shows.
+    /// Sends an encoded call until the leader decides, so the reply is never `NotLeader` or `Unavailable`. Returns the reply with
+    /// its lease, and how often the call was sent; `None` if the client is closing.
     pub(crate) async fn execute_leased(&self, call: Bytes) -> Option<(Covered<ClientResponse>, u32)> {
         let request = CallRequest {
             call,
@@ -189,13 +189,13 @@ impl LeaderLink<Calls> {
         let reply = Covered {
             value: decode(&response.reply),
             as_of: response.lease.map_or(0, |grant| grant.as_of),
-            // The answer to a repeated call may be of an earlier time.
+            // The response to a resent call may reflect an earlier state.
             lease: lease.filter(|_| sends == 1),
         };
         Some((reply, sends))
     }
 
-    /// Forgets what the leader takes back, and tells it when that is done.
+    /// Invalidates or commits the recalled state, then acknowledges the recall.
     fn take_recall(&self, recall: &Recall) {
         let lease = self.cluster().lease();
         let Some(holder) = lease.holder() else {
@@ -241,7 +241,7 @@ impl LeaderLink<Calls> {
                 })
             }
         };
-        // Mostly nothing has to be waited for, and then this costs no task.
+        // Most recalls complete immediately and need no task.
         let link = self.clone();
         let answer = move |released| {
             link.cluster().lease().end_reply(number);
@@ -253,8 +253,8 @@ impl LeaderLink<Calls> {
         }
     }
 
-    /// Like [`LeaderLink::execute`], for a call that keeps the session alive. It carries `statistics`; a question of
-    /// the leader may come with the reply.
+    /// Like [`LeaderLink::execute`], for a call that keeps the session alive. It carries `statistics`; a query about unlinked
+    /// inodes may come with the reply.
     pub(crate) async fn keep_alive(
         &self,
         call: &ClientRequest,
@@ -272,7 +272,7 @@ impl LeaderLink<Calls> {
         Some((decode(&response.reply), response.unlinked))
     }
 
-    /// Encodes `call` and sends it until the leader decides, like [`LeaderLink::execute_encoded`].
+    /// Encodes `call` and sends it until the leader decides, like [`LeaderLink::execute_leased`].
     pub(crate) async fn execute(&self, call: &ClientRequest) -> Option<ClientResponse> {
         let (reply, _) = self.execute_leased(codec::encode(call)).await?;
         Some(reply.value)

@@ -28,7 +28,7 @@ pub(crate) struct Checksums {
 }
 
 impl Checksums {
-    /// Notes a new chunk, which may be hashed together with an earlier one.
+    /// Records a new chunk, which may be hashed together with an earlier one.
     pub(crate) fn expect(&self, chunk: &FreshChunk) {
         if chunk.payload().len() >= BULK_BYTES_MIN {
             let mut waiting = self.waiting.lock();

@@ -1,9 +1,9 @@
 //! The chunks of a session and its low-water mark.
 //!
-//! Invariant: [`SessionChunks::low_water`] is never above a chunk that is still claimed by a [`FreshChunk`] or by a
-//! pending mutation that names it. The cluster may delete chunks below the mark that no file refers to.
+//! Invariant: [`SessionChunks::low_water`] is never above a chunk that is still claimed by a [`FreshChunk`] or by a pending
+//! mutation that references it. The cluster may delete chunks below the mark that no file references.
 //!
-//! Does not know connections.
+//! This module does not know connections.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -53,13 +53,13 @@ impl SessionChunks {
         })
     }
 
-    /// Returns the low-water mark: chunks of this session with a smaller counter that no file refers to are dead.
+    /// Returns the low-water mark: chunks of this session with a smaller counter that no file references are dead.
     pub(crate) fn low_water(&self) -> u64 {
         let state = self.state.lock();
         state.held.keys().next().copied().unwrap_or(state.next)
     }
 
-    /// Claims a chunk that a mutation names; `None` if it belongs to another session.
+    /// Claims a chunk that a mutation references; `None` if it belongs to another session.
     pub(crate) fn claim(self: &Arc<Self>, id: ChunkId) -> Option<Claim> {
         (id.session == self.session).then(|| self.claim_counter(id.counter))
     }
@@ -101,10 +101,9 @@ impl Drop for Claim {
     }
 }
 
-/// Content with a chunk id that no file refers to yet. Cheap to clone.
+/// Data with a chunk id that no file references yet. Cheap to clone.
 ///
-/// Keep it until the mutation that names it has returned: while it or a clone exists, the cluster does not delete the
-/// chunk.
+/// Keep it until the mutation that references it has returned: while it or a clone exists, the cluster does not delete the chunk.
 #[derive(Clone, Debug)]
 pub struct FreshChunk {
     fresh: Arc<Fresh>,
@@ -116,7 +115,7 @@ struct Fresh {
     payload: Bytes,
     /// The payload with its checksums, which are computed when they are first needed.
     checked: OnceLock<Chunk>,
-    /// Where the content will be, if that is known.
+    /// The file and offset that the data is written to, if known.
     place: Option<FilePlace>,
     /// Keeps the low-water mark at or below the chunk.
     _claim: Claim,
@@ -161,12 +160,12 @@ impl FreshChunk {
         self.fresh.id
     }
 
-    /// Returns the content.
+    /// Returns the data.
     pub fn payload(&self) -> &Bytes {
         &self.fresh.payload
     }
 
-    /// Returns the SHA-256 of the content.
+    /// Returns the SHA-256 of the data.
     pub fn sha256(&self) -> Sha256 {
         self.checked().sha256()
     }
@@ -179,7 +178,7 @@ impl FreshChunk {
         self.fresh.checked.get().is_some()
     }
 
-    /// Computes the checksums of `chunks`, which is faster for several at once.
+    /// Computes the checksums of `chunks` in one batch, which is faster than one by one.
     pub(crate) fn compute_checksums(chunks: &[FreshChunk]) {
         let payloads = Vec::from_iter(chunks.iter().map(|chunk| &chunk.payload()[..]));
         for (chunk, sha256) in chunks.iter().zip(Sha256::of_each(&payloads)) {
@@ -198,12 +197,12 @@ impl FreshChunk {
         })
     }
 
-    /// Returns how a command names the chunk after [`crate::Client::put_chunk`] has returned.
+    /// Returns the reference to use in a command after [`crate::Client::put_chunk`] has returned.
     pub fn stored(&self) -> NewChunk {
         self.named(ChunkBody::Stored)
     }
 
-    /// Returns how a command carries the content itself, without a put. The inline content of one command is at most
+    /// Returns the chunk in inline form, which needs no put. An inline chunk has at most
     /// [`quorumfs_proto::limits::INLINE_BYTES_MAX`] bytes.
     pub fn inline(&self) -> NewChunk {
         self.named(ChunkBody::Inline(self.payload().clone()))

@@ -1,16 +1,15 @@
-//! Reads chunks from the files of a node on this machine: one copy instead of six, and no call once the place of a
-//! chunk is known.
+//! Reads chunks from the files of a node on this machine: this takes one memory copy instead of six, and no request once the
+//! location of a chunk is known.
 //!
-//! A node tells the place of a chunk to a client that accepts it, wherever the client runs. Whether the file can be
-//! opened here decides: its name has a random part, so another machine has no file of that name. Access is what the
-//! filesystem allows this process.
+//! A node reports the location to any client that accepts locations. The client then tries to open the file, whose name has a
+//! random part and so exists on no other machine. Ordinary file permissions apply.
 //!
 //! Invariants:
-//! - Every returned byte was verified against the CRC-32C that came with the place (P3).
+//! - Every returned byte was verified against the CRC-32C that came with the location (P3).
 //! - A file is open only during one read, because an open file would keep the space of a segment that the node removed.
 //! - Only files with the name of a segment are opened: a node cannot make this process read others.
 //!
-//! Does not know nodes or connections.
+//! This module does not know nodes or connections.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -29,12 +28,12 @@ use quorumfs_proto::chunk::blocks_match;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_wire::GetChunkResponse;
 
-/// Most chunks whose place is known: about a KiB of checksums each, for 8 GiB of content.
+/// Maximum number of cached locations. Each has about 1 KiB of checksums; together they cover 8 GiB of data.
 const PLACES_MAX: usize = 8 << 10;
-/// Begin of the names of files that are opened.
+/// Only files with this name prefix are opened.
 const NAME_PREFIX: &[u8] = b"segment-";
 
-/// The known places of chunks.
+/// The cached locations of chunks.
 pub(crate) struct ChunkFiles {
     places: Cache<ChunkId, Arc<ChunkFile>>,
 }
@@ -46,7 +45,7 @@ impl ChunkFiles {
         }
     }
 
-    /// Reads `length` bytes from `offset` on, if the place of the chunk is known and still has it.
+    /// Reads `length` bytes at `offset`, if the chunk's location is cached and still valid.
     pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
         let file = self.places.get(&id)?;
         match file.read(offset, length).await {
@@ -59,10 +58,10 @@ impl ChunkFiles {
         }
     }
 
-    /// Reads from the place in `answer`, and remembers it.
+    /// Reads from the location in `answer`, and caches that location.
     ///
     /// # Errors
-    /// The place is on another machine, cannot be accessed, or has other bytes.
+    /// The file is on another machine, is inaccessible, or does not match the checksums.
     pub(crate) async fn read_new(
         &self,
         id: ChunkId,
@@ -89,9 +88,9 @@ struct ChunkFile {
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MayWait {
-    /// No: only what the kernel has in memory.
+    /// Reads only from the page cache.
     None,
-    /// Yes: on a thread for that.
+    /// May wait for the disk, and so needs a blocking thread.
     Disk,
 }
 
@@ -111,8 +110,8 @@ impl ChunkFile {
         })
     }
 
-    /// Reads and verifies the blocks that contain the range. What is in the kernel's memory is read at once, because a
-    /// change of threads would cost more.
+    /// Reads and verifies the blocks that contain the range. Data in the page cache is read on the current thread, which is
+    /// cheaper than switching threads.
     async fn read(self: &Arc<Self>, offset: u32, length: u32) -> io::Result<Bytes> {
         let end = offset.saturating_add(length);
         let blocks = (offset / BLOCK_BYTES) as usize..end.div_ceil(BLOCK_BYTES) as usize;

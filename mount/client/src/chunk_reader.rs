@@ -1,13 +1,12 @@
-//! Reads ranges of chunks from the holder that is expected to answer fastest.
+//! Reads ranges of chunks from the holder that is expected to respond fastest.
 //!
-//! If a node runs on this machine, its files are read ([`ChunkFiles`]); then what is kept on a local disk ([`DiskCache`]); all
-//! else takes the network.
+//! A read tries the files of a node on this machine ([`ChunkFiles`]), then the [`DiskCache`], then the network.
 //!
-//! Returns exactly the requested bytes, each block verified against its CRC-32C (P3). If a node fails, does not
-//! answer, lacks the chunk or has a damaged copy, the next node is asked; all copies of a chunk are equal.
+//! Returns exactly the requested bytes, each block verified against its CRC-32C (P3). If a node fails, does not respond, lacks
+//! the chunk or has a corrupt replica, the next node is tried; all replicas of a chunk are equal.
 //!
-//! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a window.
-//! An attempt ends if its stream breaks, or if nothing arrives from the node for [`ATTEMPT_SILENCE_MS_MAX`].
+//! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a window. An attempt
+//! ends if its stream breaks, or if nothing arrives from the node for [`ATTEMPT_SILENCE_MS_MAX`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,26 +29,26 @@ use crate::connector::{Backoff, Connector, Purpose};
 use crate::disk_cache::DiskCache;
 use crate::sources::{self, Health};
 
-/// Longest time without data from a node before the next is asked. With one of three nodes stopped, one read is
-/// delayed by this time.
+/// Maximum time without data from a node before the next is asked. With one of three nodes stopped, one read is delayed by this
+/// time.
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
-/// Maximum time for an answer while the node keeps answering later requests.
+/// Maximum time for a response while the node keeps answering later requests.
 const ATTEMPT_MS_MAX: u64 = 10_000;
-/// Longest time for a failed node to answer a probe.
+/// Maximum time for a failed node to answer a probe.
 const PROBE_TIMEOUT_MS: u64 = 1_000;
-/// Time for which copies that are missing or damaged are tolerated while other nodes cannot be reached: enough for a
-/// restart, and for a repair from another copy.
+/// Time for which replicas that are missing or corrupt are tolerated while other nodes cannot be reached: enough for a restart,
+/// and for a repair from another replica.
 const RETRY_MS_MAX: u64 = 5_000;
-/// Time after which a node whose files could not be read here is asked for a place again.
+/// Delay before the client tries again to read a node's files directly, after that has failed.
 const FILES_RETRY_MS: u64 = 10_000;
-/// A read of this size from the start of a chunk is most often a small file, which is read once: the bytes come with
-/// the answer.
+/// A read of up to this size from the start of a chunk is usually a small file that is read once, so it requests the data rather
+/// than its location.
 const SMALL_BYTES_MAX: u32 = 64 << 10;
 /// Interval at which a read that takes long looks for a faster node.
 const PACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The smallest window: a chunk for each of three replicas, and one that waits.
 const WINDOW_BYTES_MIN: usize = 4 << 20;
-/// A read whose stream ended is sent to the next node at once; [`sources`] decides when the failed node is used again.
+/// A read whose stream ended is sent to the next node immediately; [`sources`] decides when the failed node is used again.
 const LIMITS: NodeLimits = NodeLimits {
     queue_max: Window::TRANSFERS_MAX,
     streams_max: 1,
@@ -69,13 +68,13 @@ pub(crate) struct ChunkReader {
 /// Why an attempt failed.
 #[derive(Debug)]
 enum ReadError {
-    /// The node has no copy and could not fetch one.
+    /// The node has no replica and could not fetch one.
     NotFound,
-    /// The copy or the answer is damaged.
+    /// The replica or the response is corrupt.
     Damaged(String),
     /// The request is invalid; other nodes would refuse it too.
     Invalid(String),
-    /// The node did not answer, or could not serve the read.
+    /// The node did not respond, or could not serve the read.
     Failed(String),
 }
 
@@ -122,11 +121,11 @@ impl ChunkReader {
         self.readers.lock().clear();
     }
 
-    /// Returns `length` bytes of chunk `id` from `offset` on; waits until a node can serve them.
+    /// Returns `length` bytes of chunk `id` at `offset`; waits until a node can serve them.
     ///
     /// # Errors
-    /// [`FsError::InvalidArgument`] if the range is out of bounds, [`FsError::Stale`] if the nodes do not have the
-    /// chunk, [`FsError::Io`] if all copies that can be reached are damaged.
+    /// [`FsError::InvalidArgument`] if the range is out of bounds, [`FsError::Stale`] if the nodes do not have the chunk,
+    /// [`FsError::Io`] if all replicas that can be reached are corrupt.
     pub(crate) async fn get(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
         if offset.checked_add(length).is_none_or(|end| end > CHUNK_BYTES_MAX) {
             return Err(FsError::InvalidArgument);
@@ -214,7 +213,8 @@ impl ChunkReader {
         drop(known);
         let former_leaders = self.cluster.take_former_leaders();
         for reader in &readers {
-            // It may be silent for good, and who has waited for the election must not wait for it once more.
+            // A former leader may be down. A read that has already waited for the election should not also wait for that node to
+            // time out.
             if former_leaders.contains(&reader.address) {
                 reader.health.lock().failed(now);
             }
@@ -292,7 +292,7 @@ impl NodeReader {
         })
     }
 
-    /// One attempt: from the node's files, or with the bytes in the answer; then also returns their blocks.
+    /// Makes one attempt to read from this node. If the data came over the network, also returns its blocks for the disk cache.
     async fn fetch(
         &self,
         session: u64,
@@ -329,7 +329,7 @@ impl NodeReader {
         since.is_none_or(|since| since.elapsed() >= Duration::from_millis(FILES_RETRY_MS))
     }
 
-    /// Returns the answer to `request`, if it is a good one.
+    /// Sends `request`, updates the node's health, and converts an error status.
     async fn ask(&self, request: GetChunkRequest) -> Result<GetChunkResponse, ReadError> {
         let sent_at = Instant::now();
         let in_flight = InFlight::begin(&self.health);
@@ -370,7 +370,7 @@ impl NodeReader {
         }
     }
 
-    /// Returns when the request `number` seems stuck on the node, and not merely queued behind earlier answers on a slow link.
+    /// Returns when the request `number` seems stuck on the node, and not merely queued behind earlier responses on a slow link.
     async fn overtaken(&self, number: u64) {
         let limit = Duration::from_millis(ATTEMPT_MS_MAX);
         let answered_after = async |number| {
@@ -379,8 +379,8 @@ impl NodeReader {
             }
         };
         answered_after(number).await;
-        // The node reads concurrent requests in any order, and this answer may need longer than the limit on the link. It cannot be
-        // behind the answer to a request that is sent from now on.
+        // The node reads concurrent requests in any order, and this response may need longer than the limit on the link. It
+        // cannot be behind the response to a request that is sent from now on.
         tokio::join!(
             tokio::time::sleep(limit),
             answered_after(self.asked.load(Ordering::Relaxed))
@@ -407,7 +407,7 @@ impl NodeReader {
     }
 }
 
-/// Converts the status of an answer.
+/// Converts the status of a response.
 fn good_reply(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
     match answer.status() {
         ChunkStatus::Ok => Ok(answer),
@@ -421,7 +421,7 @@ fn good_reply(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
     }
 }
 
-/// Returns the requested bytes of an answer, which is widened to whole blocks; verifies them.
+/// Returns the requested bytes of a response, which is widened to whole blocks; verifies them.
 fn requested_range(
     answer: GetChunkResponse,
     offset: u32,

@@ -1,7 +1,7 @@
 //! Stores chunks on f + 1 voters (P2): through the leader, or through a stand-in whose result the leader verifies.
 //!
-//! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id identifies the content. A put ends
-//! only with an answer of the leader, and whatever goes wrong with a stand-in leads to an ordinary put.
+//! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id identifies the data. A put
+//! ends only with a response of the leader, and whatever goes wrong with a stand-in leads to an ordinary put.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::connector::Purpose;
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::stand_ins::StandIns;
 
-/// Times that a chunk may arrive damaged; after that the copy in this process is considered damaged.
+/// Maximum number of retries of a chunk that arrives corrupt. After that, the data in this process is assumed to be corrupt.
 const CORRUPT_MAX: u32 = 4;
 /// The smallest window: enough to keep this link busy while earlier chunks pass the two further links of their chains.
 const WINDOW_BYTES_MIN: usize = 8 << 20;
@@ -93,8 +93,8 @@ impl ChunkWriter {
     /// Returns when f + 1 voters hold `chunk`, however long that takes.
     ///
     /// # Errors
-    /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`] if the
-    /// client is being closed or the chunk is damaged.
+    /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`] if the client is
+    /// being closed or the chunk is corrupt.
     pub(crate) async fn put(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let room = self.window.admit(chunk.payload().len()).await;
         self.checksums.compute(chunk).await;

@@ -1,4 +1,4 @@
-//! The public client.
+//! [`Client`]: connects to a cluster, starts the background tasks, and applies timeouts to calls.
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,11 +37,11 @@ use crate::time_limit::has_time_limit;
 /// Time for which [`Client::connect`] looks for a leader if no `call_timeout` is set: long enough for a cluster that
 /// is starting, short enough to report a mistyped address.
 const CONNECT_TIMEOUT_MS: u64 = 30_000;
-/// After this time somebody should know what is waited for.
+/// Delay before a slow connection attempt is reported to the user.
 const NOTICE_AFTER_MS: u64 = 2_000;
-/// A cluster that works has answered by then, and is not asked whether it wants TLS.
+/// Delay before probing whether the nodes require TLS. A working cluster responds sooner.
 const ASK_FOR_TLS_AFTER_MS: u64 = 250;
-/// Time for which [`Client::close`] waits for the cluster. If it does not answer, the session expires by itself.
+/// Time for which [`Client::close`] waits for the cluster. If it does not respond, the session expires by itself.
 const CLOSE_TIMEOUT_MS: u64 = 3_000;
 /// Default maximum of the window of bytes in flight, separate for puts and gets: enough to fill a fast connection, and an upper bound
 /// of memory use.
@@ -57,18 +57,18 @@ pub struct ClientOptions {
     /// Maximum time of a call, after which it fails with [`FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
     /// chunk it is the maximum time without progress.
     pub call_timeout: Option<Duration>,
-    /// Longest time for [`Client::connect`] to find the leader.
+    /// Maximum time for [`Client::connect`] to find the leader.
     pub connect_timeout: Duration,
-    /// Gets once what [`Client::connect`] waits for, if it takes longer than 2 s.
+    /// Receives the reason, once, if [`Client::connect`] takes longer than 2 s.
     pub waits: Option<mpsc::UnboundedSender<String>>,
     /// Mutual TLS; `None` means plain text.
     pub tls: Option<Arc<Certificates>>,
-    /// Most bytes of chunks in flight in each direction, clamped to 32 KiB to 256 MiB; less than one chunk (1 MiB) is
+    /// Maximum total size of chunks in flight in each direction, clamped to 32 KiB to 256 MiB; less than one chunk (1 MiB) is
     /// slow.
     pub bytes_in_flight_max: usize,
-    /// Keeps what is read on a local disk.
+    /// Caches chunks that were read on a local disk.
     pub disk_cache: Option<Arc<DiskCache>>,
-    /// The client's background tasks run under it.
+    /// The supervisor of the client's background tasks.
     pub tasks: Arc<Tasks>,
 }
 
@@ -112,7 +112,7 @@ pub enum ConnectError {
     NoLeader {
         /// Time spent looking for a leader.
         waited: Duration,
-        /// The state of each node: its answer, or why it did not answer.
+        /// The state of each node: its response, or why it did not respond.
         problems: String,
     },
     /// The leader refused to open a session.
@@ -195,7 +195,7 @@ impl Client {
         let notice = async {
             tokio::time::sleep(Duration::from_millis(NOTICE_AFTER_MS)).await;
             if let Some(waits) = options.waits {
-                // Nobody listens any more, if that fails.
+                // Fails only if the receiver is gone.
                 let _ = waits.send(cluster.problems());
             }
             std::future::pending().await
@@ -258,8 +258,8 @@ impl Client {
         self.inner.mutator.sessions.current().session
     }
 
-    /// Returns the number of sessions of this client so far, starting at 1. When it changes, the cluster has released
-    /// what the earlier session held: chunks that no file refers to, and unlinked inodes.
+    /// Returns the number of sessions of this client so far, starting at 1. When it changes, the cluster has released what the
+    /// earlier session held: chunks that no file references, and unlinked inodes.
     pub fn generation(&self) -> u64 {
         self.inner.mutator.sessions.current().generation
     }
@@ -280,20 +280,19 @@ impl Client {
         view.address.map(|address| address.to_string())
     }
 
-    /// Applies `command` once, however often it is sent. `stored` are the chunks that it names as stored; they are put
-    /// again if a new leader asks for them. Waits for a lane, and for a leader.
+    /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as already stored; they are
+    /// put again if a new leader asks for them. Waits for a lane, and for a leader.
     ///
-    /// Dropping the future has the same effect as a time-out.
+    /// Dropping the future has the same effect as a timeout.
     ///
     /// # Errors
-    /// The verdict of the cluster, or one of these:
-    /// - [`FsError::TimedOut`]: the outcome is unknown. The mutation is voided in the background before a later one of
-    ///   this client is sent.
-    /// - [`FsError::Io`]: the client is closed, or the cluster no longer knows the session, so the outcome is unknown.
-    ///   (The cluster remembers an ended session for a day: it reports what the session decided, and what it did not
-    ///   decide is sent again under the next session.)
-    /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create them
-    ///   again.
+    /// The error returned by the cluster, or one of these:
+    /// - [`FsError::TimedOut`]: the outcome is unknown. The mutation is voided in the background before a later one of this
+    ///   client is sent.
+    /// - [`FsError::Io`]: the client is closed, or the cluster no longer knows the session, so the outcome is unknown. (The
+    ///   cluster remembers an ended session for a day: it reports what the session decided, and what it did not decide is sent
+    ///   again under the next session.)
+    /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create them again.
     pub async fn mutate(&self, command: Command, stored: &[FreshChunk]) -> Result<Outcome, FsError> {
         self.mutate_covered(command, stored).await.value
     }
@@ -301,14 +300,14 @@ impl Client {
     /// Reads metadata that includes every change acknowledged before (P5).
     ///
     /// # Errors
-    /// The verdict on the query; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
+    /// The error returned by the cluster; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     pub async fn query(&self, query: Query) -> Result<Reply, FsError> {
         self.query_covered(query).await.value
     }
 
-    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its checksums are
-    /// computed when it is put or named. `place`: where the content will be, if that is known; a full disk
-    /// accepts what goes where space was set aside.
+    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its checksums are computed
+    /// when it is first needed. `place` is the file and offset of the data, if known; a full disk still accepts data for a range
+    /// that `fallocate` has reserved.
     ///
     /// # Panics
     /// If `payload` is empty or longer than [`quorumfs_proto::limits::CHUNK_BYTES_MAX`].
@@ -328,8 +327,8 @@ impl Client {
     /// Stores `chunk` in the cluster; returns when f + 1 voters have it on disk.
     ///
     /// # Errors
-    /// [`FsError::NoSpace`] at once if they have no space, [`FsError::ChunkDead`] if the session of the chunk has
-    /// ended, [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
+    /// [`FsError::NoSpace`] immediately if they have no space, [`FsError::ChunkDead`] if the session of the chunk has ended,
+    /// [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     pub async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         if chunk.id().session != self.session() {
             return Err(FsError::ChunkDead);
@@ -338,11 +337,11 @@ impl Client {
             .await
     }
 
-    /// Returns `length` bytes of a chunk from `offset` on, verified.
+    /// Returns `length` bytes of a chunk at `offset`, verified.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if
-    /// all copies are damaged. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
+    /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if all
+    /// replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
     pub async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
         self.bounded_by_silence(
             self.read_progress(),
@@ -361,9 +360,9 @@ impl Client {
         &self.inner.cluster.read_progress
     }
 
-    /// Sets the handler of questions about unlinked inodes. It gets unlinked inodes, returns those that this client
-    /// does not have open, and from then on refuses to open them from a cache. Without a handler, unlinked inodes are
-    /// released when the session ends. It must not block.
+    /// Sets the handler for the leader's queries about unlinked inodes. The handler returns those inodes that this client does
+    /// not have open, and must prevent them from being opened from a cache afterwards. It must not block. Without a handler,
+    /// unlinked inodes are released when the session ends.
     pub fn set_unlinked_handler(
         &self,
         handler: impl Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync + 'static,
@@ -384,7 +383,7 @@ impl Client {
         (epoch.session, epoch.secret)
     }
 
-    /// Ends the session of a process that is known to have ended, so that what the session held is released at once.
+    /// Ends the session of a process that is known to have ended, so that what the session held is released immediately.
     pub async fn end_predecessor(&self, (session, secret): (SessionId, SessionSecret)) {
         let call = ClientRequest::CloseSessionWithKey { session, secret };
         match self.inner.mutator.calls.execute(&call).await {
@@ -400,11 +399,11 @@ impl Client {
         }
     }
 
-    /// Ends the session, so that what it held is released at once. Pending and later calls fail with [`FsError::Io`].
+    /// Ends the session, so that what it held is released immediately. Pending and later calls fail with [`FsError::Io`].
     pub async fn close(&self) {
         let session = self.session();
         self.inner.mutator.sessions.begin_close();
-        // The leader lets nobody wait for the leases of a closed session.
+        // The leader does not wait for the leases of a closed session, so stop using them first.
         self.inner.mutator.calls.cluster().lease().give_up();
         let call = ClientRequest::CloseSession { session };
         let ask = self.inner.mutator.calls.execute(&call);
@@ -417,7 +416,7 @@ impl Client {
         self.inner.mutator.chunk_writer.close();
     }
 
-    /// Runs `work` until the client is closed, or `progress` has stood still for the timeout of calls.
+    /// Runs `work`, but fails if the client is closed or `progress` does not advance within the call timeout.
     async fn bounded_by_silence<T>(
         &self,
         progress: &Activity,

@@ -1,12 +1,12 @@
 //! An estimate of the leader's clock, so that the file system has one clock.
 //!
-//! An answer carries the leader's time, which the leader read between the sending of the request and the arrival of
-//! the answer. The offset of its clock from this machine's uptime is therefore between two bounds. The estimate is the
-//! lower bound of the first answer; a later answer moves it to the nearest value within the bounds of that answer.
+//! A response carries the leader's time, which the leader read between the sending of the request and the arrival of the
+//! response. The offset of its clock from this machine's uptime is therefore between two bounds. The estimate is the lower bound
+//! of the first response; a later response moves it to the nearest value within the bounds of that response.
 //!
-//! Invariants: after an answer has arrived, the time is not before the time that the answer carried, and thus not
-//! before the stamp of any acknowledged change; the time never decreases ([`SteadyTime`]); the wall clock of this
-//! machine is not used after the leader has sent its time.
+//! Invariants: after a response has arrived, the time is not before the time that the response carried, and thus not before the
+//! timestamp of any acknowledged change; the time never decreases ([`SteadyTime`]); the wall clock of this machine is not used
+//! after the leader has sent its time.
 
 use std::time::SystemTime;
 
@@ -42,16 +42,16 @@ impl State {
 }
 
 impl LeaderClock {
-    /// Takes the time that the answer to a request sent at `sent_at` carried; 0 means none.
+    /// Updates the estimate from the response to a request sent at `sent_at`. A `clock_ns` of 0 is ignored.
     pub(crate) fn update(&self, sent_at: BootTime, clock_ns: i64) {
         if clock_ns != 0 {
-            // The clock is read under the lock, so that answers are processed in the order of these readings.
+            // The clock is read under the lock, so that responses are processed in the order of these readings.
             let mut state = self.state.lock();
             state.update(sent_at, BootTime::now(), clock_ns);
         }
     }
 
-    /// Returns the time; before a leader has sent its time (older programs do not), that of this machine.
+    /// Returns the time; before a leader has sent its time (older versions do not), that of this machine.
     pub(crate) fn now(&self) -> Timestamp {
         let mut state = self.state.lock();
         let now = state.now(BootTime::now());

@@ -1,13 +1,13 @@
-//! The current leader, updated from the reports of its users.
+//! Tracks the current leader, based on failure reports from the streams that use it.
 //!
-//! Provides the address of the leader soon after there is one, the addresses of all nodes, and one log line for each
-//! change of leader with the length of the pause.
+//! This module provides the addresses of the leader and of all nodes, and logs each change of leader with the length of the
+//! pause.
 //!
-//! Invariants: every view of the leader has a version; a report names the version that it is about, and a report about
-//! an older version is ignored, so that many users of one failed leader start one search. A search ends only when a
-//! leader is found (P6), and pauses between rounds according to [`Backoff`].
+//! Invariants: every view of the leader has a version; a report names the version that it is about, and a report about an older
+//! version is ignored, so that many users of one failed leader start one search. A search ends only when a leader is found (P6),
+//! and pauses between rounds according to [`Backoff`].
 //!
-//! Does not know calls, sessions or chunks.
+//! This module does not know calls, sessions or chunks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -31,9 +31,9 @@ use crate::discovery::{Replies, Search, Suspect};
 use crate::lease::Lease;
 use crate::node_addresses::NodeAddresses;
 
-/// Time for a node to answer who leads; a node that takes longer is ignored in this round.
+/// Timeout of a `Discover` request. A slower node is ignored in this round.
 const DISCOVER_TIMEOUT_MS: u64 = 1_000;
-/// Time for the remaining nodes after a majority has answered, so that a stopped node does not delay every round.
+/// Time for the remaining nodes after a majority has responded, so that a stopped node does not delay every round.
 const ROUND_GRACE_MS: u64 = 150;
 /// Time after which a search without result is logged for the first time.
 const SEARCH_NOTICE_MS: u64 = 5_000;
@@ -59,7 +59,7 @@ pub(crate) struct Cluster {
     lease: Lease,
     /// The session of this client.
     hello: Mutex<Option<SessionHello>>,
-    /// A keep-alive is to be sent before its time: the leader asks for one, or may not know that this client is alive.
+    /// Triggers an early keep-alive, because the leader requested one or may not know that this client is alive.
     keep_alive_wanted: Notify,
     clock: LeaderClock,
     /// Measure all puts, and all reads over the network.
@@ -74,7 +74,7 @@ pub(crate) struct Cluster {
 enum Phase {
     /// There is a leader, and no problem was reported.
     Stable,
-    /// The leader does not answer; the other nodes are asked about it while calls still wait for it.
+    /// The leader does not respond; the other nodes are asked about it while calls still wait for it.
     Suspected,
     /// There is no leader, or users reported that it is lost.
     Searching { hint: Option<String> },
@@ -128,7 +128,6 @@ impl Cluster {
         })
     }
 
-    /// Returns the lease on exclusive use of the cluster.
     pub(crate) fn lease(&self) -> &Lease {
         &self.lease
     }
@@ -147,7 +146,7 @@ impl Cluster {
         self.hello.lock().clone()
     }
 
-    /// Requests a keep-alive before its time.
+    /// Requests an early keep-alive.
     pub(crate) fn request_keep_alive(&self) {
         self.keep_alive_wanted.notify_one();
     }
@@ -157,7 +156,6 @@ impl Cluster {
         self.keep_alive_wanted.notified().await;
     }
 
-    /// Returns the estimate of the leader's clock.
     pub(crate) fn clock(&self) -> &LeaderClock {
         &self.clock
     }
@@ -166,7 +164,7 @@ impl Cluster {
         &self.connector
     }
 
-    /// Returns the id of the cluster; `None` before one of its nodes has answered.
+    /// Returns the id of the cluster; `None` before one of its nodes has responded.
     pub(crate) fn id(&self) -> Option<ClusterId> {
         self.state.lock().nodes.cluster()
     }
@@ -191,7 +189,7 @@ impl Cluster {
         self.state.lock().nodes.member_at(address).is_some()
     }
 
-    /// Returns the addresses of the leaders that were left for another one since the last call.
+    /// Returns the addresses of the leaders that were replaced since the last call.
     pub(crate) fn take_former_leaders(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.state.lock().former_leaders)
     }
@@ -376,8 +374,8 @@ impl Cluster {
             return;
         }
         state.phase = Phase::Stable;
-        // A leader that was found again stays suspected until it answers, so that errors of calls that time out
-        // meanwhile contain the reason.
+        // A leader that was found again stays suspected until it responds, so that errors of calls that time out meanwhile
+        // contain the reason.
         if state.suspect.address.as_deref() != Some(address.as_str()) {
             state.suspicion = None;
             let former = state.suspect.address.take();
@@ -395,7 +393,7 @@ impl Cluster {
         });
     }
 
-    /// One round of a search: asks every node for the leader and evaluates the answers as they arrive.
+    /// One round of a search: asks every node for the leader and evaluates the responses as they arrive.
     async fn discover_all(
         &self,
         search: Search,
@@ -407,7 +405,7 @@ impl Cluster {
             (state.nodes.addresses(), answers)
         };
         clients.retain(|address, _| addresses.contains(address));
-        // The last problem of a node is kept until the node answers.
+        // The last problem of a node is kept until the node responds.
         self.state
             .lock()
             .problems

@@ -1,10 +1,10 @@
 //! Connections to nodes, and the backoff between attempts.
 //!
-//! Invariant: a channel is never shared between purposes (a connection has one flow-control window and one driver
-//! task: a gigabyte of chunks must not delay a call). A channel that breaks is dropped, and the next user of the node
-//! requests a new one, so that no request waits on a connection whose peer has stopped.
+//! Invariant: a channel is never shared between purposes (a connection has one flow-control window and one driver task: a
+//! gigabyte of chunks must not delay a call). A channel that breaks is dropped, and the next user of the node requests a new one,
+//! so that no request waits on a connection whose peer has stopped.
 //!
-//! Does not know the messages on a connection.
+//! This module does not know the messages on a connection.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -47,7 +47,7 @@ const BACKOFF_MS_MAX: u64 = 250;
 pub(crate) enum Purpose {
     /// The calls of the session: small messages with low latency.
     Calls,
-    /// Other small messages, such as questions about who leads.
+    /// Other small messages, such as leader discovery.
     Control,
     /// Chunks, with large flow-control windows.
     Bulk,
@@ -76,7 +76,7 @@ impl Connector {
         &self.retired
     }
 
-    /// Returns when this client's certificate ends, in seconds since 1970, if it uses TLS.
+    /// Returns when this client's certificate expires, in seconds since 1970, if it uses TLS.
     pub(crate) fn certificate_ends_unix_s(&self) -> Option<i64> {
         self.tls.as_ref().map(|tls| tls.ends_unix_s())
     }
@@ -174,12 +174,10 @@ impl Backoff {
         )
     }
 
-    /// Returns the next delay.
     pub(crate) fn next_delay(&mut self) -> Duration {
         self.0.next().unwrap_or(Duration::from_millis(BACKOFF_MS_MAX))
     }
 
-    /// Waits for the next delay.
     pub(crate) async fn pause(&mut self) {
         tokio::time::sleep(self.next_delay()).await;
     }

@@ -1,10 +1,10 @@
-//! Determines the leader from the answers of the nodes.
+//! Determines the leader from the responses of the nodes.
 //!
-//! A node may be wrong about the leader (it has not noticed that the leader failed, or it is partitioned and still
-//! believes that it leads), so answers are votes, counted by node and not by address. A wrong result only costs time:
-//! a node that does not lead refuses calls and is reported.
+//! A node may be wrong about the leader (it has not noticed that the leader failed, or it is partitioned and still believes that
+//! it leads), so responses are votes, counted by node and not by address. A wrong result only costs time: a node that does not
+//! lead refuses calls and is reported.
 //!
-//! Pure: no sockets, no clock.
+//! This module does no I/O and reads no clock.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use quorumfs_proto::{Member, NodeId};
 pub(crate) enum Search {
     /// There is no leader, its connection broke, or it answered that it does not lead.
     AnyLeader,
-    /// The leader does not answer: only another node with at least the same number of votes replaces it.
+    /// The leader does not respond: only another node with at least the same number of votes replaces it.
     OtherLeader,
 }
 
@@ -32,7 +32,7 @@ impl Suspect {
     }
 }
 
-/// The answers of one round of a search.
+/// The responses of one round of a search.
 #[derive(Debug)]
 pub(crate) struct Replies {
     search: Search,
@@ -52,12 +52,12 @@ impl Replies {
         }
     }
 
-    /// Adds the answer of `node`, which names `leader`.
+    /// Adds the response of `node`, which names `leader`.
     pub(crate) fn add(&mut self, node: NodeId, leader: Option<Member>) {
         self.votes.insert(node, leader);
     }
 
-    /// Returns the leader if the missing answers are unlikely to change the result.
+    /// Returns the leader if the missing responses are unlikely to change the result.
     pub(crate) fn early_leader(&self) -> Option<Member> {
         let (leader, votes) = self.most_named()?;
         let majority = votes > self.nodes / 2;
@@ -71,16 +71,16 @@ impl Replies {
         decided.then_some(leader)
     }
 
-    /// Whether a majority of the nodes has answered.
+    /// Whether a majority of the nodes has responded.
     pub(crate) fn has_majority(&self) -> bool {
         self.votes.len() > self.nodes / 2
     }
 
-    /// Returns the leader after the last answer.
+    /// Returns the leader after the last response.
     pub(crate) fn final_leader(&self) -> Option<Member> {
         let (leader, votes) = self.most_named()?;
         match self.search {
-            // A node that does not answer now will not answer calls either.
+            // A node that does not respond now will not answer calls either.
             Search::AnyLeader => {
                 (!self.suspect.is(&leader) || self.claims_leadership(&leader)).then_some(leader)
             }

@@ -1,13 +1,13 @@
-//! Keeps chunks that were read on a disk of this machine, beyond the life of the process.
+//! A persistent cache of chunks on a local disk.
 //!
-//! Chunks are immutable, so what is kept is never outdated. A file has the blocks of one chunk that were read, at their places,
-//! behind a header with the CRC-32C of each; blocks that were not read are holes.
+//! Chunks are immutable, so entries never become stale. Each chunk has one sparse file: a header with the CRC-32C of each block,
+//! followed by the blocks that were read, at their offsets.
 //!
 //! Invariants:
-//! - Each block is verified when it is read (P3). One that does not match is not there: so nothing is ever flushed, and a file
-//!   may be cut, damaged or lost at any time.
-//! - The files together take at most the given space; those that are used least are removed.
-//! - One process uses a folder at a time.
+//! - Each block is verified when it is read (P3), and a mismatch is a cache miss. So nothing needs flushing, and a file may be
+//!   truncated, corrupted or lost at any time.
+//! - The total size is bounded; the least used files are evicted.
+//! - Only one process uses a directory at a time.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -27,17 +27,17 @@ use tokio::sync::Semaphore;
 
 /// First bytes of a file.
 const MAGIC: [u8; 8] = *b"QFSCACH1";
-/// Bytes of the header: magic, session, counter, length of the chunk (0: not known), then the CRCs. Less than a block, so that
-/// the content is aligned.
+/// Size of the header: magic, session, counter, chunk length (0 if unknown), then the CRCs. It is padded to one block, so that
+/// the data is aligned.
 const HEADER_BYTES: u64 = BLOCK_BYTES as u64;
 const CRCS_AT: usize = 64;
 const BLOCKS_MAX: usize = (CHUNK_BYTES_MAX / BLOCK_BYTES) as usize;
-/// Most chunks that wait to be written: on a slower disk than the network others are not kept.
+/// Maximum number of pending writes. If the disk is slower than the network, further chunks are not cached.
 const WRITES_MAX: usize = 16;
-/// Folders in which the files lie, so that none gets too many.
+/// Number of subdirectories over which the files are spread.
 const DIRECTORIES: u64 = 256;
 
-/// See the module documentation.
+/// A persistent cache of chunks in one local directory.
 #[derive(Debug)]
 pub struct DiskCache {
     folder: Arc<Path>,
@@ -69,14 +69,13 @@ impl Lifecycle<ChunkId, u64> for Removal {
 }
 
 impl DiskCache {
-    /// Opens the cache in `folder`, which is made if it does not exist, for at most `bytes_max` bytes. Finds what earlier
-    /// processes have left there. Blocks.
+    /// Opens or creates a cache of at most `bytes_max` bytes in `folder`, and indexes the existing files. Blocks.
     ///
     /// # Errors
-    /// [`ErrorKind::WouldBlock`] if another process uses the folder; those of the filesystem.
+    /// [`ErrorKind::WouldBlock`] if another process uses the directory, or any I/O error.
     pub fn open(folder: &Path, bytes_max: u64) -> io::Result<DiskCache> {
         let mut builder = fs::DirBuilder::new();
-        // What only some users may read is in it.
+        // The cache holds data that not every user may read.
         builder.recursive(true).mode(0o700).create(folder)?;
         let lock = File::create(folder.join("lock"))?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error)?;
@@ -101,7 +100,7 @@ impl DiskCache {
         Ok(cache)
     }
 
-    /// Reads `length` bytes of the chunk from `offset` on, if all of them are kept.
+    /// Reads `length` bytes of the chunk at `offset`, if all of them are kept.
     pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
         self.files.get(&id)?;
         let path = path_of(&self.folder, id);
@@ -128,7 +127,7 @@ impl DiskCache {
         let cache = Arc::clone(self);
         drop(quorumfs_runtime::blocking(move || {
             let _permit = permit;
-            // Dropped before the permit: who has all permits knows that nobody uses the cache.
+            // Dropped before the permit, so that holding all permits proves that no write still uses the cache.
             let cache = cache;
             match write(&path_of(&cache.folder, id), id, range) {
                 Ok(bytes) => {
@@ -227,7 +226,7 @@ impl Header {
         self.0[at..at + 4].copy_from_slice(&number.to_le_bytes());
     }
 
-    /// Returns the length of the chunk; if it is not known, there is no shorter block at its end.
+    /// Returns the length of the chunk, or the maximum if no short final block has been cached.
     fn length(&self) -> u32 {
         match self.number(24) {
             0 => CHUNK_BYTES_MAX,
@@ -237,7 +236,7 @@ impl Header {
 }
 
 /// # Errors
-/// [`ErrorKind::NotFound`] if some of the blocks were never kept; [`ErrorKind::InvalidData`] if one is damaged.
+/// [`ErrorKind::NotFound`] if some of the blocks were never kept; [`ErrorKind::InvalidData`] if one is corrupt.
 fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes> {
     let file = File::open(path)?;
     let header = Header::read(&file, id)?;
@@ -247,7 +246,7 @@ fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes>
         .clone()
         .map(|block| header.number(CRCS_AT + 4 * block))
         .collect();
-    // A block whose checksum is 0 is asked for each time; there is one in four billion.
+    // A checksum of 0 marks a missing block. The one block in four billion that really has it is never cached.
     if end > header.length() || crcs.contains(&0) {
         return Err(ErrorKind::NotFound.into());
     }
@@ -293,7 +292,7 @@ fn write(path: &Path, id: ChunkId, range: ChunkRange) -> io::Result<u64> {
     if !payload.len().is_multiple_of(BLOCK_BYTES as usize) {
         header.set_number(24, offset + payload.len() as u32);
     }
-    // Two writes to one chunk at the same time may lose the checksums of one; its blocks are asked for again.
+    // Of two concurrent writes to one chunk, one may lose its checksums. Its blocks are then fetched again.
     file.write_all_at(&header.0, 0)?;
     Ok(space_of(&file.metadata()?))
 }

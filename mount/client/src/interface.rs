@@ -1,5 +1,5 @@
-//! The operations of a cluster that the filesystem uses, as a trait, so that the filesystem can be tested with an
-//! in-memory cluster. [`Client`] implements it for a real cluster.
+//! The operations of a cluster that the filesystem uses, as a trait, so that the filesystem can be tested with an in-memory
+//! cluster. [`crate::Client`] implements it for a real cluster.
 
 use std::future::Future;
 use std::time::{Duration, SystemTime};
@@ -19,51 +19,52 @@ use quorumfs_proto::{
 /// Returns those of the given unlinked inodes that this client does not have open.
 pub type UnlinkedHandler = Box<dyn Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync>;
 
-/// Who keeps what was learned under leases. No call may block.
+/// A cache of state that is covered by read leases. Its methods must not block.
 pub trait LeaseHolder: Send + Sync + 'static {
-    /// Forgets what a change at this log index has made outdated, at once, so that later answers do not use it. The future
-    /// resolves when nobody else uses it any more (the kernel), to the inodes of which no other name is known either.
+    /// Immediately invalidates the state that the change at `index` has made stale. The future resolves once the kernel has
+    /// dropped that state too, and returns the inodes for which no other name is cached.
     fn recall(&self, index: u64, inodes: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>>;
 
-    /// Forgets everything, at once. The future resolves to true when nobody else uses any of it; to false if that cannot be
-    /// achieved before the leases lapse.
+    /// Immediately invalidates everything. The future resolves to true once the kernel has done so too, or to false if that is
+    /// not possible before the leases expire.
     fn forget_all(&self) -> BoxFuture<'static, bool>;
 
-    /// Commits all that programs have written, so that a snapshot has it. Failures are told to these programs.
+    /// Commits everything that applications have written, so that a snapshot includes it. Failures are reported to those
+    /// applications.
     fn commit_all(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Who holds changes back under write leases. No call may block.
+/// A write-back queue that defers changes under write leases. Its methods must not block.
 pub trait WriteBackHolder: Send + Sync + 'static {
-    /// Whether it holds back all kinds of changes, not only new files.
+    /// Whether the queue defers all kinds of changes, not only file creation.
     fn holds_all_changes(&self) -> bool;
-    /// Commits all that is held back, because write leases were given up. The future resolves when it is decided, however long that
-    /// takes; the commit goes on if the future is dropped.
+    /// Commits all deferred changes after write leases were given up. The future resolves when the commit completes, without a
+    /// timeout. Dropping the future does not cancel the commit.
     fn commit(&self) -> BoxFuture<'static, ()>;
     /// Like [`WriteBackHolder::commit`], if only the leases on `idle` were given up, so that work elsewhere need not be disturbed.
     fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()>;
 }
 
-/// Is told the files whose locks have changed: another session wants one, or one that this client waits for was granted or
+/// Receives the files whose locks have changed: another session wants a lock, or a lock that this client waits for was granted or
 /// refused. Must not block.
 pub type LockHandler = Box<dyn Fn(&[InodeNumber]) + Send + Sync>;
 
-/// An answer of the cluster, and how long the state may be kept that it shows.
+/// A response, and the lease under which it may be cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Covered<T> {
-    /// The answer.
+    /// The response.
     pub value: T,
     /// The log index of the state.
     pub as_of: u64,
-    /// The state may be kept as long as the lease with this number is held and nothing of it is recalled; `None`: it may
-    /// change at any time.
+    /// The value may be cached while the lease with this number is held and not recalled. `None` means that it must not be
+    /// cached.
     pub lease: Option<u64>,
 }
 
 impl<T> Covered<T> {
-    /// Wraps an answer that may not be kept.
+    /// Wraps a response that must not be cached.
     pub fn by_nothing(value: T) -> Covered<T> {
         Covered {
             value,
@@ -72,7 +73,7 @@ impl<T> Covered<T> {
         }
     }
 
-    /// Converts the answer.
+    /// Converts the response.
     pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Covered<U> {
         Covered {
             value: convert(self.value),
@@ -82,27 +83,26 @@ impl<T> Covered<T> {
     }
 }
 
-/// Content that no file refers to yet. While a value exists, the cluster does not delete its chunk.
+/// Data that no file references yet. While a value exists, the cluster does not delete its chunk.
 pub trait FreshContent: Clone + Send + Sync + 'static {
     /// Returns the id of the chunk.
     fn id(&self) -> ChunkId;
-    /// Returns how a command names the chunk after it was put.
+    /// Returns the reference to use in a command after the chunk was put.
     fn stored(&self) -> NewChunk;
-    /// Returns how a command carries the content itself.
+    /// Returns the chunk in inline form, which needs no put.
     fn inline(&self) -> NewChunk;
 }
 
 /// A cluster as used through one session.
 pub trait Cluster: Send + Sync + 'static {
-    /// Content that no file refers to yet.
+    /// Data that no file references yet.
     type Chunk: FreshContent;
 
-    /// Applies `command` once and returns its outcome; waits while no leader can decide. `stored` are the chunks that
-    /// it names as stored.
+    /// Applies `command` once and returns its outcome; waits while no leader can decide. `stored` are the chunks that it
+    /// references as already stored.
     ///
     /// # Errors
-    /// The verdict of the cluster; [`FsError::ChunkDead`] if the chunks belong to an earlier session: create them
-    /// again.
+    /// The error returned by the cluster; [`FsError::ChunkDead`] if the chunks belong to an earlier session: create them again.
     fn mutate(
         &self,
         command: Command,
@@ -114,22 +114,22 @@ pub trait Cluster: Send + Sync + 'static {
     /// Reads metadata.
     ///
     /// # Errors
-    /// The verdict on the query.
+    /// The error returned by the cluster.
     fn query(&self, query: Query) -> impl Future<Output = Result<Reply, FsError>> + Send {
         async move { self.query_covered(query).await.value }
     }
 
-    /// Like [`Cluster::mutate`]; also returns how long the outcome may be kept.
+    /// Like [`Cluster::mutate`], and also returns the lease that covers the outcome.
     fn mutate_covered(
         &self,
         command: Command,
         stored: &[Self::Chunk],
     ) -> impl Future<Output = Covered<Result<Outcome, FsError>>> + Send;
 
-    /// Like [`Cluster::query`]; also returns how long the answer may be kept.
+    /// Like [`Cluster::query`], and also returns the lease that covers the reply.
     fn query_covered(&self, query: Query) -> impl Future<Output = Covered<Result<Reply, FsError>>> + Send;
 
-    /// Reads metadata and returns the answer in the type of the query.
+    /// Reads metadata and returns the response in the type of the query.
     fn ask<A>(&self, query: TypedQuery<A>) -> impl Future<Output = Result<A, FsError>> + Send {
         let (query, take) = query.into_parts();
         let answer = self.query(query);
@@ -139,7 +139,7 @@ pub trait Cluster: Send + Sync + 'static {
     /// Assigns a chunk id to `payload`. Chunks that exist before an earlier one is put may be hashed together with it, which is faster.
     fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> Self::Chunk;
 
-    /// Stores the content; returns when it is durable on f + 1 voters.
+    /// Stores the data; returns when it is durable on f + 1 voters.
     ///
     /// # Errors
     /// [`FsError::ChunkDead`] if the session of the chunk has ended: create it again.
@@ -150,7 +150,7 @@ pub trait Cluster: Send + Sync + 'static {
         Activity::default()
     }
 
-    /// Returns exactly `length` bytes of a chunk from `offset` on, verified.
+    /// Returns exactly `length` bytes of a chunk at `offset`, verified.
     ///
     /// # Errors
     /// [`FsError::Stale`] if no node has the chunk (any more).
@@ -161,18 +161,20 @@ pub trait Cluster: Send + Sync + 'static {
         length: u32,
     ) -> impl Future<Output = Result<Bytes, FsError>> + Send;
 
-    /// Returns the remaining time of the leases of this session, and their number; `None` if it holds none.
+    /// Returns the remaining time and the number of this session's lease, if it holds one. [`Covered`] values with that number
+    /// are valid until they are recalled.
     fn lease(&self) -> Option<(Duration, u64)> {
         None
     }
 
-    /// Takes leases from now on; `holder` gives them back. Only the first call has an effect.
+    /// Enables read leases, whose recalls `holder` handles. Only the first call has an effect.
     fn take_leases(&self, _holder: Box<dyn LeaseHolder>) {}
 
-    /// Takes write leases from now on, under which `holder` holds changes back. Only the first call has an effect.
+    /// Enables write leases, under which `holder` defers changes. Only the first call has an effect.
     fn take_writes(&self, _holder: Box<dyn WriteBackHolder>) {}
 
-    /// Returns this session's write lease on `inode`, and notes that it is in use.
+    /// Returns this session's write lease on `inode`, and marks it as in use. Unless this session is evicted, no other client can
+    /// see or change the inode before the deferred changes are committed.
     fn write_lease(&self, _inode: InodeNumber) -> Option<WriteLease> {
         None
     }
@@ -182,31 +184,30 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
 
-    /// Sets who is told of changes of locks. Some changes are not told. Only the first call has an effect.
+    /// Sets the handler for lock changes. Notifications may be lost. Only the first call has an effect.
     fn on_changed_locks(&self, _handler: LockHandler) {}
 
-    /// Returns the id of the present session.
+    /// Returns the id of the current session.
     fn session(&self) -> SessionId;
 
-    /// Returns the time of the cluster's clock; never before the stamp of an acknowledged change.
+    /// Returns the time of the cluster's clock. It never decreases, and is never before the timestamp of an acknowledged change.
     fn now(&self) -> Timestamp {
         Timestamp::from(SystemTime::now())
     }
 
-    /// Whether a mutation that ended without a verdict may still take effect. No later mutation is sent before that is
-    /// decided.
+    /// Whether an abandoned mutation may still take effect. No later mutation is sent until its outcome is known.
     fn has_unsettled_changes(&self) -> bool {
         false
     }
 
-    /// Sets the handler of questions about which unlinked inodes are open on this client.
+    /// Sets the handler that tells the leader which unlinked inodes this client does not have open.
     fn set_unlinked_handler(&self, handler: UnlinkedHandler);
 }
 
-/// Returns `answer` in the type of its query.
+/// Converts `answer` to the reply type of its query.
 ///
 /// # Errors
-/// [`FsError::Io`] if it has another.
+/// [`FsError::Io`] if the reply has a different type.
 pub fn take_reply<A>(take: TakeReply<A>, answer: Reply) -> Result<A, FsError> {
     take(answer).map_err(|_| {
         tracing::error!("the cluster answered a different query than the one that was sent");

@@ -76,14 +76,14 @@ impl KeepAlive {
         }
     }
 
-    /// Sends a keep-alive and answers the questions of the leader until it has no more.
+    /// Sends a keep-alive, then responds to all of the leader's queries about unlinked inodes.
     async fn keep_alive(&self, release: &mut Option<JoinHandle<()>>) -> KeepAliveOutcome {
         let epoch = self.mutator.sessions.current();
         let session = epoch.session;
         let mut call = ClientRequest::KeepAlive { session };
-        // They are closed after the answer, when the leader knows a newer connection.
+        // The retired sockets are closed after the response, when the leader knows a newer connection.
         let _retired = self.mutator.calls.cluster().connector().retired().take();
-        // A release that the handler enables waits until the answer is decided.
+        // A release that the handler enables waits until the response is decided.
         let _answering = self.mutator.unlinked_reply.lock().await;
         loop {
             let source = self.statistics.lock().clone();

@@ -1,8 +1,9 @@
-//! The lanes of a session. A lane carries one mutation at a time and numbers them (P4).
+//! The lanes of a session. Like an NFSv4.1 session slot, a lane carries one mutation at a time, each with the next sequence
+//! number (P4).
 //!
-//! Invariant: a lane is taken from [`Lanes::take`] until [`TakenLane::decided`], when its sequence number has a
-//! verdict in the cluster, or [`TakenLane::unused`], when the number was never sent. A lane that is dropped otherwise
-//! is never used again, because its number may still be decided.
+//! Invariant: a lane is taken from [`Lanes::take`] until [`TakenLane::decided`], when its sequence number has a result in the
+//! cluster, or [`TakenLane::unused`], when the number was never sent. A lane that is dropped otherwise is never used again,
+//! because its number may still be decided.
 //!
 //! Lanes are taken last in, first out, so that a client with one call at a time uses one lane.
 
@@ -42,7 +43,7 @@ impl Lanes {
 
     /// Waits for a lane, in the order of the callers. `None` after the session was lost.
     pub(crate) async fn take(self: &Arc<Self>) -> Option<TakenLane> {
-        // The permit returns with the lane; a lane without a verdict keeps it.
+        // The permit returns with the lane; a lane without a result keeps it.
         self.permits.acquire().await.ok()?.forget();
         let (lane, sequence) = self.free.lock().pop().expect("as many permits as free lanes");
         Some(TakenLane {
@@ -67,7 +68,7 @@ impl TakenLane {
         }
     }
 
-    /// Frees the lane for the next sequence number: the cluster has a verdict for [`TakenLane::request`].
+    /// Frees the lane for the next sequence number: the cluster has a result for [`TakenLane::request`].
     pub(crate) fn decided(self) {
         self.free_from(self.sequence + 1);
     }

@@ -1,14 +1,14 @@
 //! One long stream to the current leader for one kind of request: a multiplexer of calls that follows the leader.
 //!
-//! Every submitted request is sent until it is answered. When the stream breaks, the leader changes or the leader does
-//! not answer, all outstanding requests are sent again in the order of submission; a request with a single lost answer
-//! is sent again on the same stream. The leader's progress reports postpone both, so a slow link repeats nothing. Requests
-//! must be idempotent (a mutation carries its request id, a chunk its id).
+//! Every submitted request is sent until it is answered. When the stream breaks, the leader changes or the leader does not
+//! respond, all outstanding requests are sent again in the order of submission; a request with a single lost response is sent
+//! again on the same stream. The leader's progress reports postpone both, so a slow link repeats nothing. Requests must be
+//! idempotent (a mutation carries its request id, a chunk its id).
 //!
-//! The callers bound the number of outstanding requests (lanes, permits). The queue to the stream has room for twice
-//! this number; what does not fit is sent by the resend timer.
+//! The callers bound the number of outstanding requests (lanes, permits). The queue to the stream has space for twice this
+//! number; what does not fit is sent by the resend timer.
 //!
-//! Does not know the meaning of requests.
+//! This module does not know the meaning of requests.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ const SILENCE_BREAK_MS: u64 = 10_000;
 const OPEN_TIMEOUT_MS: u64 = 1_500;
 /// A stream that ends sooner counts as failed, even if calls were answered on it.
 const STREAM_LIFETIME_MS_MIN: u64 = 100;
-/// Longest time between two sendings of a request on one stream.
+/// Maximum time between two transmissions of a request on one stream.
 const RESEND_AFTER_MS_MAX: u64 = 30_000;
 
 /// A kind of request and the stream that carries it.
@@ -47,13 +47,13 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     const NAME: &'static str;
     /// Use of the connection.
     const PURPOSE: Purpose;
-    /// Most outstanding requests.
+    /// Maximum number of outstanding requests.
     const OUTSTANDING_MAX: usize;
-    /// Time after which an answer is considered lost while other answers arrive.
+    /// Time after which a response is considered lost while other responses arrive.
     const RESEND_AFTER_MS: u64;
     type Request: Numbered + Clone + Send + 'static;
     type Response: Numbered + ProgressReport + Send + 'static;
-    /// What the link learns from an answer for its caller.
+    /// Extra information that the link extracts from a response for the caller.
     type Learned: Default + Send + 'static;
 
     fn open(
@@ -65,7 +65,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     /// updated if `request` announces another.
     fn prepare(_request: &mut Self::Request, _cluster: &Cluster, _greeted: &mut u64) {}
 
-    /// Handles a response that is not an answer but a message of the leader; returns false for answers. Must not block.
+    /// Handles an unsolicited notice from the leader. Returns false if `response` belongs to a call instead. Must not block.
     fn take_notice(_response: &Self::Response, _link: &LeaderLink<Self>) -> bool
     where
         Self: Sized,
@@ -73,13 +73,13 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         false
     }
 
-    /// Takes leases and clock from the answer to a request that was sent at `sent_at`.
+    /// Takes leases and clock from the response to a request that was sent at `sent_at`.
     fn learn(_response: &Self::Response, _cluster: &Cluster, _sent_at: BootTime) -> Self::Learned {
         Self::Learned::default()
     }
 
-    /// Called for each answer with a decision, and for each progress report about outstanding requests from a leader that has refused
-    /// nothing since its last decision.
+    /// Called for each response with a decision, and for each progress report about outstanding requests from a leader that has
+    /// refused nothing since its last decision.
     fn progressed(_cluster: &Cluster) {}
 
     /// Called when a stream has ended, before the next one is opened.
@@ -89,10 +89,10 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     fn outcome(response: &Self::Response) -> LinkOutcome;
 }
 
-/// The part of an answer that concerns the link.
+/// The part of a response that concerns the link.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LinkOutcome {
-    /// The leader decided; the answer goes to the caller.
+    /// The leader decided; the response goes to the caller.
     Decided,
     /// The leader could not decide: the request is submitted again after a delay.
     Unavailable {
@@ -109,7 +109,7 @@ pub(crate) enum LinkOutcome {
 /// The calls of one protocol. Each holds the time at which it was first sent on the current stream, for the lease.
 type Calls<P> = Multiplexer<<P as Protocol>::Request, Reply<P>, BootTime, Preparer<P>>;
 
-/// An answer, and what the link learned from it.
+/// A response, and what the link learned from it.
 type Reply<P> = (<P as Protocol>::Response, <P as Protocol>::Learned);
 
 /// Completes requests according to their protocol.
@@ -180,9 +180,9 @@ impl<P: Protocol> LeaderLink<P> {
         }
     }
 
-    /// Submits `request` until the leader decides; returns the answer, what the link learned from it, and the number of
-    /// times the request was sent. `None` if the client is being closed. Dropping the future withdraws the request if it
-    /// has not been sent yet.
+    /// Submits `request` until the leader decides; returns the response, what the link learned from it, and the number of times
+    /// the request was sent. `None` if the client is being closed. Dropping the future withdraws the request if it has not been
+    /// sent yet.
     pub(crate) async fn call(&self, request: P::Request) -> Option<(P::Response, P::Learned, u32)> {
         let mut backoff = Backoff::new();
         let mut sends = 0;
@@ -202,7 +202,7 @@ impl<P: Protocol> LeaderLink<P> {
         }
     }
 
-    /// Sends `request` on the present stream, if there is one, without waiting for an answer.
+    /// Sends `request` on the current stream, if there is one, without waiting for a response.
     pub(crate) fn send(&self, request: P::Request) {
         drop(self.calls.submit(request, BootTime::now()));
     }
@@ -220,7 +220,7 @@ impl<P: Protocol> LeaderLink<P> {
     pub(crate) async fn run(self) {
         let mut leader_views = self.cluster.watch_leader();
         let mut backoff = Backoff::new();
-        // Consecutive streams that ended early or without an answer.
+        // Consecutive streams that ended early or without a response.
         let mut failed_streams = 0u32;
         // An earlier run that panicked left its stream attached.
         self.calls.detach(&CallError::Ended);
@@ -286,7 +286,7 @@ struct Stream<'a, P: Protocol> {
     confirmed: bool,
     /// Whether [`Cluster::report_unresponsive`] was called since.
     is_suspected: bool,
-    /// Whether the latest answer was that the leader cannot decide.
+    /// Whether the latest response was that the leader cannot decide.
     is_refusing: bool,
     answered: bool,
 }
@@ -339,7 +339,7 @@ impl<P: Protocol> Stream<'_, P> {
         }
     }
 
-    /// Processes an answer and delivers it to its caller.
+    /// Processes a response and delivers it to its caller.
     fn handle_reply(&mut self, answer: P::Response) -> Option<End> {
         let (cluster, calls) = (&self.link.cluster, &self.link.calls);
         if let Some(pending_from) = answer.pending_from() {
@@ -354,7 +354,7 @@ impl<P: Protocol> Stream<'_, P> {
             return None;
         }
         let call_id = answer.call_id();
-        // If the request was sent several times, this may be the answer to the first.
+        // If the request was sent several times, this may be the response to the first.
         let sent_at = calls.note_reply(call_id);
         let learned = sent_at.map(|sent_at| P::learn(&answer, cluster, sent_at));
         let verdict = P::outcome(&answer);
@@ -381,7 +381,7 @@ impl<P: Protocol> Stream<'_, P> {
         None
     }
 
-    /// Resends requests whose answers seem lost, and reports a leader that does not answer.
+    /// Resends requests whose responses seem lost, and reports a leader that does not respond.
     fn check_silence(&mut self) -> Option<End> {
         let (cluster, calls) = (&self.link.cluster, &self.link.calls);
         calls.resend_due();

@@ -1,6 +1,6 @@
-//! The leases of this client's session: until when it may answer from its caches, and what the leader takes back.
+//! The leases of this client's session: how long it may serve from its caches, and which leases the leader has recalled.
 //!
-//! [`quorumfs_leases::holder`] decides; this module adds the lock, and a clock that also advances while the machine sleeps.
+//! [`quorumfs_leases::holder`] has the logic; this module adds the lock, and a clock that also advances while the machine sleeps.
 
 use std::collections::HashSet;
 use std::ops::Add;
@@ -60,11 +60,10 @@ pub(crate) struct Lease {
     state: Mutex<State>,
     /// Whether the leases were used since the last renewal.
     is_used: AtomicBool,
-    /// Keeps what is learned, and forgets what is recalled. Without it the client takes no leases.
+    /// The cache that recalls invalidate. Without it, the client requests no leases.
     holder: OnceLock<Box<dyn LeaseHolder>>,
-    /// Holds changes back. Without it the client takes no write leases.
+    /// The write-back queue. Without it, the client requests no write leases.
     queue: OnceLock<Box<dyn WriteBackHolder>>,
-    /// Is told of changes of locks.
     locks: OnceLock<LockHandler>,
 }
 
@@ -86,32 +85,30 @@ impl Lease {
         state.lease.begin(BootTime::now().0);
     }
 
-    /// Sets who keeps what is learned: from now on the client takes leases. Only the first call has an effect.
+    /// Enables read leases. Only the first call has an effect.
     pub(crate) fn take(&self, holder: Box<dyn LeaseHolder>) {
         let _ = self.holder.set(holder);
     }
 
-    /// Returns who keeps what is learned.
     pub(crate) fn holder(&self) -> Option<&dyn LeaseHolder> {
         self.holder.get().map(|holder| &**holder)
     }
 
-    /// Sets who holds changes back: from now on the client takes write leases. Only the first call has an effect.
+    /// Enables write leases. Only the first call has an effect.
     pub(crate) fn take_writes(&self, holder: Box<dyn WriteBackHolder>) {
         let _ = self.queue.set(holder);
     }
 
-    /// Returns who holds changes back.
     pub(crate) fn queue(&self) -> Option<&dyn WriteBackHolder> {
         self.queue.get().map(|holder| &**holder)
     }
 
-    /// Sets who is told of changes of locks. Only the first call has an effect.
+    /// Sets the handler for lock changes. Only the first call has an effect.
     pub(crate) fn on_changed_locks(&self, handler: LockHandler) {
         let _ = self.locks.set(handler);
     }
 
-    /// Tells that the locks on these files have changed.
+    /// Notifies the handler that the locks on these files have changed.
     pub(crate) fn locks_changed(&self, inodes: &[InodeNumber]) {
         if let Some(handler) = self.locks.get() {
             handler(inodes);
@@ -126,18 +123,17 @@ impl Lease {
         state.writes.use_for(number, inode, now)
     }
 
-    /// Notes that the recall `number` has arrived. Returns false if it is being answered already: the leader repeats a recall for as
-    /// long as a commit takes.
+    /// Records that the recall `number` has arrived. Returns false if it is being answered already: the leader repeats a recall
+    /// for as long as a commit takes.
     pub(crate) fn begin_reply(&self, number: u64) -> bool {
         self.state.lock().answering.insert(number)
     }
 
-    /// Ends what [`Lease::begin_reply`] has begun.
+    /// Records that the recall `number` has been handled.
     pub(crate) fn end_reply(&self, number: u64) {
         self.state.lock().answering.remove(&number);
     }
 
-    /// Returns the terms of the write leases.
     pub(crate) fn write_terms(&self) -> Option<WriteTerms> {
         self.state.lock().writes.terms()
     }
@@ -153,8 +149,8 @@ impl Lease {
         state.writes.give_up_idle(number, inodes, BootTime::now().0)
     }
 
-    /// Takes what the answer to a request sent at `sent_at` granted. Returns the number of the lease under which the state
-    /// that the answer shows may be kept; `None` if it may not.
+    /// Records the grant in the response to a request sent at `sent_at`. Returns the number of the lease under which the response
+    /// may be cached, if any.
     pub(crate) fn granted(&self, sent_at: BootTime, grant: &LeaseGrant) -> Option<u64> {
         let length = Duration::from_millis(grant.lease_ms.into());
         // The clock is read under the lock, so no other grant comes between the two.
@@ -185,12 +181,11 @@ impl Lease {
         number.filter(|_| grant.covers)
     }
 
-    /// Returns the session.
     pub(crate) fn session(&self) -> u64 {
         self.state.lock().session
     }
 
-    /// Says in `request` how long a new leader must wait for this client: until all read leases have expired that were granted to it.
+    /// Records in `request` when this client's read leases expire, which is how long a new leader must wait for it.
     pub(crate) fn describe(&self, request: &mut CallRequest) {
         let in_ms = |left: Duration| u32::try_from(left.as_millis() + 1).unwrap_or(u32::MAX);
         let (state, now) = (self.state.lock(), BootTime::now().0);
@@ -200,13 +195,13 @@ impl Lease {
         request.earlier_leases_lapse_in_ms = in_ms(state.lease.earlier_expires_in(now));
     }
 
-    /// Returns the time until everything has lapsed that was granted to this client.
+    /// Returns the time until all of this client's read leases have expired.
     pub(crate) fn expires_in(&self) -> Duration {
         let state = self.state.lock();
         state.lease.expires_in(BootTime::now().0)
     }
 
-    /// Gives up everything that was granted so far: answers to earlier requests grant nothing more. Returns the time of that.
+    /// Gives up all leases, including any that responses to earlier requests still grant. Returns the current time.
     pub(crate) fn give_up(&self) -> BootTime {
         let mut state = self.state.lock();
         let now = BootTime::now();
@@ -215,7 +210,8 @@ impl Lease {
         now
     }
 
-    /// Returns when nobody uses any more what was given up at `given_up`: when it is `forgotten`, or has lapsed.
+    /// Waits until the state cached before `given_up` is out of use: either `forgotten` confirms its invalidation, or the leases
+    /// expire.
     pub(crate) async fn forget(&self, given_up: BootTime, forgotten: BoxFuture<'static, bool>) {
         if forgotten.await {
             self.state.lock().lease.forgotten(given_up.0)

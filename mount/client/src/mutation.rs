@@ -1,14 +1,14 @@
-//! One mutation from its lane to its verdict (P4).
+//! Runs one mutation exactly once (P4).
 //!
-//! The command takes effect once, and its verdict is the cluster's. If the caller stops waiting, the mutation is
-//! *abandoned*: it is voided in the background, its lane stays taken, and no other mutation is sent before it has a
-//! verdict. So a mutation that was reported as failed never takes effect after a later acknowledged one (P1).
+//! If the caller stops waiting, the mutation is *abandoned*. It is then *voided* in the background: a no-op is sent under the
+//! same request ID, the cluster applies whichever of the two arrives first, and the response shows which one that was. Until then
+//! the lane stays taken and no other mutation is sent. So a mutation that was reported as failed never takes effect after a later
+//! acknowledged one (P1).
 //!
-//! Invariants: every sending of a mutation has the same request id and the same bytes. A request id that was sent is
-//! reused only to void the mutation: a command without effect under the same id, which is applied only if the mutation
-//! has not been and never will be; its answer shows which. A mutation with unknown outcome is never sent under another
-//! session. A mutation that the cluster reports as never decided may be: its session has ended in the log, so a copy
-//! that arrives later is refused.
+//! Invariants:
+//! - Every retry has the same request ID and the same bytes. An ID is reused only to void its mutation.
+//! - A mutation with an unknown outcome is never sent under another session. One that the cluster reports as never decided may
+//!   be, because its session has ended in the log and any delayed duplicate is rejected.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,20 +40,20 @@ pub(crate) struct Mutator {
     pub(crate) calls: LeaderLink<Calls>,
     pub(crate) chunk_writer: ChunkWriter,
     pub(crate) sessions: Sessions,
-    /// Runs abandoned mutations to their verdict.
+    /// Runs abandoned mutations to completion.
     pub(crate) runtime: Handle,
     pub(crate) abandoned: Abandoned,
-    /// Held while a question about unlinked inodes is answered. Invariant: an answer that reports an inode as held is
-    /// decided before the release of the same inode, which would otherwise have no effect.
+    /// Held while responding to a query about unlinked inodes. A response that reports an inode as held must be committed before
+    /// the release of that inode, or the release would have no effect.
     pub(crate) unlinked_reply: tokio::sync::Mutex<()>,
 }
 
-/// The number of abandoned mutations without a verdict: at most one for each lane.
+/// The number of abandoned mutations without a result: at most one for each lane.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Abandoned(Arc<watch::Sender<usize>>);
 
 impl Abandoned {
-    /// Waits until there is none.
+    /// Waits until no abandoned mutation is pending.
     async fn all_settled(&self) {
         if *self.0.borrow() > 0 {
             // The sender lives as long as self.
@@ -61,7 +61,6 @@ impl Abandoned {
         }
     }
 
-    /// Whether there is one.
     pub(crate) fn any(&self) -> bool {
         *self.0.borrow() > 0
     }
@@ -84,7 +83,7 @@ impl Drop for AbandonedGuard {
 
 /// The end of a mutation.
 enum Settled {
-    /// The verdict of the cluster, or why the command was voided before it took effect.
+    /// The result of the cluster, or why the command was voided before it took effect.
     Decided(Covered<Result<Outcome, FsError>>),
     /// Its session has ended, and the mutation did not and will not take effect: the lanes of the session prove it, or
     /// it was sent once and the cluster did not know the session at that time.
@@ -156,7 +155,7 @@ struct PendingMutation {
     call: Bytes,
     low_water: u64,
     stored: Vec<FreshChunk>,
-    /// Claims on all chunks of the command, inline ones too: the low-water mark must not pass them before the verdict.
+    /// Claims on all chunks of the command, inline ones too: the low-water mark must not pass them before the result.
     _claims: Vec<Claim>,
 }
 
@@ -187,8 +186,7 @@ impl PendingMutation {
         }
     }
 
-    /// Runs until there is a verdict or the outcome can no longer be known; voids the command after `abandoned` is
-    /// cancelled.
+    /// Runs until there is a result or the outcome can no longer be known; voids the command after `abandoned` is cancelled.
     async fn run(self, abandoned: CancellationToken) -> Settled {
         let sessions = &self.mutator.sessions;
         let mut call = self.call.clone();
@@ -202,7 +200,7 @@ impl PendingMutation {
                 None => match abandoned.run_until_cancelled(execute).await {
                     Some(decided) => decided,
                     None => {
-                        // The number of sendings is unknown, so it counts as more than one.
+                        // The mutation may have been sent any number of times.
                         sends += 2;
                         given_up = Some(FsError::TimedOut);
                         call = self.void();
@@ -220,8 +218,7 @@ impl PendingMutation {
                 lease,
             } = reply;
             let reason = match (reply, given_up) {
-                // This verdict may come from the leader's check of free space before the log, and is then not
-                // recorded.
+                // This result may come from the leader's check of free space before the log, and is then not recorded.
                 (ClientResponse::Outcome(Err(FsError::NoSpace)), None) => FsError::NoSpace,
                 (ClientResponse::Outcome(verdict), given_up) => {
                     debug!(target: "requests", sends, refusal = verdict.as_ref().err().map(display), "answered");
@@ -230,7 +227,7 @@ impl PendingMutation {
                         Some(error) if is_void(&verdict) => Err(error),
                         _ => verdict,
                     };
-                    // The verdict on a command that was sent before may be of an earlier time.
+                    // The result of a resent command may reflect an earlier state.
                     let lease = lease.filter(|_| sends == 1);
                     return Settled::Decided(Covered { value, as_of, lease });
                 }
@@ -278,7 +275,7 @@ impl PendingMutation {
         }
     }
 
-    /// Puts the chunks again of which a new leader does not know whether they are durable.
+    /// Puts chunks again when a new leader does not know whether they are durable.
     async fn put_again(&self, chunks: &[ChunkId]) -> Result<(), FsError> {
         let mut puts = Vec::with_capacity(chunks.len());
         for id in chunks {
@@ -301,12 +298,12 @@ impl PendingMutation {
     }
 }
 
-/// Whether this is the verdict of the void command.
+/// Whether this is the result of the void command.
 fn is_void(verdict: &Result<Outcome, FsError>) -> bool {
     matches!(verdict, Ok(outcome) if outcome.results == [OperationResult::Done])
 }
 
-/// Runs work that is completed in the background if the caller drops the future.
+/// Runs a mutation. If it is dropped early, the mutation is abandoned and voided in the background.
 struct AbandonOnDrop<'a> {
     work: Option<BoxFuture<'static, Settled>>,
     /// Cancelled when the caller drops the future.

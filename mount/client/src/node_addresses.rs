@@ -1,9 +1,9 @@
 //! The addresses of the nodes of the cluster, and which of them hold a chunk.
 //!
-//! Invariants: contains the configured addresses and the latest members that a node reported, at most
-//! [`ADDRESSES_MAX`]; one address for each node; answers of nodes of another cluster are ignored.
+//! Invariants: contains the configured addresses and the latest members that a node reported, at most [`ADDRESSES_MAX`]; one
+//! address for each node; responses from nodes of another cluster are ignored.
 //!
-//! Pure: no sockets, no clock.
+//! This module does no I/O and reads no clock.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -12,7 +12,7 @@ use quorumfs_proto::layout::Layout;
 use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId};
 use quorumfs_wire::{ClusterView, DiscoverResponse, node_ids};
 
-/// Most addresses that are used. A cluster has at most seven voters and few learners.
+/// Maximum number of addresses that are used. A cluster has at most seven voters and few learners.
 const ADDRESSES_MAX: usize = 64;
 
 /// The addresses at which nodes are reached.
@@ -21,7 +21,7 @@ pub(crate) struct NodeAddresses {
     configured: Vec<String>,
     cluster: Option<ClusterId>,
     members: Vec<Member>,
-    /// The address at which a node last answered; it may differ from the address of the node in the cluster.
+    /// The address at which a node last responded; it may differ from the address of the node in the cluster.
     reached: HashMap<NodeId, String>,
     /// The placement that a leader last reported. It is a hint: any node serves any chunk.
     layout: Option<Layout>,
@@ -47,7 +47,7 @@ impl NodeAddresses {
         }
     }
 
-    /// Returns the id of the cluster; `None` before one of its nodes has answered.
+    /// Returns the id of the cluster; `None` before one of its nodes has responded.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
@@ -110,7 +110,7 @@ impl NodeAddresses {
         self.allows_stand_ins
     }
 
-    /// Ends that permission, because the next leader may not give it.
+    /// Stops using stand-ins, because the next leader may not allow them.
     pub(crate) fn forbid_stand_ins(&mut self) {
         self.allows_stand_ins = false;
     }
@@ -138,16 +138,15 @@ impl NodeAddresses {
         self.allows_stand_ins = view.allows_stand_ins;
     }
 
-    /// Forgets that a node answered at `address`, because nothing answers there now.
+    /// Forgets that a node responded at `address`, because nothing responds there now.
     pub(crate) fn mark_unreachable(&mut self, address: &str) {
         self.reached.retain(|_, at| at != address);
     }
 
-    /// Updates the addresses from the answer of the node at `address`. Returns the node and the leader that it
-    /// reports.
+    /// Updates the addresses from the response of the node at `address`. Returns the node and the leader that it reports.
     ///
     /// # Errors
-    /// Why the answer is not used.
+    /// Why the response is not used.
     pub(crate) fn learn(
         &mut self,
         address: &str,

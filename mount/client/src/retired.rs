@@ -1,8 +1,8 @@
 //! Keeps the sockets of abandoned call streams open until the leader knows a newer connection.
 //!
-//! The leader takes a closed connection for the end of this process, and then ends its write leases and locks early. A running
-//! client abandons connections too: when the leader has no quorum, or does not answer. If such a client were then stopped or cut off
-//! for a few seconds, it would be taken for dead.
+//! The leader interprets a closed connection as the end of this process, and then ends its write leases and locks early. A
+//! running client abandons connections too: when the leader has no quorum, or does not respond. If such a client were then
+//! stopped or partitioned for a few seconds, it would be considered dead.
 //!
 //! Invariant: only the end of the client closes a socket on which the leader may last have heard its session.
 

@@ -1,9 +1,9 @@
 //! The session of this client, and its replacement after the cluster has ended it.
 //!
-//! Invariants: lanes, sequence numbers and chunk counters belong to one [`Epoch`] and end with it; nothing of it is
-//! sent under another session. There is one current epoch; the next begins when `keep_alive` has opened its session.
+//! Invariants: lanes, sequence numbers and chunk counters belong to one [`Epoch`] and end with it; nothing of it is sent under
+//! another session. There is one current epoch; the next begins when `keep_alive` has opened its session.
 //!
-//! Knows the stream of calls; does not know mutations.
+//! This module uses the call stream, but does not know mutations.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,12 +86,12 @@ impl Sessions {
         epoch.expect("the sender lives as long as self").clone()
     }
 
-    /// Notes that the session is about to be ended on purpose: that it is unknown then is no news.
+    /// Records that the session is being closed deliberately, so that its loss is not logged.
     pub(crate) fn begin_close(&self) {
         self.is_closing.store(true, Ordering::Release);
     }
 
-    /// Marks `epoch` as lost: the cluster does not know its session (any more), or a mutation of it has no verdict.
+    /// Marks `epoch` as lost: the cluster does not know its session (any more), or a mutation of it has no result.
     pub(crate) fn mark_lost(&self, epoch: &Epoch, reason: &str) {
         if !epoch.lost.swap(true, Ordering::AcqRel) {
             if !self.is_closing.load(Ordering::Acquire) {
@@ -144,7 +144,7 @@ async fn open_new(
                 calls.cluster().set_session(session, secret);
                 Ok((session, secret))
             }
-            // The leader runs an older program without this call.
+            // The leader runs an older version without this call.
             Some(ClientResponse::Refused(Refusal::Invalid { reason }))
                 if matches!(call, ClientRequest::OpenSessionWithKey { .. }) && is_unknown_call(&reason) =>
             {
@@ -154,7 +154,7 @@ async fn open_new(
                 };
                 continue;
             }
-            // An earlier attempt has opened it, and this machine was away for longer than it lived.
+            // An earlier attempt opened the session, and it expired while this machine was unreachable.
             Some(ClientResponse::Refused(Refusal::UnknownSession)) => {
                 (session, secret, call) = draw();
                 continue;

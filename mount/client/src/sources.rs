@@ -1,9 +1,9 @@
 //! Ranks the nodes to read from by their recent latency and failures.
 //!
-//! The base order is that of the configured addresses. A node without a measurement precedes slower nodes, a busy node
-//! follows an idle one, and a failed node comes last until a probe or a read succeeds.
+//! The base order is that of the configured addresses. A node without a measurement precedes slower nodes, a busy node follows an
+//! idle one, and a failed node comes last until a probe or a read succeeds.
 //!
-//! Pure: the time is an argument.
+//! This module does no I/O: the time is an argument.
 
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Notes an answer after `took`.
+    /// Records a response after `took`.
     pub(crate) fn answered(&mut self, took: Duration, now: Instant) {
         let sample = took.as_micros() as f64;
         self.latency_us = match self.measured_at {
@@ -40,7 +40,7 @@ impl Health {
         self.recovered();
     }
 
-    /// Notes a failure. Several requests that fail together count once.
+    /// Records a failure. Several requests that fail together count once.
     pub(crate) fn failed(&mut self, now: Instant) {
         if self.failures > 0 && self.probe_after.is_some_and(|until| until > now) {
             return;
@@ -68,7 +68,7 @@ impl Health {
         due
     }
 
-    /// Notes the result of a probe.
+    /// Records the result of a probe.
     pub(crate) fn probed(&mut self, back: bool, now: Instant) {
         self.probing = false;
         if back { self.recovered() } else { self.failed(now) }

@@ -1,7 +1,7 @@
-//! Sends bulk chunks to one of their holders, which replicates them in place of the leader.
+//! Sends bulk chunks to one of their holders, the *stand-in*, which replicates them in place of the leader.
 //!
-//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. A stand-in that fails, stalls or is
-//! much slower than the others is given up for all its chunks, and avoided for [`AVOID_TIME`].
+//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. A stand-in that fails, stalls or
+//! is much slower than the others is given up for all its chunks, and avoided for [`AVOID_TIME`].
 
 use std::collections::HashMap;
 use std::sync::Arc;

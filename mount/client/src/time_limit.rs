@@ -1,17 +1,18 @@
-//! Work that [`crate::ClientOptions::call_timeout`] does not end.
+//! Exempts work from [`crate::ClientOptions::call_timeout`].
 //!
-//! A program waits for its call, and gives up. What it was told before to be done goes on without it.
+//! A caller may time out, but changes that were already acknowledged to it must still be committed, so they run without the
+//! timeout.
 
 tokio::task_local! {
     static UNLIMITED: ();
 }
 
-/// Runs `work`, in which no call of a client is ended by the time-out. What it spawns has one again.
+/// Runs `work` without the call timeout. Tasks that it spawns do not inherit the exemption.
 pub async fn without_time_limit<Work: Future>(work: Work) -> Work::Output {
     UNLIMITED.scope((), work).await
 }
 
-/// Whether the time-out ends calls of the present task.
+/// Whether the call timeout applies to the current task.
 pub fn has_time_limit() -> bool {
     UNLIMITED.try_with(|()| ()).is_err()
 }

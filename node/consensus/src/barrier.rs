@@ -1,14 +1,13 @@
-//! The read barrier: ReadIndex (Raft dissertation, section 6.4), one round at a time for all callers that came before
-//! the round began.
+//! The read barrier: ReadIndex (Raft dissertation, section 6.4). One round runs at a time, and serves all callers that arrived
+//! before it began.
 //!
-//! A round notes the commit index, asks a quorum whether this node still leads, then waits until that index has been
-//! applied. Callers that come during a round wait for the next one: something acknowledged before their call may be
-//! newer than the round.
+//! A round records the commit index, has a quorum confirm that this node is still the leader, and waits until that index has been
+//! applied. A caller that arrives during a round waits for the next one, because a write that was acknowledged before its call
+//! may be newer than the round's index.
 //!
-//! The question is an append without entries that belongs to this round alone, and only its own answer counts.
-//! openraft's clock of acknowledgements is not suitable: it takes the answer to an append for the answer to all appends
-//! with the same last entry. An answer that was given long before (and arrived late, because this node had been
-//! stopped) could then count for a request that has no answer yet.
+//! The confirmation request is an empty append that belongs to one round, and only the response to that very request counts. The
+//! barrier must not rely on openraft's acknowledgement times or leader lease: on slow links, `heartbeats` reports an earlier
+//! acknowledgement in place of a late one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,18 +27,18 @@ use super::types::{TypeConfig, Vote, VoterId};
 use super::voters::VoterSets;
 use super::{BarrierError, Consensus};
 
-/// Most time that applying may lag behind the commit index; beyond it waiting is useless.
+/// Timeout for the state machine to reach the commit index of a round.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a new leader checks whether its first entry is committed.
 const FIRST_COMMIT_INTERVAL: Duration = Duration::from_millis(5);
-/// Pause before a voter that could not be reached is asked again.
+/// Delay before a request to an unreachable voter is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time without a question after which the stream to a voter is ended.
+/// Idle time after which the stream to a voter is closed.
 const CHANNEL_IDLE_MAX: Duration = Duration::from_secs(2);
 
 type Waiter = oneshot::Sender<Result<(), BarrierError>>;
 
-/// The callers that wait. Their number is bounded by the edges.
+/// The waiting callers. The API layers bound their number.
 pub struct Barrier {
     /// `None` after the node has begun to shut down.
     waiting: Mutex<Option<Vec<Waiter>>>,
@@ -98,24 +97,24 @@ struct RoundRole {
     nodes: BTreeMap<VoterId, Addresses>,
 }
 
-/// The answer of one voter.
+/// The response of one voter.
 enum VoterReply {
-    /// The voter has promised nothing to a newer leader.
+    /// The voter has not voted in a newer term.
     StillLeads,
-    /// The voter has promised something to a newer leader.
+    /// The voter has voted in a newer term.
     Superseded,
 }
 
-/// The question whether the leader of `vote` leads, and the channel for the answers. Each voter answers once.
+/// A request to confirm the leadership of `vote`, and the channel for the responses. Each voter responds once.
 #[derive(Clone)]
 struct Confirmation {
     vote: Vote,
-    /// The longest wait for one answer.
+    /// Timeout for one response.
     timeout: Duration,
     answers: mpsc::UnboundedSender<(VoterId, VoterReply)>,
 }
 
-/// One task for each peer, which asks the newest question when it has finished the previous one.
+/// One task per peer. Whenever a task is idle, it sends the newest confirmation request.
 struct Confirmers {
     network: NetworkFactory,
     question: watch::Sender<Option<Confirmation>>,
@@ -131,7 +130,7 @@ impl Confirmers {
         }
     }
 
-    /// Asks `peers` whether the leader of `vote` leads.
+    /// Requests confirmation of the leadership of `vote` from `peers`.
     async fn ask(
         &mut self,
         vote: Vote,
@@ -157,13 +156,13 @@ impl Confirmers {
     }
 }
 
-/// Asks `peer` each question that is the newest when the task is free.
+/// Sends confirmation requests to `peer`, skipping those that a newer one has superseded.
 async fn confirm_with(
     peer: VoterId,
     network: PeerNetwork,
     mut questions: watch::Receiver<Option<Confirmation>>,
 ) {
-    // Kept for the next question: to open and end a stream costs both nodes more than the question itself.
+    // Reused for the next request, because opening and closing a stream costs both nodes more than the request itself.
     let mut channel = None;
     loop {
         match timeout(CHANNEL_IDLE_MAX, questions.changed()).await {
@@ -187,7 +186,7 @@ async fn confirm_with(
                 let _ = question.answers.send((peer, reply));
                 break;
             }
-            // An old channel may have ended with a restart of the peer, which is there again.
+            // A reused stream may have failed only because the peer restarted, so that case is retried without delay.
             if is_new {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -196,7 +195,7 @@ async fn confirm_with(
     }
 }
 
-/// Asks once whether the leader of `vote` leads; returns `None` if there was no answer.
+/// Sends one confirmation request. Returns `None` if there was no usable response.
 async fn ask(network: &PeerNetwork, channel: &mut Option<AppendChannel>, vote: Vote) -> Option<VoterReply> {
     let request = AppendEntriesRequest::<TypeConfig> {
         vote,
@@ -210,7 +209,7 @@ async fn ask(network: &PeerNetwork, channel: &mut Option<AppendChannel>, vote: V
             Some(VoterReply::StillLeads)
         }
         (Err(StreamAppendError::HigherVote(_)), _) => Some(VoterReply::Superseded),
-        // openraft sees the cause in the answers to its own requests.
+        // openraft sees the cause in the responses to its own requests.
         (Err(StreamAppendError::Conflict(_)), _) => None,
     }
 }
@@ -234,9 +233,8 @@ impl Consensus {
         }
     }
 
-    /// Each voter of the confirming quorum had, when it answered, promised nothing to a leader newer than this node. So
-    /// no newer leader had been elected when the round began, and the commit index here covered everything acknowledged
-    /// until then.
+    /// When they responded, the voters of the confirming quorum had not voted in a newer term. So no newer leader had been
+    /// elected when the round began, and this node's commit index covered everything acknowledged until then.
     async fn barrier_round(&self, confirmers: &mut Confirmers) -> Result<(), BarrierError> {
         let unavailable = |reason: &str| BarrierError::Unavailable {
             reason: reason.to_string(),
@@ -253,7 +251,7 @@ impl Consensus {
             mut nodes,
             ..
         } = self.role_as_leader(deadline).await?;
-        // This node has promised nothing to a newer leader, because it leads.
+        // This node is the leader, so it has not voted in a newer term.
         let mut confirmed = BTreeSet::from([self.0.id]);
         let are_quorum =
             |nodes: &BTreeSet<VoterId>| voter_sets.is_quorum(|voter| nodes.contains(&VoterId(*voter)));

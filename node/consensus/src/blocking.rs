@@ -1,4 +1,4 @@
-//! Work that may wait for a disk, on a runtime whose other tasks must continue.
+//! Runs blocking disk I/O without stalling the other tasks of the runtime.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 

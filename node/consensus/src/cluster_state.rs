@@ -36,14 +36,14 @@ impl Consensus {
         Some(member(id, metrics.membership_config.get_node(&id)?))
     }
 
-    /// Whether this node believes to lead, and has recently heard from enough others for that. Another node may already
-    /// have been elected; only a confirmation by a quorum is certain.
+    /// Whether this node considers itself the leader and has recently heard from a quorum. Another node may already have been
+    /// elected; only [`Consensus::barrier`] rules that out.
     pub fn is_leader(&self) -> bool {
         let metrics = self.0.watched.borrow_watched();
         metrics.current_leader == Some(self.0.id) && self.has_quorum(&metrics)
     }
 
-    /// Whether this node was elected and has not learned of another leader, even if no node answers it any more.
+    /// Whether this node was elected and knows of no newer leader, even if it cannot reach any peer.
     pub fn claims_to_lead(&self) -> bool {
         self.0.watched.borrow_watched().current_leader == Some(self.0.id)
     }
@@ -51,8 +51,8 @@ impl Consensus {
     /// Whether a quorum has acknowledged this leader within the time in which others could have elected another.
     fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
         let quorum_ms_max = u128::from(2 * self.0.options.timings.election_ms_max);
-        // A single voter acknowledges only to itself, with each command, and there may be none for long. A newly
-        // elected leader has no acknowledgement yet.
+        // A single voter records an acknowledgement only with each command, and may be idle for a long time. A newly elected
+        // leader has no acknowledgement yet.
         metrics.membership_config.voter_ids().eq([self.0.id])
             || metrics
                 .last_quorum_acked
@@ -60,7 +60,7 @@ impl Consensus {
                 .is_none_or(|acknowledged| acknowledged.elapsed().as_millis() <= quorum_ms_max)
     }
 
-    /// Returns the present term; each term has at most one leader.
+    /// Returns the current term; each term has at most one leader.
     pub fn term(&self) -> u64 {
         self.0.watched.borrow_watched().current_term
     }

@@ -1,13 +1,12 @@
-//! Requests to a follower that only carry the commit index.
+//! Merges append requests that carry only the commit index.
 //!
-//! openraft sends one after every commit, so that a single call costs each follower two messages and two answers. A
-//! follower does not need the second urgently: it serves no reads, and a new leader determines the commit index itself.
-//! So such a request waits a little for the next one, which includes it. openraft takes the answer to a later request
-//! for the answers to all earlier ones.
+//! openraft sends such a request after every commit, so a single call would cost each follower two requests and two responses.
+//! The second request is not urgent: followers serve no reads, and a new leader determines the commit index itself. It is
+//! therefore delayed briefly, and dropped if a later request supersedes it. openraft treats a response as acknowledging all
+//! earlier requests.
 //!
-//! Nor does a follower need each commit by itself: it applies several entries at once for less than one after the other.
-//! So while a request without entries waits, requests with entries pass it, and keep its commit index back too, until the
-//! follower has been told nothing for [`BATCH_TIME`].
+//! Applying entries in batches is also cheaper for a follower. So for up to [`BATCH_TIME`], requests with entries overtake a
+//! delayed request and carry the previous commit index.
 
 use std::time::Duration;
 
@@ -17,11 +16,10 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// Longest delay of a request without entries. Far below a heartbeat, far above the time between two calls of one busy
-/// client.
+/// Maximum delay of a request without entries. Far below a heartbeat, far above the time between two calls of one busy client.
 const WAIT: Duration = Duration::from_millis(5);
-/// Time for which commits are gathered; less than [`WAIT`], so that a request with entries brings them before the timer
-/// rings.
+/// Time for which commits are batched. It is less than [`WAIT`], so that a request with entries usually delivers them before the
+/// timer fires.
 const BATCH_TIME: Duration = Duration::from_millis(3);
 
 /// Returns `requests` without those that a later one includes. No request is delayed by more than [`WAIT`], and none is
@@ -33,10 +31,10 @@ where
     let requests = requests.fuse();
     async_stream::stream! {
         let mut requests = requests;
-        // The newest request without entries, and the time at which the oldest commit in it must be told.
+        // The newest request without entries, and the deadline for sending the oldest commit in it.
         let mut held: Option<(AppendEntriesRequest<TypeConfig>, Instant)> = None;
-        // One timer for many requests, since setting one interrupts the wait for messages: it may ring too early, and is
-        // set again then.
+        // One timer serves many requests, because setting a timer interrupts the wait for messages. If it fires early, it is
+        // reset.
         let mut timer = Box::pin(tokio::time::sleep(Duration::ZERO));
         let mut told = None;
         loop {

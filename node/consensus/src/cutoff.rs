@@ -1,11 +1,10 @@
-//! Ends the streams of entries to followers for which the log has been kept too long.
+//! Ends replication streams to followers that have blocked a log purge for too long.
 //!
-//! openraft purges nothing that a follower still has to get from the log while its stream is open: one slow follower
-//! that is not dead would keep the whole log on the leader. When the stream ends with an error, openraft continues with
-//! the purge that waited for it, and sends the follower a snapshot, since the entries it needs are gone.
+//! While a stream is open, openraft does not purge entries that its follower still needs, so one slow follower could make the
+//! leader's log grow without bound. When the stream fails, openraft runs the pending purge and sends the follower a snapshot.
 //!
-//! [`maintenance`](super::maintenance) decides when ([`Cutoff::raise`]); each stream checks whether it is concerned
-//! ([`Position`]). This module knows which entries are sent, not their contents.
+//! [`maintenance`](super::maintenance) decides when to do this ([`Cutoff::raise`]), and each stream checks whether it is affected
+//! ([`Position`]). This module tracks entry indexes only.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,8 +16,7 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// A request without entries to a follower behind the cutoff waits this long for its answer. Heartbeats and read
-/// barriers wait no longer in any case; other requests would delay openraft's notice that the stream has ended.
+/// Timeout for an empty append to a follower that is behind the cutoff. Waiting longer would delay the pending purge.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The entry up to which followers must have the log. Clones share it.
@@ -32,7 +30,7 @@ impl Default for Cutoff {
 }
 
 impl Cutoff {
-    /// Ends present and later streams to followers that have not acknowledged entry `upto`.
+    /// Ends current and future streams to followers that have not acknowledged entry `upto`.
     pub fn raise(&self, upto: u64) {
         self.0.send_if_modified(|current| {
             let is_higher = *current < upto;
@@ -104,7 +102,7 @@ impl Position {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, further);
     }
 
-    /// Resolves when the cutoff passes the follower's entries. Must be called again after each answer.
+    /// Resolves when the cutoff passes the follower's entries. Must be called again after each response.
     pub async fn overtaken(&self) -> Overtaken {
         let mut cutoff = self.cutoff.clone();
         let is_beyond = |upto: &u64| *upto > self.acknowledged.load(Ordering::Relaxed);

@@ -1,12 +1,12 @@
-//! When this node may stand for election.
+//! Decides when this node may campaign.
 //!
-//! A voter answers after it has saved its vote, and a candidate that has no answer after 200 to 400 ms stands again, in a new term,
-//! for which the answers to the last one do not count. Where a flush takes that long, nobody would ever be elected. So a node that
-//! has saved a vote, for itself or for another, does not stand again before a multiple of the time that this took, nor, after some
-//! elections without a leader, before a time that grows: the disks of others may be slower than its own.
+//! A voter responds only after saving its vote. A candidate without responses campaigns again after 200 to 400 ms, in a new term
+//! in which the earlier responses do not count. If a flush takes that long, no leader would ever be elected. So after saving any
+//! vote, a node pauses for a multiple of the time that the save took. After several failed elections it also backs off
+//! exponentially, because other nodes may have slower disks.
 //!
-//! A node whose log waits for space does not stand either: its vote would wait behind the entries, and openraft's only task, which
-//! is to purge the log, for the vote.
+//! A node whose log is waiting for disk space does not campaign either. Its vote would queue behind the waiting entries and block
+//! openraft's only task, which must purge the log to free that space.
 
 use std::time::{Duration, Instant};
 
@@ -17,16 +17,15 @@ use super::options::Timings;
 use super::types::Vote;
 use super::{Consensus, Ordering};
 
-/// Flushes for which others are given time: the candidate's own, those of the voters, and as much again for delays.
+/// The pause, as a multiple of the flush time: one flush for the candidate, one for the voters, and one as a margin.
 const FLUSHES: u32 = 3;
-/// Elections without a leader that are nothing unusual: two candidates at the same time.
+/// Number of failed elections before the backoff starts. A split vote between two candidates is normal.
 const ELECTIONS_USUAL: u32 = 2;
-/// The first pause after that; each further one is twice as long.
+/// The first backoff; it doubles with each further election.
 const PAUSE_MIN: Duration = Duration::from_millis(400);
-/// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What this node knows of the present election.
+/// This node's election backoff.
 #[derive(Debug, Default)]
 pub struct Elections(Mutex<State>);
 
@@ -34,7 +33,7 @@ pub struct Elections(Mutex<State>);
 struct State {
     /// Votes that were saved since there was a leader.
     without_leader: u32,
-    /// Before this time this node does not stand; `None` if it may.
+    /// `None` if this node may campaign.
     pause: Option<Pause>,
 }
 
@@ -46,7 +45,7 @@ enum Pause {
 }
 
 impl Elections {
-    /// Notes that `vote` is about to be saved.
+    /// Records that `vote` is about to be saved.
     pub fn saving(&self, vote: &Vote) {
         let mut state = self.0.lock();
         if vote.is_committed() {
@@ -57,11 +56,11 @@ impl Elections {
         }
     }
 
-    /// Notes that saving the vote took so long.
+    /// Records how long saving the vote took.
     pub fn saved(&self, took: Duration) {
         let mut state = self.0.lock();
         if state.pause.is_some() {
-            // Two nodes whose disks are alike must not stand together again and again.
+            // Jitter keeps two nodes with similar disks from splitting the vote repeatedly.
             let pause = pause(took, state.without_leader).mul_f64(rand::random_range(1.0..2.0));
             state.pause = (!pause.is_zero()).then(|| Pause::Until(Instant::now() + pause));
         }
@@ -77,7 +76,7 @@ impl Elections {
     }
 }
 
-/// Returns the pause after a vote whose saving `took` so long, the last of `without_leader`.
+/// Returns the pause after a vote, given the time that saving it `took` and the number of votes since there was a leader.
 fn pause(took: Duration, without_leader: u32) -> Duration {
     let futile = without_leader.saturating_sub(ELECTIONS_USUAL);
     let longer = match futile.checked_sub(1) {
@@ -88,7 +87,7 @@ fn pause(took: Duration, without_leader: u32) -> Duration {
 }
 
 impl Consensus {
-    /// Heeds a vote that openraft saves.
+    /// Updates the backoff while openraft saves a vote.
     pub(super) fn note_vote(&self, step: VoteStep<'_>) {
         match step {
             VoteStep::Saving(vote) => self.0.elections.saving(vote),
@@ -97,22 +96,22 @@ impl Consensus {
         self.update_election_switch();
     }
 
-    /// Stands for election at the usual pace until there is a leader, however long elections are set to take. Founders begin
-    /// together and each votes for itself, so their first election mostly fails.
+    /// Campaigns at the default interval until there is a leader, regardless of the configured election timeout. The initial
+    /// members start together and each votes for itself, so their first election usually fails.
     pub async fn hasten_first_election(self) {
         loop {
             tokio::time::sleep(Duration::from_millis(Timings::default().election_ms_min)).await;
             if self.metrics().current_leader.is_some() {
                 return;
             }
-            // With a pre-vote, which deposes nobody.
+            // A pre-vote cannot depose an existing leader.
             if self.may_campaign() && self.0.raft.trigger().elect(true).await.is_err() {
                 return;
             }
         }
     }
 
-    /// Tells openraft whether this node may stand for election now. Called again and again, since pauses end.
+    /// Tells openraft whether this node may campaign now. Called periodically, because pauses expire.
     pub(super) fn update_election_switch(&self) {
         self.0.raft.runtime_config().elect(self.may_campaign());
     }

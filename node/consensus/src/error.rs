@@ -12,16 +12,14 @@ use super::wal::WalError;
 /// Why consensus cannot start on this node. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
-    /// The log and the metadata are gone, and with them the node's vote. The node must take part under a new
-    /// incarnation.
+    /// The log and the metadata are gone, and with them the node's vote. The node must rejoin under a new incarnation.
     #[error("the log and the metadata are gone")]
     AllLost,
-    /// The log cannot be opened. After [`WalError::CorruptBelowWatermark`] the node must take part under a new
-    /// incarnation.
+    /// The log cannot be opened. After [`WalError::CorruptBelowWatermark`] the node must rejoin under a new incarnation.
     #[error(transparent)]
     Log(#[from] WalError),
-    /// The metadata show that entries were applied, but the log is empty, so the node's vote is lost. The node must
-    /// take part under a new incarnation.
+    /// The metadata shows that entries were applied, but the log is empty, so the node's vote is lost. The node must rejoin under
+    /// a new incarnation.
     #[error("the log is empty although the metadata goes up to entry {index}")]
     LogLost {
         /// The last applied entry.
@@ -43,11 +41,10 @@ pub enum ConsensusError {
         /// The metadata's entry.
         applied: String,
     },
-    /// The log could not be cut behind a snapshot.
+    /// The log could not be truncated to match a snapshot.
     #[error("cannot cut the log behind a snapshot: {0}")]
     Fit(std::io::Error),
-    /// The metadata is damaged: entries of the log could not be applied again. The node must take part under a new
-    /// incarnation.
+    /// The metadata is corrupt: entries of the log could not be applied again. The node must rejoin under a new incarnation.
     #[error(transparent)]
     Metadata(FatalError),
     /// The position stored in the metadata cannot be decoded.
@@ -62,7 +59,7 @@ pub enum ConsensusError {
     /// openraft does not start, or has stopped.
     #[error("openraft has stopped: {0}")]
     Raft(Box<Fatal<TypeConfig>>),
-    /// None of the nodes that were asked can lead.
+    /// No candidate can take over leadership.
     #[error("leadership cannot be handed on: {0}")]
     Transfer(String),
     /// The cluster cannot be created now.
@@ -88,7 +85,7 @@ from_cause!(
 );
 
 impl ConsensusError {
-    /// Whether the node has lost or misused its promises, so that it must not take part under its present incarnation.
+    /// Whether the node's votes or acknowledged entries are lost or inconsistent, so that it must rejoin under a new incarnation.
     pub fn costs_incarnation(&self) -> bool {
         match self {
             ConsensusError::LogLost { .. }
@@ -107,9 +104,9 @@ impl ConsensusError {
     }
 }
 
-// Not in `fatal`: the log imports that module, and an import circle would result.
+// Defined here because the log imports `fatal`, so defining it there would create an import cycle.
 impl FatalError {
-    /// Whether reading or writing this node's files failed; else the cause is in the program.
+    /// Whether the cause is a failure to read or write this node's files, rather than a bug.
     pub fn is_storage_failure(&self) -> bool {
         self.source.is::<StorageFault>()
             || self.source.is::<ContentError>()
@@ -130,7 +127,7 @@ pub enum ProposeError {
     /// The command cannot be decided now, or this node does not know its result: it may still take effect.
     #[error("{reason}")]
     Unavailable {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
     /// Too many bytes of commands are in progress. Nothing was proposed.
@@ -153,10 +150,10 @@ pub enum BarrierError {
         /// The leader, if known.
         leader: Option<Member>,
     },
-    /// No quorum answers, or the state is not recovered yet.
+    /// No quorum is reachable, or the state has not been recovered yet.
     #[error("{reason}")]
     Unavailable {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
@@ -191,7 +188,7 @@ pub enum MembershipError {
     /// The change was refused, or its result is unknown.
     #[error("{reason}")]
     Refused {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }

@@ -24,15 +24,15 @@ pub struct FatalError {
 }
 
 impl FatalError {
-    /// Whether only this node's state is lost, while the log, and with it the vote, is intact: the metadata is damaged,
-    /// or an entry cannot be applied to it. The node can rebuild the state if other nodes have it.
+    /// Whether only this node's state is lost, while the log, and with it the vote, is intact: the metadata is corrupt, or an
+    /// entry cannot be applied to it. The node can rebuild the state if other nodes have it.
     pub fn costs_state(&self) -> bool {
         let fault = self.source.downcast_ref::<StorageFault>();
         fault.is_some_and(|fault| fault.is_corruption() || matches!(fault, StorageFault::Inconsistent { .. }))
     }
 }
 
-/// A reason to stop after which the node only has to start again: nothing on its disk is in liveness_epoch.
+/// A fatal error that a restart resolves: the data on disk is intact.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Rebuild(pub String);
@@ -53,7 +53,8 @@ impl fmt::Display for FatalError {
 // Without `source`: the message includes it, and it must not be printed twice.
 impl Error for FatalError {}
 
-/// The signal holds the first reason, unless that one only costs the state and a later one costs more. Clones share it.
+/// Holds the first fatal error. If that error affects only the metadata, a later, more severe one replaces it. Clones share the
+/// signal.
 #[derive(Clone, Debug)]
 pub struct FatalSignal(Arc<watch::Sender<Option<FatalError>>>);
 
@@ -75,7 +76,7 @@ impl FatalSignal {
 
     /// Raises the signal because entry `entry` cannot be applied.
     pub fn raise_at(&self, entry: u64, fault: StorageFault) -> FatalError {
-        // Damage is local to this node. A contradiction may be an error of the program, which other nodes have too.
+        // Corruption is local to this node. An inconsistency may be a bug that affects all nodes at this entry.
         let is_corruption = fault.is_corruption();
         self.raise_error(FatalError {
             doing: "apply a command",

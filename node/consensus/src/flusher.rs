@@ -1,22 +1,20 @@
-//! Moves applied changes from memory to disk, in the order that makes a restart correct: first the log, then the
-//! content store, then redb. Only then may the log be purged.
+//! Writes applied changes to disk in the order that crash recovery needs: the log, then the chunk store, then redb. Only then may
+//! the log be purged.
 //!
-//! It runs when the overlay is half full, when a change has waited for some seconds, and when a snapshot is needed.
+//! A flush starts when the overlay is half full, when a change has waited for a few seconds, or when a snapshot is needed.
 //!
-//! **On a full disk** neither applies nor flushes wait for content that came inside commands: only deletes free space
-//! on such a disk, and they come later in the log. Chunks that the content store cannot take are dropped from memory
-//! and recorded in [`Unstored`]. They are still in the log, durably, and this node counts as one of the f + 1 holders
-//! as long as they are. So the rule of order becomes: redb may pass a chunk that is not stored, the purge may not
-//! ([`Flusher::purge_limit`]). When there is space again, the chunk is stored from the log. It is removed from the
-//! record when it is stored, when it is dead, or when f + 1 other voters report that they have it on disk
-//! (`replication::recovery` asks them, since it would fetch it from there). The record is kept in memory. Before redb
-//! passes a recorded chunk, a mark file is written; a node that starts with the mark rebuilds the record from the log.
+//! **On a full disk**, neither applying nor flushing waits for space for inline chunks, because the deletes that would free space
+//! come later in the log. A chunk that does not fit into the chunk store is recorded in [`Unstored`]. It remains durable in the
+//! log, so this node still counts as one of its f + 1 holders. redb may advance past such a chunk, but a purge must not
+//! ([`Flusher::purge_limit`]). Once there is space, the chunk is copied from the log.
 //!
-//! The log itself may have to wait for space that only a purge behind a snapshot frees: see [`Flusher::wait_for_space`]
-//! and [`intake`](super::intake). In that state applied changes are flushed without delay.
+//! A chunk leaves the record when it is stored, when it is no longer referenced, or when `replication::recovery` finds that f + 1
+//! other voters have it on disk. The record is in memory. A marker file is written before redb advances past a recorded chunk; a
+//! node that finds the marker at startup rebuilds the record from the log. Installing a snapshot clears the record, after
+//! [`rescue`](super::rescue) has stored the chunks that the snapshot references.
 //!
-//! Installing a snapshot empties the record: recorded chunks that the snapshot refers to are stored before (see
-//! [`rescue`](super::rescue)).
+//! The log itself may have to wait for space that only a purge can free (see [`Flusher::wait_for_space`] and
+//! [`intake`](super::intake)). In that state, applied changes are flushed without delay.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,7 +38,7 @@ const TICK_MS: u64 = 250;
 const FULL_DISK_OVERLAYS: u64 = 4;
 /// Chunks stored from the log between two flushes.
 const UNSTORED_BATCH: usize = 128;
-/// File name of the mark that redb may have passed chunks that only the log has.
+/// Name of the marker file which says that redb may reference chunks that exist only in the log.
 const UNSTORED_MARK: &str = "unstored";
 
 /// Why nothing was flushed.
@@ -69,11 +67,10 @@ struct Work {
     stop: bool,
     full: bool,
     unstored: Unstored,
-    /// Whether recorded chunks were stored since somebody asked.
+    /// Whether recorded chunks were stored since the last call of `take_stored_late`.
     has_stored_late: bool,
 }
 
-/// The flusher; see the module documentation.
 pub struct Flusher {
     metadata: Arc<MetadataStore>,
     content: Arc<ContentStore>,
@@ -239,7 +236,7 @@ impl Flusher {
         }
     }
 
-    /// Stores `chunk`, which the applied entry `index` brought. If there is no space, records that the log has it.
+    /// Stores an inline chunk of the applied entry `index`. If there is no space, records that only the log has it.
     pub fn store(&self, index: u64, chunk: &Chunk) -> Result<(), FatalError> {
         match self.content.append(chunk) {
             Ok(()) => Ok(()),
@@ -266,7 +263,7 @@ impl Flusher {
         self.work.lock().unstored.after(after, max)
     }
 
-    /// Returns the entry up to which the log may be purged, given that it may be purged up to `upto` otherwise.
+    /// Lowers the purge target `upto` so that chunks which exist only in the log are kept.
     pub fn purge_limit(&self, upto: u64) -> Option<u64> {
         self.work.lock().unstored.purge_limit(upto)
     }
@@ -341,15 +338,14 @@ impl Flusher {
         }
     }
 
-    /// Whether [`Flusher::wait_for_space`] would return at once.
+    /// Whether [`Flusher::wait_for_space`] would return immediately.
     pub fn has_room(&self) -> bool {
         self.metadata.overlay_bytes() < self.overlay_bytes_max / 2 && !self.log.is_out_of_reserve()
     }
 
-    /// Waits until the overlay has space and, if the log may have to wait for space on the disk, until the log has
-    /// entry `last` on disk: a change that is applied but not in the log could not be flushed, so nothing could be
-    /// purged, and the log would wait for ever. Called by the thread that applies; if it must wait, other tasks continue,
-    /// among them the one that writes the log.
+    /// Waits until the overlay has space. If the log's reserve is used up, also waits until entry `last` is on disk: a change
+    /// that is applied but not yet logged cannot be flushed, so nothing could be purged and the log would wait for space forever.
+    /// Other tasks, including the log writer, keep running meanwhile.
     pub fn wait_for_space(&self, last: u64) -> Result<(), FatalError> {
         if self.has_room() && self.fatal.raised().is_none() {
             return Ok(());
@@ -378,12 +374,11 @@ impl Flusher {
             }
             work.wanted = true;
             self.wake.notify_all();
-            // The time-out only bounds the delay until a fatal error raised elsewhere is noticed.
+            // The timeout only bounds the delay until a fatal error raised elsewhere is noticed.
             self.done.wait_for(&mut work, Duration::from_millis(TICK_MS));
         }
     }
 
-    /// Returns the content store.
     pub fn content(&self) -> &ContentStore {
         &self.content
     }
@@ -399,7 +394,7 @@ impl Flusher {
 
 /// The result of storing a chunk from the log.
 enum Stored {
-    /// The content store has it, not yet flushed.
+    /// The chunk store has it, not yet flushed.
     Here,
     /// The log no longer has it: a snapshot that is about to be installed has stored it.
     Gone,
@@ -407,7 +402,7 @@ enum Stored {
     OutOfSpace,
 }
 
-/// Finds the content in the log that redb has passed and the content store does not have. Blocking.
+/// Finds the inline chunks that redb references and the chunk store lacks. Blocking.
 fn unstored_in_log(
     metadata: &MetadataStore,
     content: &ContentStore,

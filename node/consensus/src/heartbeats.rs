@@ -1,12 +1,12 @@
 //! Heartbeats over links whose round trip is longer than the heartbeat interval.
 //!
-//! openraft sends a peer one heartbeat at a time, and counts its acknowledgement from the time of sending. From a round trip of about
-//! 160 ms on, it would take its quorum for lost, stop its heartbeats, and cause one election after another. So on a link that has been
-//! slow recently, a heartbeat whose answer is late stays in flight, and the acknowledgement of an earlier one stands in for it.
+//! openraft sends each peer one heartbeat at a time, and dates an acknowledgement from when the heartbeat was sent. As the round
+//! trip approaches half the leader lease, it would consider its quorum lost, stop sending, and cause repeated elections. So on a
+//! link that has recently been slow, a late heartbeat stays in flight, and an earlier acknowledgement is reported in its place.
 //!
-//! This makes openraft's time of the last acknowledgement too recent by at most [`ROUND_TRIP_MAX`] and [`FRESH_FOR`]. No read or commit
-//! depends on that time: the read barrier counts only the answers to its own questions. A caller that needs proof of life uses
-//! [`LivenessEpoch`].
+//! This makes openraft's acknowledgement time too recent by at most [`ROUND_TRIP_MAX`] plus [`FRESH_FOR`]. No read or commit
+//! depends on that time, because the read barrier counts only responses to its own requests. A caller that needs proof that a
+//! peer is alive uses [`LivenessEpoch`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use super::types::{TypeConfig, Vote};
 
-/// The longest round trip of a heartbeat whose acknowledgement counts.
+/// Maximum round trip of a heartbeat whose acknowledgement counts.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// The time after its arrival for which an acknowledgement stands in for others. TCP needs this long if it loses a packet twice.
 const FRESH_FOR: Duration = Duration::from_millis(600);
@@ -32,7 +32,7 @@ fn unanswered() -> Reply {
     Err(NetworkError::from_string("the heartbeat was not answered in time").into())
 }
 
-/// The time before which heartbeats prove nothing any more. Clones share it.
+/// The time before which heartbeats no longer count as proof that a peer is alive. Clones share it.
 #[derive(Clone, Default)]
 pub struct LivenessEpoch(Arc<Mutex<Option<Instant>>>);
 
@@ -48,8 +48,8 @@ impl LivenessEpoch {
 pub struct SlowLinks(Arc<Mutex<Option<Instant>>>);
 
 impl SlowLinks {
-    /// Returns how long to wait for the answers of a quorum, where `usual` is enough on fast links. A leader that keeps its office
-    /// over slow links must wait as long for other answers as for those to its heartbeats, or it could serve nothing.
+    /// Returns the timeout for the responses of a quorum, given the `usual` timeout for fast links. It must match the tolerance
+    /// for heartbeats; otherwise a node could remain leader over slow links while serving nothing.
     pub fn timeout(&self, usual: Duration) -> Duration {
         if *self.0.lock() > Some(Instant::now()) {
             usual.max(ROUND_TRIP_MAX)
@@ -67,7 +67,7 @@ struct Acknowledgement {
 
 #[derive(Default)]
 struct Link {
-    /// The latest answer, if it was an acknowledgement.
+    /// The latest response, if it was an acknowledgement.
     latest: Option<Acknowledgement>,
     slow_until: Option<Instant>,
 }
@@ -90,8 +90,8 @@ impl Heartbeats {
         }
     }
 
-    /// Runs `exchange`, which sends a heartbeat with `vote`, and returns its answer. After `patience`, the acknowledgement of an earlier
-    /// heartbeat may be returned instead.
+    /// Runs `exchange`, which sends a heartbeat with `vote`, and returns its response. After `patience`, the acknowledgement of
+    /// an earlier heartbeat may be returned instead.
     pub async fn send(
         self,
         vote: Vote,
@@ -104,12 +104,12 @@ impl Heartbeats {
             let sent = Instant::now();
             let answer = timeout(ROUND_TRIP_MAX, exchange).await;
             let arrived = Instant::now();
-            // After a pause of this process an answer can be much older than the timeout.
+            // After a pause of this process a response can be much older than the timeout.
             if let Ok(answer) = &answer
                 && arrived - sent <= ROUND_TRIP_MAX
             {
                 let mut link = link.lock();
-                // After a refusal the next heartbeat waits for its own answer, from which openraft learns the reason.
+                // After a refusal the next heartbeat waits for its own response, from which openraft learns the reason.
                 link.latest = matches!(answer, Ok(Ok(_))).then_some(Acknowledgement { vote, sent, arrived });
                 if arrived - sent > patience {
                     link.slow_until = Some(arrived + SLOW_FOR);

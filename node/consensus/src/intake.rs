@@ -1,19 +1,17 @@
-//! Bounds what a follower takes from its leader's streams.
+//! Admission control for the entries that a follower receives from its leader.
 //!
-//! Only a bounded number of bytes of entries is taken and not yet on disk. Work that waits for the disk in other places
-//! continues, and may be what frees space.
+//! The bytes that are admitted but not yet on disk are bounded. Only the streams wait, so other work continues and may free
+//! space.
 //!
-//! **While the log has no reserve** ([`LogStore::is_out_of_reserve`]) the node must stay able to take a snapshot, since the
-//! log can only be purged behind one, and openraft asks the thread that applies for it. That thread waits for the log
-//! ([`Flusher::wait_for_space`](super::flusher::Flusher::wait_for_space)), which may wait for the purge. So in this state
-//! one message with entries is taken at a time, after all entries before it are on disk, and the commit index in it is
-//! lowered to entries on disk ([`Stream::defer`]): nothing is applied that still waits for space. The next message,
-//! at the latest the next heartbeat, brings the rest. A message without entries is always taken: it asks who leads.
+//! **While the log has no reserve** ([`LogStore::is_out_of_reserve`]), a deadlock must be avoided: the log may wait for a purge,
+//! the purge needs a snapshot from the state machine, and the state machine waits for the log
+//! ([`Flusher::wait_for_space`](super::flusher::Flusher::wait_for_space)). In this state, a request with entries is admitted only
+//! when all earlier entries are on disk, and its commit index is lowered to those entries ([`Stream::defer`]). So no entry is
+//! applied while it waits for space. The next request or heartbeat delivers the full commit index. Empty requests, which confirm
+//! leadership, do not wait unless they carry a new vote.
 //!
-//! A vote is written by the same log, and openraft does nothing else meanwhile, not even purge. So in this state a message with a new
-//! vote, that is of a new leader or a candidate, waits until nothing else waits for space.
-//!
-//! This module knows the log and the requests, not the contents of entries.
+//! openraft does nothing else while it saves a vote, not even a purge. So in this state, a request with a new vote waits until no
+//! other write is waiting for space.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,25 +28,25 @@ use super::types::TypeConfig;
 /// Bounds the delay until space that other streams free is noticed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The bytes that all streams into one log have taken. Clones share it.
+/// Counts the bytes admitted by all streams into one log. Clones share the count.
 #[derive(Clone)]
 pub struct Intake {
     log: LogStore,
-    /// Most bytes taken that are not yet on disk, while there is a reserve; above it one more message is taken.
+    /// Requests are admitted while at most this many bytes await the disk, provided that the log has its reserve.
     waiting_bytes_max: u64,
     /// Bytes of entries that no stream has answered yet.
     taken_bytes: Arc<AtomicU64>,
 }
 
-/// The answering side of a stream. When it is dropped, its stream takes nothing more.
+/// The response side of a stream. Once it is dropped, the stream admits no more requests.
 pub struct Replies {
-    /// For each message that was taken and not answered, its bytes of entries, oldest first.
+    /// The size of the entries in each admitted request that awaits its response, oldest first.
     unanswered: Mutex<VecDeque<u64>>,
     taken_bytes: Arc<AtomicU64>,
     answered: Notify,
 }
 
-/// The taking side of a stream.
+/// The request side of a stream.
 #[derive(Clone)]
 pub struct Stream {
     intake: Intake,
@@ -56,8 +54,8 @@ pub struct Stream {
 }
 
 impl Intake {
-    /// Makes the intake of `log`, whose files have `file_bytes`. Half a file of bytes may wait, so that the reserve,
-    /// one file, has space for them.
+    /// Creates the intake of `log`, whose files have `file_bytes`. Half a file of bytes may wait, so that the reserve, one file,
+    /// has space for them.
     pub fn new(log: LogStore, file_bytes: u64) -> Intake {
         Intake {
             log,
@@ -80,13 +78,12 @@ impl Intake {
         (stream, answers)
     }
 
-    /// Returns the bytes of entries on their way to the disk. Entries between their append and their answer count
-    /// twice.
+    /// Returns the bytes of entries on their way to the disk. Entries between their append and their response count twice.
     fn waiting_bytes(&self) -> u64 {
         self.taken_bytes.load(Ordering::Relaxed) + self.log.unflushed_bytes()
     }
 
-    /// Waits until a vote for a candidate can be saved at once.
+    /// Waits until a vote for a candidate can be saved immediately.
     pub async fn admit_vote(&self) {
         while self.log.is_out_of_reserve() && self.waiting_bytes() > 0 && self.log.is_healthy() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -111,7 +108,7 @@ impl Drop for Replies {
 }
 
 impl Stream {
-    /// Waits until `request`, of `bytes`, may be taken. Returns false if its answer is no longer awaited.
+    /// Waits until `request`, which has `bytes`, is admitted. Returns false if the response side is gone.
     pub async fn admit(&self, request: &AppendEntriesRequest<TypeConfig>, bytes: u64) -> bool {
         let bytes = if request.entries.is_empty() { 0 } else { bytes };
         loop {
@@ -136,8 +133,7 @@ impl Stream {
         }
     }
 
-    /// Lowers the commit index of an admitted `request`, if it would let entries be applied before they are on disk and
-    /// that may take for ever.
+    /// Lowers the commit index of an admitted `request`, so that no entry is applied while it may be waiting for disk space.
     pub fn defer(&self, request: &mut AppendEntriesRequest<TypeConfig>) {
         if !self.intake.log.is_out_of_reserve() {
             return;

@@ -1,20 +1,21 @@
-//! Consensus: one log on which all nodes agree, stored durably and applied to the metadata in the same order on every
-//! node.
+//! Raft consensus, built on openraft: a durable, replicated log that every node applies to its metadata in the same order.
 //!
-//! The path of a command: [`Consensus::propose`] admits it by its bytes → openraft → [`log::LogStore`] (memory at once,
-//! the [`wal`] thread's next flush) and, at the same time, [`network::PeerNetwork`] to the followers → a quorum has
-//! flushed it → [`state_machine::StateMachine`] applies it together with others as one batch and publishes them → the
-//! proposer is answered. After that the [`flusher`] moves applied changes to disk; [`snapshot`] and purge keep the log
-//! short.
+//! A write takes these steps:
 //!
-//! The path of a linearizable read: [`Consensus::barrier`], then a view of the metadata. One round of ReadIndex serves
-//! all callers that came before it began.
+//! 1. [`Consensus::propose`] admits the command by its size and passes it to openraft.
+//! 2. [`log::LogStore`] queues the entry for the next flush of the [`wal`], while [`network::PeerNetwork`] sends it to the
+//!    followers.
+//! 3. Once a quorum has flushed it, [`state_machine::StateMachine`] applies it in a batch, publishes the new state and responds
+//!    to the proposer.
+//! 4. Later, the [`flusher`] writes the applied changes to disk. A [`snapshot`] then allows the log to be purged.
 //!
-//! Contract: nothing acknowledged is lost (see [`wal`]). A node that cannot keep that promise stops
-//! ([`Consensus::fatal`]) or does not start ([`ConsensusError`]). Every queue is bounded in bytes: admission here, the
-//! log's unflushed bytes, the overlay.
+//! A linearizable read calls [`Consensus::barrier`] and then takes a view of the metadata. One ReadIndex round serves all callers
+//! that arrived before it began.
 //!
-//! This layer does not know files or names, of chunks only those inside commands, nor who proposes what and why.
+//! No acknowledged entry is lost (see [`wal`]). A node that cannot guarantee this stops ([`Consensus::fatal`]) or refuses to
+//! start ([`ConsensusError`]). Admitted commands, unflushed log entries and the metadata overlay are each bounded in bytes.
+//!
+//! This crate does not interpret file operations, and handles only those chunks that are inline in commands.
 
 mod barrier;
 mod blocking;
@@ -52,7 +53,7 @@ mod vote_request;
 mod voters;
 mod wal;
 
-/// The bytes of the log, for `benches/wal.rs` alone.
+/// The log's encoding, exported only for `tests/bench/benches/wal.rs`.
 #[doc(hidden)]
 pub use self::wal::frame as wal_frame;
 
@@ -103,7 +104,7 @@ pub use self::wal::{WalError, WalOptions};
 
 /// Interval at which openraft's task is checked.
 const ALIVE_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest time that a command waits for admission before it is refused as busy.
+/// Maximum time that a command waits for admission before it is refused as busy.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The unit of admission; the smallest command takes one.
 const ADMISSION_UNIT_BYTES: usize = 1 << 10;
@@ -116,12 +117,12 @@ struct Inner {
     id: VoterId,
     cluster: ClusterId,
     raft: Raft<TypeConfig, StateMachine>,
-    /// What openraft tells of itself; a borrow that is held would block it.
+    /// openraft's metrics. Holding a borrow blocks openraft.
     watched: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     log: LogStore,
     /// The connections to the other members.
     network: NetworkFactory,
-    /// The term in which, and the time at which, leadership was last handed on.
+    /// The last term in which this node began a leadership transfer.
     transfer_term: Mutex<Option<u64>>,
     succession: Succession,
     intake: Intake,
@@ -136,16 +137,16 @@ struct Inner {
     /// Whether the state is at least as new as when the node was stopped.
     recovered: AtomicBool,
     elections: Elections,
-    /// Whether this node is about to set its state aside, and serves nothing more.
+    /// Whether this node has stopped serving because it is about to discard its metadata.
     stood_down: Arc<AtomicBool>,
-    /// The time at which this node last accepted a message, even one without news, from the leader it follows.
+    /// When this node last accepted an append or a heartbeat from its leader.
     last_leader_contact: Arc<Mutex<Option<Instant>>>,
     /// Whether commands that take space are admitted.
     has_room: AtomicBool,
     meters: Arc<Meters>,
     /// Whether rows of this node contradict each other.
     suspects: AtomicBool,
-    /// The state at the last entry that asked for a comparison, until it is taken.
+    /// The state at the last audit entry, until the audit takes it.
     audited: Arc<Mutex<Option<View>>>,
     /// Locked while one snapshot is received; the times of refusals for lack of space.
     receiving: tokio::sync::Mutex<SpaceRefusals>,
@@ -154,10 +155,9 @@ struct Inner {
 }
 
 impl Consensus {
-    /// Opens the log, brings the state up to the entries that the log proves committed, and takes part.
+    /// Opens the log, applies the entries that it records as committed, and starts Raft.
     ///
-    /// `effects` receives the work for the content store; messages are dropped while it is full (see
-    /// [`AppliedEffects`]).
+    /// `effects` receives the work for the chunk store; messages are dropped while it is full (see [`AppliedEffects`]).
     ///
     /// # Errors
     /// [`ConsensusError`].
@@ -221,7 +221,7 @@ impl Consensus {
         );
         let started = started.await;
         if started.is_err() {
-            // The caller may start again in another way, and opens the log again then.
+            // The caller may retry in another mode, which reopens the log.
             let stop = move || {
                 flusher.stop();
                 log.close();
@@ -233,7 +233,7 @@ impl Consensus {
         started
     }
 
-    /// Brings the state up to the entries that the log proves committed, and takes part.
+    /// Applies the entries that the log records as committed, and starts Raft.
     async fn start_raft(
         options: ConsensusOptions,
         metadata: Arc<MetadataStore>,
@@ -344,8 +344,8 @@ impl Consensus {
         }
     }
 
-    /// openraft stops by itself when storage fails or it panics; that must be noticed. It is polled, because waiting
-    /// for every change of its metrics would add work to each call, and a panic does not change them.
+    /// openraft stops by itself when storage fails or it panics; that must be noticed. It is polled, because waiting forevery
+    /// change of its metrics would add work to each call, and a panic does not change them.
     async fn note_stop(self) {
         loop {
             match self.0.raft.with_raft_state(|_| ()).await {
@@ -379,7 +379,7 @@ impl Consensus {
         self.0.log.is_empty()
     }
 
-    /// Has `command` decided and applied; returns the result of applying it.
+    /// Commits and applies `command`, and returns its result.
     ///
     /// Dropping the future does not cancel the command.
     ///
@@ -416,7 +416,7 @@ impl Consensus {
             return Err(ProposeError::Overtaken);
         }
         let raft = self.0.raft.clone();
-        // What is admitted counts until it is decided, whatever becomes of the caller.
+        // The command holds its admission permit until it completes, even if the caller is cancelled.
         let decided = ToEnd::new(async move {
             let written = raft.client_write(command).await;
             drop(admitted);
@@ -493,7 +493,8 @@ impl Consensus {
         self.0.flusher.settle_unstored(ids);
     }
 
-    /// Returns whether chunks that only the log had were stored since the last call: later than [`AppliedEffects`] told of them.
+    /// Returns whether any chunks were copied from the log to the chunk store since the last call. Such chunks arrive after their
+    /// [`AppliedEffects`].
     pub fn take_stored_late(&self) -> bool {
         self.0.flusher.take_stored_late()
     }
@@ -509,21 +510,21 @@ impl Consensus {
         async move { fatal.wait().await }
     }
 
-    /// Reports that the metadata could not be read, because of `fault`. After damage the node must stop; the store
-    /// reports that itself. If rows contradict each other, all nodes must be compared: an error of the program is the
-    /// same on all nodes, and then none may discard its state.
+    /// Reports a failed metadata read. Inconsistent rows trigger an audit rather than a rebuild: a bug would affect all nodes
+    /// alike, and then no node should discard its state. Corruption needs no action here, because the store itself raises the
+    /// fatal signal.
     pub fn unreadable(&self, fault: &StorageFault) {
         if matches!(fault, StorageFault::Inconsistent { .. }) {
             self.0.suspects.store(true, Ordering::Release);
         }
     }
 
-    /// Returns once whether the nodes must be compared, after [`Consensus::unreadable`] was called.
+    /// Returns whether [`Consensus::unreadable`] has requested an audit, and clears the request.
     pub fn take_suspicion(&self) -> bool {
         self.0.suspects.swap(false, Ordering::AcqRel)
     }
 
-    /// Stops taking part. Operations queued for the log are written first.
+    /// Stops Raft, after writing the operations that are queued for the log.
     pub async fn shutdown(&self) {
         if let Err(error) = self.0.raft.shutdown().await {
             tracing::warn!(%error, "consensus did not stop in order");

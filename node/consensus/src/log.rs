@@ -35,17 +35,17 @@ use super::wal::{WalError, WalOptions, WriterContext};
 
 mod status;
 
-/// Maximum size of the entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the timeout of an append; several
-/// messages are in flight at once.
+/// Maximum size of the entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the timeout of an
+/// append; several messages are in flight concurrently.
 const REPLICATION_BYTES_MAX: u64 = 256 << 10;
-/// Most bytes of entries that one read of many entries holds at once.
+/// Maximum size of one piece of a streamed read.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
 /// The log. Clones share it.
 #[derive(Clone, Debug)]
 pub struct LogStore(Arc<Handle>);
 
-/// A step in the life of a vote, for who has asked ([`LogStore::on_vote`]).
+/// Progress of saving a vote, as reported to [`LogStore::on_vote`].
 pub enum VoteStep<'a> {
     /// It is about to be saved.
     Saving(&'a Vote),
@@ -53,7 +53,6 @@ pub enum VoteStep<'a> {
     Saved(Duration),
 }
 
-/// Is told of votes.
 struct VoteObserver(Box<dyn Fn(VoteStep<'_>) + Send + Sync>);
 
 impl fmt::Debug for VoteObserver {
@@ -76,13 +75,13 @@ struct Handle {
 #[derive(Debug)]
 enum Running {
     Thread(std::thread::JoinHandle<()>),
-    /// A task; it ends the channel when it ends.
+    /// The task closes this channel when it ends.
     Task(std::sync::mpsc::Receiver<Infallible>),
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // A task may need the thread that drops this.
+        // Waiting for a task could deadlock, because it may need the current thread.
         let is_task = matches!(*self.writer.lock(), Some(Running::Task(_)));
         if is_task { self.request_stop() } else { self.stop() }
     }
@@ -106,7 +105,7 @@ impl Handle {
         let running = self.writer.lock().take();
         match running {
             Some(Running::Thread(thread)) => {
-                // Its panic was reported by itself.
+                // The writer has already reported any panic.
                 let _ = thread.join();
             }
             Some(Running::Task(end)) => {
@@ -119,7 +118,7 @@ impl Handle {
     }
 }
 
-/// Starts the writer where `place` says, if that is possible.
+/// Starts the writer as a task if `place` requests that and direct writes work, and as a thread otherwise.
 fn start(mut writer: WalWriter, place: WriterContext, fatal: FatalSignal) -> io::Result<Running> {
     async fn run(writer: WalWriter, fatal: FatalSignal) {
         if AssertUnwindSafe(writer.run()).catch_unwind().await.is_err() {
@@ -196,7 +195,7 @@ impl LogStore {
         self.with_index(LogMemory::is_empty)
     }
 
-    /// Answers a short `question` about the index of the log.
+    /// Runs `question` with the log's index locked; it must be quick.
     pub fn with_index<T>(&self, question: impl FnOnce(&LogMemory) -> T) -> T {
         question(&self.0.shared.memory.lock())
     }
@@ -243,7 +242,7 @@ impl LogStore {
         }
     }
 
-    /// Whether `vote` would be written, since another is the last.
+    /// Whether `vote` differs from the saved vote, and so would have to be written.
     pub fn is_new_vote(&self, vote: &Vote) -> bool {
         self.0.shared.memory.lock().vote.as_ref() != Some(vote)
     }
@@ -286,7 +285,7 @@ impl LogStore {
         let mut memory = shared.memory.lock();
         while !memory.is_placed(index) {
             self.healthy()?;
-            // The time-out only bounds the delay until a fatal error raised elsewhere is noticed.
+            // The timeout only bounds the delay until a fatal error raised elsewhere is noticed.
             shared.flushed.wait_for(&mut memory, Duration::from_millis(100));
         }
         Ok(())
@@ -346,7 +345,7 @@ impl LogStore {
                 return Ok(());
             }
             self.healthy()?;
-            // The time-out only bounds the delay until a fatal error raised elsewhere is noticed.
+            // The timeout only bounds the delay until a fatal error raised elsewhere is noticed.
             let _ = tokio::time::timeout(Duration::from_millis(100), room).await;
         }
     }
@@ -437,8 +436,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.0.shared.memory.lock().vote)
     }
 
-    /// Returns nothing if entry `start` is gone: a stream that has been given up may still ask for it, and entries
-    /// after a gap must not be sent. openraft asks again after an empty answer.
+    /// Returns no entries if entry `start` was purged, because entries after a gap must never be sent. openraft retries after an
+    /// empty result.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.read(start..end, REPLICATION_BYTES_MAX).await?;
         if entries.first().is_some_and(|first| first.log_id.index != start) {

@@ -1,4 +1,4 @@
-//! Periodic maintenance: the log's length, the free space on its disk, and a slow disk of a leader.
+//! Periodic maintenance: bounds the log's length, checks free disk space, and transfers leadership away from a slow disk.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,13 @@ use super::{Consensus, Ordering};
 
 /// Interval of the maintenance. It also bounds the delay until a hanging flush is noticed.
 const TICK: Duration = Duration::from_millis(200);
-/// Least time between two requests for a snapshot or a purge.
+/// Minimum time between two requests for a snapshot or a purge.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
-/// The same when the log's reserve is used up: a snapshot would free space.
+/// Replaces [`REQUEST_INTERVAL`] while the log's reserve is used up and a snapshot would free space.
 const PRESSED_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest time that a purge may wait for a follower that streams from the log, if the log is too long or its disk too
-/// full.
+/// Maximum time that a purge may wait for a follower that streams from the log, if the log is too long or its disk too full.
 const PURGE_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Least time between two handovers of leadership: if all disks are slow, leadership would move in circles.
+/// Minimum time between two leadership transfers: if all disks are slow, leadership would move in circles.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 /// Below this many log files of free space, commands that take space are refused.
 const SPACE_FILES_MIN: u64 = 2;
@@ -54,8 +53,8 @@ impl Consensus {
             tick.tick().await;
             self.update_election_switch();
             self.check_free_space().await;
-            // A node in trouble keeps its log unchanged, since it may have nothing else: see `StateMachine::stall_or_fail`.
-            // Only the space on its disk bounds the log then.
+            // A node with unreliable metadata does not purge its log, which may be all that it has left (see
+            // `StateMachine::stall_or_fail`). Only the disk's capacity bounds the log then.
             if self.trouble().is_some() {
                 continue;
             }
@@ -68,7 +67,7 @@ impl Consensus {
     async fn check_free_space(&self) {
         let status = self.0.log.status();
         if !status.reserve_held {
-            // Not awaited: creating the reserve takes long on a slow disk, and a lack of space is noticed at once.
+            // Not awaited: creating the reserve takes long on a slow disk, and a lack of space is noticed immediately.
             let log = self.0.log.clone();
             drop(quorumfs_runtime::blocking(move || log.ensure_reserve()));
         }
@@ -136,16 +135,15 @@ impl Consensus {
         }
     }
 
-    /// Returns the entry up to which whole files can be purged behind a snapshot of entry `index`, if `keep_bytes` stay
-    /// and also the chunks that did not fit into the content store; 0 if none.
+    /// Returns the index up to which whole files can be purged, given a snapshot at `index`; 0 if there are none. Keeps
+    /// `keep_bytes` of log, and all entries whose chunks did not fit into the chunk store.
     fn purgeable_behind(&self, index: u64, keep_bytes: u64) -> u64 {
         let limit = self.0.flusher.purge_limit(index);
         let upto = limit.and_then(|limit| self.0.log.purgeable(limit, keep_bytes));
         upto.unwrap_or(0)
     }
 
-    /// Hands on leadership if this leader's disk is slow, since every call waits for it, and another voter has all
-    /// entries.
+    /// Transfers leadership if this leader's disk is slow, since every call waits for it, and another voter has all entries.
     async fn transfer_if_slow(&self, hand_on: &mut Last) {
         let slowest_ms = self.0.log.take_slowest_flush_ms();
         if slowest_ms < self.0.options.slow_flush_ms {

@@ -1,6 +1,4 @@
-//! Changes of the members of the consensus, each an entry of its log.
-//!
-//! Which change is safe at what time is not decided here (`membership`).
+//! Raft membership changes. The `membership` module of the core crate decides when a change is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +28,8 @@ impl Consensus {
         changed.await.map(|_| ()).map_err(membership_error)
     }
 
-    /// Completes a change of the voters that stopped half-way, if there is one. openraft makes it with two entries, and a leader
-    /// that fails between them leaves both configurations needed.
+    /// Completes an interrupted change of the voters, if there is one. A change takes two log entries, and a leader that fails
+    /// between them leaves the cluster in the joint configuration.
     pub async fn finish_change(&self) -> Result<(), MembershipError> {
         let sets = self.voter_sets();
         if sets.are_changing() {
@@ -47,8 +45,8 @@ impl Consensus {
             .into_iter()
             .map(|member| (VoterId(member.id), member.addresses))
             .collect();
-        // openraft warns of it, because another node may be at the new address: each message names its receiver, and others
-        // refuse it.
+        // openraft warns against `SetNodes` because a different node may be at the new address. It is safe here: each message
+        // names its receiver, and other nodes reject it.
         let change = ChangeMembers::SetNodes(nodes);
         let changed = self.0.raft.change_membership(change, true);
         changed.await.map(|_| ()).map_err(membership_error)

@@ -1,4 +1,4 @@
-//! The measurements of the consensus for the metrics: recorded on its paths, read by [`Consensus::measured`].
+//! Consensus metrics, read through [`Consensus::measured`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

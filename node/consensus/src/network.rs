@@ -41,11 +41,11 @@ use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
 use quorumfs_transport::{Peer, Purpose, Transport};
 
-/// Most time for the answer to an append: the follower flushes before it answers, and a slow disk is no reason to send
-/// everything again. It also limits the opening of a stream, which may wait behind the entries of the previous one.
+/// Timeout of an append. It is generous because the follower flushes before it responds, and a slow disk should not cause
+/// retransmission. It also applies to opening a stream, which may queue behind the entries of the previous stream.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Most time for a node to answer whether it could lead.
+/// Timeout for checking whether a node can lead.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout of a vote request; openraft accepts late responses. It exceeds the maximum pause between two elections (see
@@ -57,9 +57,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 /// A message and its receiver.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Addressed<T> {
-    /// The node that receives it.
     pub to: VoterId,
-    /// The message itself.
     pub body: T,
 }
 
@@ -84,7 +82,7 @@ pub fn from_wire<T: DeserializeOwned>(message: &wire::RaftMessage) -> Result<T, 
     codec::decode(&message.payload)
 }
 
-/// Makes a [`PeerNetwork`] for each peer.
+/// Creates a [`PeerNetwork`] for each peer.
 #[derive(Clone)]
 pub struct NetworkFactory {
     id: VoterId,
@@ -99,7 +97,7 @@ pub struct NetworkFactory {
 }
 
 impl NetworkFactory {
-    /// Makes the factory for the node `id`.
+    /// Creates the factory for the node `id`.
     pub fn new(
         id: VoterId,
         transport: Arc<Transport>,
@@ -170,13 +168,13 @@ pub struct PeerNetwork {
     shared: NetworkFactory,
     target: VoterId,
     addresses: Addresses,
-    /// Set if its appends are heartbeats, with the dialogues in which none is in flight.
+    /// Set for a heartbeat client, together with its idle channels.
     heartbeats: Option<(Heartbeats, Arc<Mutex<Vec<AppendChannel>>>)>,
 }
 
 impl PeerNetwork {
     fn peer(&self, purpose: Purpose) -> Result<Peer, Unreachable<TypeConfig>> {
-        // openraft keeps the addresses with which it began to replicate.
+        // The transport may have found the peer at a newer address than the one in the membership.
         let peer = self
             .shared
             .transport
@@ -200,8 +198,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends a heartbeat in one of the `idle` dialogues, or in a new one. A stream for each heartbeat would add headers and trailers,
-    /// which matters on a slow link.
+    /// Sends a heartbeat in one of the `idle` channels, or in a new one. A stream for each heartbeat would add headers and
+    /// trailers, which matters on a slow link.
     async fn heartbeat(
         self,
         idle: Arc<Mutex<Vec<AppendChannel>>>,
@@ -218,7 +216,7 @@ impl PeerNetwork {
         Ok(answer)
     }
 
-    /// Sends one request and returns the answer, within `time_max`.
+    /// Sends one request and returns the response, within `time_max`.
     async fn ask<Reply, Call>(
         &self,
         action: RPCTypes,
@@ -238,7 +236,7 @@ impl PeerNetwork {
     }
 }
 
-/// A stream of appends to one peer, beside that of openraft, on which each is answered before the next is sent.
+/// An append stream to one peer, separate from openraft's replication stream, with one request in flight at a time.
 pub struct AppendChannel {
     requests: mpsc::Sender<wire::RaftMessage>,
     answers: tonic::Streaming<wire::RaftMessage>,
@@ -248,9 +246,9 @@ pub struct AppendChannel {
 }
 
 impl PeerNetwork {
-    /// Sends `request` in `channel`, or in a new one; returns the answer, and the channel for the next request. `None` if it fails.
+    /// Sends `request` on `channel`, or on a new one. Returns the response and the channel for reuse, or `None` on failure.
     ///
-    /// A caller that gives up loses the channel, so no late answer is taken for that of another request.
+    /// Cancelling the call drops the channel, so a late response is never mistaken for the response to another request.
     pub async fn append_in(
         &self,
         channel: Option<AppendChannel>,
@@ -288,7 +286,7 @@ impl PeerNetwork {
     }
 }
 
-/// Converts an error: an unreachable peer is left alone for a while, everything else is retried.
+/// Converts a gRPC error. openraft backs off from an unreachable peer, and retries after other errors.
 fn rpc_error(status: &tonic::Status) -> RPCError<TypeConfig> {
     match status.code() {
         tonic::Code::Unavailable | tonic::Code::Unimplemented | tonic::Code::FailedPrecondition => {
@@ -344,8 +342,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             let slow_to_reply = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let answers: BoxStream<'s, _> = Box::pin(async_stream::stream! {
                 let mut input = input.peekable();
-                // openraft holds back the first request to an unreachable peer. A stream opened before that request
-                // came would try to connect for each call proposed meanwhile.
+                // openraft may delay the first request, for example while it has no quorum. Connect only when there is something
+                // to send.
                 match Pin::new(&mut input).peek().await {
                     Some(first) => position.sends(first),
                     None => return,
@@ -369,8 +367,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                         answer = next_reply(&mut incoming, &in_flight, &mut silence) => answer,
                         overtaken = position.overtaken() => Some(Err(too_far_behind(to, overtaken))),
                     };
-                    // Requests without an answer have failed. openraft would take the end of the stream as a reason to
-                    // repeat its last requests, however old, although the log may be purged beyond them.
+                    // A stream that ends with unanswered requests must fail. After a normal end, openraft would resend those
+                    // requests instead of releasing their entries for a purge.
                     let is_over = is_answered && in_flight.load(Ordering::Relaxed) == 0;
                     let Some(answer) = answer.or_else(|| (!is_over).then(unanswered)) else { return };
                     is_answered = true;
@@ -466,7 +464,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
     }
 }
 
-/// The error that a stream of answers ended too early.
+/// The error for a stream that ended with requests outstanding.
 fn unanswered<T>() -> RpcResult<T> {
     Err(NetworkError::from_string("the stream ended before all was answered").into())
 }
@@ -490,11 +488,11 @@ fn too_far_behind(follower: VoterId, overtaken: Overtaken) -> RPCError<TypeConfi
     NetworkError::from_string(reason).into()
 }
 
-/// Notices that no answer comes. One timer runs for all answers of a stream, since setting one for each costs time.
+/// Detects a missing response. One timer serves the whole stream, which is cheaper than a timer per request.
 struct Silence {
     timer: Pin<Box<tokio::time::Sleep>>,
     limit: Timeout<TypeConfig>,
-    /// Whether requests were in flight when the timer rang last, and no answer has come since.
+    /// Whether requests were in flight when the timer last fired, and no response has come since.
     is_suspected: bool,
 }
 
@@ -507,7 +505,7 @@ impl Silence {
         }
     }
 
-    /// Returns when requests have been in flight without an answer for the time-out, at the latest for twice that.
+    /// Returns when requests have been in flight without any response for between one and two timeouts.
     async fn lasts_too_long(&mut self, in_flight: &AtomicU64) {
         loop {
             self.timer.as_mut().await;
@@ -523,8 +521,7 @@ impl Silence {
     }
 }
 
-/// Returns the next answer of an append stream; `None` at its end. While requests are unanswered, an answer must come
-/// in time.
+/// Returns the next response of an append stream; `None` at its end. While requests are unanswered, a response must come in time.
 async fn next_reply(
     incoming: &mut tonic::Streaming<wire::RaftMessage>,
     in_flight: &AtomicU64,

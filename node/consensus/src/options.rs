@@ -15,17 +15,17 @@ use quorumfs_runtime::Tasks;
 /// Entries in one message to a follower; its bytes are bounded by the log reader.
 const REPLICATION_ENTRIES_MAX: u64 = 1024;
 
-/// Timings of the elections.
+/// Heartbeat and election timeouts.
 ///
-/// openraft makes followers wait for the leader's lease (`election_ms_max`) and then for a random time between the two
-/// bounds, and for twice `election_ms_max` more if an attempt meets a longer log. So calls pause for three to five
-/// times `election_ms_max` at worst; with 1,000 ms a pause of 4.7 s was measured, and P6 allows 3 s. A follower that is
-/// merely starved of CPU has no effect: voters that hear the leader refuse its pre-vote.
+/// A follower waits for the leader's lease (`election_ms_max`), then for a random time between the two bounds, and for another
+/// two `election_ms_max` if it has seen a longer log. A failover therefore takes up to five times `election_ms_max`: with 1,000
+/// ms, 4.7 s was measured, while P6 allows 3 s. A follower that is merely starved of CPU causes no election, because voters that
+/// hear the leader reject its pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     /// Interval of a leader's heartbeats.
     pub heartbeat_ms: u64,
-    /// Lower bound of the random time without a heartbeat after which a follower stands for election.
+    /// Lower bound of the random time without a heartbeat after which a follower campaigns.
     pub election_ms_min: u64,
     /// Upper bound of that time.
     pub election_ms_max: u64,
@@ -41,16 +41,16 @@ impl Default for Timings {
     }
 }
 
-/// Is told what was applied. Must not block.
+/// Receives notifications of applied changes. Must not block.
 pub trait Observer: fmt::Debug + Send + Sync {
     /// An entry has changed these inodes, and its effect is not visible to readers yet. The session `by` learns of that from its outcome.
     fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode]);
 
-    /// These sessions must look at the locks on a file, which have changed.
+    /// The locks on these files have changed, and these sessions must recheck them.
     fn locks_changed(&self, news: &[(SessionId, InodeNumber)]);
 }
 
-/// The observer of a node that nobody asks.
+/// An observer that ignores all notifications.
 #[derive(Debug)]
 pub struct NoObserver;
 
@@ -67,20 +67,20 @@ pub struct ConsensusOptions {
     pub id: NodeId,
     /// The id of its cluster.
     pub cluster: ClusterId,
-    /// Folder of the log.
+    /// Directory of the log.
     pub directory: PathBuf,
     /// Whether this incarnation has had a log: then an empty log is a lost one.
     pub had_log: bool,
-    /// Set if this node's state is lost or must not be used: the node keeps the log and votes, and applies nothing. Its
-    /// metadata are new and stand in for the lost ones, which ended at this position as far as is known.
+    /// Set if this node's metadata is lost or unusable. The node then keeps its log and votes, but applies nothing. The value is
+    /// the last known position of the lost metadata, which an empty placeholder store takes over.
     pub log_only: Option<Position>,
     /// Options of the log.
     pub wal: WalOptions,
     /// Timings of the elections.
     pub timings: Timings,
-    /// Most bytes of commands in progress at once.
+    /// Maximum total size of the commands in flight.
     pub admission_bytes_max: usize,
-    /// Longest time until an applied change is on disk; it bounds what a restart replays.
+    /// Maximum time until an applied change is on disk; it bounds what a restart replays.
     pub flush_age_ms: u64,
     /// A snapshot is built after this many entries …
     pub snapshot_entries: u64,
@@ -88,15 +88,14 @@ pub struct ConsensusOptions {
     pub snapshot_log_bytes: u64,
     /// Bytes of log kept behind a snapshot, so that a follower that was away briefly needs no snapshot.
     pub keep_log_bytes: u64,
-    /// Other nodes may hold the log up until it has this weight, in which each entry counts with its memory: while a
-    /// snapshot is being sent no new one is built, so nothing is purged; entries that a follower still gets from the
-    /// log are not purged either.
+    /// The log weight (disk bytes plus a cost per entry for memory) up to which followers may delay a purge. They delay it while
+    /// they receive a snapshot, or while they still stream the entries to be purged.
     pub hold_log_bytes_max: u64,
-    /// A leader hands on leadership if its log flush takes longer than this.
+    /// A leader transfers leadership if its log flush takes longer than this.
     pub slow_flush_ms: u64,
     /// Supervisor of its background tasks.
     pub tasks: Arc<Tasks>,
-    /// Is told of each applied entry.
+    /// Notified of each applied entry.
     pub observer: Arc<dyn Observer>,
 }
 
@@ -130,17 +129,17 @@ impl ConsensusOptions {
         options
     }
 
-    /// Lets followers stand for election after `ms` to twice that without a heartbeat.
+    /// Sets the election timeout to between `ms` and twice `ms`.
     pub fn set_elections_after(&mut self, ms: u64) {
         self.timings.heartbeat_ms = self.timings.heartbeat_ms.min(ms / 2);
         self.timings.election_ms_min = ms;
         self.timings.election_ms_max = 2 * ms;
-        // A leader hands on only where the flush takes longer than the election that follows.
+        // A leadership transfer is worthwhile only if a flush takes longer than the election.
         self.slow_flush_ms = self.slow_flush_ms.max(2 * ms);
     }
 
-    /// Sets the size of log files, and all bounds of the log in proportion: a small disk gets small files, so that it
-    /// has space for content.
+    /// Sets the size of log files, and all bounds of the log in proportion: a small disk gets small files, so that it has space
+    /// for data.
     pub fn log_in_files_of(&mut self, file_bytes: u64) {
         self.wal.file_bytes = file_bytes;
         self.keep_log_bytes = file_bytes;
@@ -157,7 +156,7 @@ impl ConsensusOptions {
             enable_pre_vote: Some(true),
             // A node without a state cannot lead.
             enable_elect: self.log_only.is_none(),
-            // A restarted leader has not committed the entries in its log; it stands for election like every voter.
+            // A restarted leader has not committed the entries in its log; it campaigns like every voter.
             enable_leader_restore: Some(false),
             // A leader that reaches no quorum stops its heartbeats long enough for the followers that hear it to elect
             // another.

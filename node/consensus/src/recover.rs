@@ -1,5 +1,5 @@
-//! Reads the log and state of a node that is down, and makes the node the only voter by hand if a majority is lost for
-//! good.
+//! Disaster recovery: reads the log and metadata of a stopped node, and makes it the only voter after a majority is permanently
+//! lost.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use super::wal::WalError;
 use super::wal::files::WalDirectory;
 use quorumfs_metadata::Position;
 
-/// Refuses the log in `directory` if a later program wrote it. Changes nothing; whatever else is wrong is found when it is opened.
+/// Refuses the log in `directory` if a newer version wrote it. Changes nothing; other problems are detected when it is opened.
 ///
 /// # Errors
 /// [`WalError::UnknownVersion`].
@@ -45,8 +45,9 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// Reads the log that belongs to metadata at `state`, and changes nothing. Blocking. An error that costs the incarnation
-    /// means that this node has lost entries or promises: the cluster must not be continued from it.
+    /// Reads the log that belongs to the metadata at `state`, without modifying it. Blocking. If
+    /// [`ConsensusError::costs_incarnation`] is true of the error, this node has lost entries or votes, and the cluster must not
+    /// be recovered from it.
     pub fn read(options: ConsensusOptions, state: Position) -> Result<Remains, ConsensusError> {
         let mut log = WalDirectory::inspect(&options.directory)?;
         if log.is_empty() {

@@ -1,11 +1,11 @@
-//! Saves content that only this node's log has, before a snapshot replaces the log.
+//! Saves inline chunks from the log before a snapshot replaces it.
 //!
-//! Content inside commands is in the log until it is stored. A snapshot refers to it but does not contain it, and the
-//! log is dropped when the snapshot is installed: a copy that this node has acknowledged would be lost. So the content
-//! that the new state refers to is stored durably before openraft learns of the snapshot (it may cut a diverging log at
-//! once), and again before the new state is installed (more may have been appended meanwhile).
+//! A snapshot references chunks but does not contain them, and installing it drops the log. An acknowledged replica that exists
+//! only in the log would be lost. So the chunks that the snapshot references are stored durably twice: before openraft sees the
+//! snapshot, because it may truncate a diverging log immediately, and again before installation, because more entries may have
+//! arrived.
 //!
-//! Entries need not be committed for that: the state has the SHA-256 of each chunk, and nothing else is stored.
+//! The entries need not be committed: a chunk is stored only if its SHA-256 matches the snapshot.
 
 use std::time::{Duration, Instant};
 
@@ -16,36 +16,35 @@ use super::types::chunks_of;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, View};
 
-/// Least time between two attempts to receive a snapshot for which, or for whose displaced content, there is no space:
-/// sending one is much work.
+/// Minimum delay after a snapshot was rejected for lack of space, because sending one is expensive.
 const NEXT_ATTEMPT: Duration = Duration::from_secs(15);
-/// For this long a snapshot is refused if it would drop content for which there is no space. Meanwhile the nodes with
-/// the other copies make new ones, and the content need not be kept here. A full disk must not for ever keep a node
-/// from the deletes that would free its space.
+/// How long snapshots are rejected if installing them would drop chunks that do not fit on the disk. This gives the other holders
+/// time to create new replicas. It is limited because the node needs the snapshot to learn of the deletes that would free its
+/// space.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// The result of saving content from the log.
+/// The result of saving data from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rescued {
-    /// All content that the state refers to is on disk.
+    /// All data that the state references is on disk.
     All,
     /// There is no space for this many chunks.
     AllBut(u64),
 }
 
-/// Why the content could not be saved.
+/// Why the data could not be saved.
 #[derive(Debug, thiserror::Error)]
 pub enum RescueError {
     /// The new state cannot be read.
     #[error("cannot look up content in the snapshot: {0}")]
     State(#[from] Failure),
-    /// The content store failed.
+    /// The chunk store failed.
     #[error("cannot store content of the log: {0}")]
     Content(#[from] ContentError),
 }
 
-/// Stores the content in the entries of `log` from `first` on that `state` refers to, and makes everything stored
-/// durable. Blocking.
+/// Stores the data in the entries of `log` from `first` on that `state` references, and makes everything stored durable.
+/// Blocking.
 pub fn rescue_content(
     content: &ContentStore,
     log: &LogStore,
@@ -57,7 +56,7 @@ pub fn rescue_content(
     for index in first.max(held.start)..held.end {
         let entry = match log.read_entry(index) {
             Ok(Some(entry)) => entry,
-            // The entry was purged or cut off meanwhile.
+            // The entry was purged or truncated meanwhile.
             Ok(None) => continue,
             Err(error) => {
                 tracing::warn!(index, %error, "cannot read an entry of the log; if it has content, recovery fetches that from other nodes");
@@ -118,7 +117,7 @@ impl SpaceRefusals {
         first.elapsed() >= PATIENCE
     }
 
-    /// Records that a snapshot was taken.
+    /// Records that a snapshot was accepted.
     pub fn clear(&mut self) {
         self.first_and_last = None;
     }

@@ -1,4 +1,4 @@
-//! The receiving side of [`network`](super::network): takes the messages of the peer service and returns the answers.
+//! The receiving side of [`network`](super::network): handles the Raft requests of the peer service.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,8 +43,7 @@ fn stopped(error: impl ToString) -> Status {
 }
 
 impl Consensus {
-    /// Handles `AppendEntries`: a stream of requests, with answers in the same order. Ends after the first refused
-    /// request.
+    /// Handles `AppendEntries`: a stream of requests, with responses in the same order. Ends after the first refused request.
     pub fn append_stream<S>(
         &self,
         incoming: S,
@@ -111,7 +110,7 @@ impl Consensus {
                 Err(fatal) => Err(stopped(fatal)),
             }
         });
-        // The refusal is read after the answers before it have been sent.
+        // The refusal is read after the responses before it have been sent.
         let refusal = futures::stream::once(async move { refusal.lock().take() });
         Box::pin(answers.chain(refusal.filter_map(|status| futures::future::ready(status.map(Err)))))
     }
@@ -128,15 +127,15 @@ impl Consensus {
     /// Handles `PreVote`.
     pub async fn pre_vote(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
         let request: WireVoteRequest = body(self.0.id, &message)?;
-        // Who could not vote gives no hope either.
+        // A node that could not save a vote must not grant a pre-vote either.
         self.0.intake.admit_vote().await;
         let request = request.for_voter(self.0.watched.borrow_watched().vote);
         let answer = self.0.raft.pre_vote(request).await.map_err(stopped)?;
         Ok(to_wire(&answer))
     }
 
-    /// Handles `TransferLeader`. A node whose state is unreliable refuses: openraft would stand for election at once,
-    /// even if elections are disabled ([`Consensus::step_down`]).
+    /// Handles `TransferLeader`. A node whose state is unreliable refuses: openraft would campaign immediately, even if elections
+    /// are disabled ([`Consensus::step_down`]).
     pub async fn transfer_leader(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
         let request: TransferLeaderRequest<TypeConfig> = body(self.0.id, &message)?;
         if *request.to_node_id() == self.0.id
@@ -151,8 +150,8 @@ impl Consensus {
         Ok(to_wire(&answer.map_err(stopped)?))
     }
 
-    /// Handles `InstallSnapshot`: the snapshot is received into a file beside the metadata, and installed when it is
-    /// whole and no content is lost by it.
+    /// Handles `InstallSnapshot`: receives the snapshot into a separate file, saves the inline chunks that it references, and
+    /// installs it.
     pub async fn install_snapshot<S>(&self, incoming: S) -> Result<wire::RaftMessage, Status>
     where
         S: Stream<Item = Result<wire::SnapshotPart, Status>> + Send + Unpin,
@@ -201,7 +200,7 @@ impl Consensus {
         Ok(to_wire(&answer.map_err(stopped)?))
     }
 
-    /// Stores the content that `state` refers to and the log has.
+    /// Stores the data that `state` references and the log has.
     async fn rescue(&self, state: View) -> Result<Rescued, Status> {
         let (flusher, log) = (self.0.flusher.clone(), self.0.log.clone());
         let rescued = quorumfs_runtime::blocking(move || rescue_content(flusher.content(), &log, &state, 0));

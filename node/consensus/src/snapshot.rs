@@ -1,8 +1,8 @@
-//! Snapshots: the metadata of a durable moment, built while applies continue, sent in parts of rows, received into a
-//! file of their own.
+//! Raft snapshots. A snapshot is a durable state of the metadata, taken while applying continues. It is sent as batches of rows
+//! and received into a separate file.
 //!
-//! A snapshot has metadata, not content; recovery fetches content. One is sent at a time, since each reads the whole
-//! database. The time-out applies to progress, because a large snapshot takes long.
+//! A snapshot contains no file data; recovery fetches that. Only one is sent at a time, because each reads the whole database.
+//! Large snapshots take long, so the timeout applies to a lack of progress.
 
 use std::io;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const PIECES_AHEAD: usize = 4;
 const ROW_HEADER_BYTES: usize = 9;
 /// A sender of a snapshot that is silent for this long is assumed to be gone.
 pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most time after the last part, when the receiver flushes its new file, which may be large.
+/// Timeout after the last part, while the receiver flushes a possibly large file.
 pub const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The data that openraft passes from the source of a snapshot to its destination.
@@ -70,7 +70,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let (metadata, flusher) = (self.metadata.clone(), self.flusher.clone());
         let built = quorumfs_runtime::blocking(move || {
             match flusher.flush() {
-                // A full disk is no fault: the snapshot has the last durable state.
+                // On a full disk, the snapshot uses the last durable state.
                 Ok(_) | Err(super::flusher::FlushError::NoSpace(_)) => {}
                 Err(fatal) => return Err(fatal.into()),
             }

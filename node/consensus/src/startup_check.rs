@@ -1,11 +1,10 @@
-//! Checks that the log and the metadata that the last process left belong together, before anything is applied.
+//! Checks at startup that the log and the metadata match, before anything is applied.
 //!
-//! The log must begin at the end of the metadata, or before. If entries between them are missing, for example because
-//! the metadata are gone and the log was purged, the next entries would be applied to a wrong state: the node then
-//! needs a new incarnation. If a snapshot was installed and the node was killed before its log was cut, the log is cut
-//! now.
+//! The log must begin no later than the first unapplied entry. After a gap, for example when the metadata is gone and the log was
+//! purged, entries would be applied to the wrong state, so the node needs a new incarnation. If the node crashed after installing
+//! a snapshot but before truncating its log, the log is truncated now.
 //!
-//! If the metadata are lost and the log is not, new ones stand in for them, so that the node can vote with its log.
+//! If only the metadata is lost, an empty placeholder replaces it, so that the node can still vote with its log.
 
 use openraft::storage::RaftLogStorage as _;
 use quorumfs_proto::codec;
@@ -18,7 +17,7 @@ use super::types::LogId;
 use super::wal::memory::LogMemory;
 use quorumfs_metadata::{MetadataStore, Position};
 
-/// Makes `log` fit the state at position `state`, if possible.
+/// Reconciles `log` with the metadata at position `state`, if possible.
 pub async fn reconcile_log(log: &LogStore, state: &Position) -> Result<(), ConsensusError> {
     let Some(applied) = log.with_index(|index| missed_truncation(index, state))? else {
         return Ok(());
@@ -33,7 +32,7 @@ pub async fn reconcile_log(log: &LogStore, state: &Position) -> Result<(), Conse
     cut.await.map_err(ConsensusError::Fit)
 }
 
-/// Checks that `log` and `state` belong together. Returns the last applied entry if the log must be cut to end there.
+/// Checks that `log` and `state` belong together. Returns the last applied entry if the log must be truncated to end there.
 pub fn missed_truncation(log: &LogMemory, state: &Position) -> Result<Option<LogId>, ConsensusError> {
     let (applied, _) = decode_position(state)?;
     let held = log.range();
@@ -66,8 +65,8 @@ pub fn missed_truncation(log: &LogMemory, state: &Position) -> Result<Option<Log
     }
 }
 
-/// Makes the empty `metadata` stand in for lost ones at position `known`, or at the log's purge mark if that is higher:
-/// only applied entries are purged. Blocks for a flush.
+/// Makes the empty `metadata` a placeholder at position `known`, or at the log's purge mark if that is higher (only applied
+/// entries are purged). Blocks for a flush.
 pub fn stand_in(metadata: &MetadataStore, log: &LogStore, known: &Position) -> Result<(), ConsensusError> {
     let (applied, _) = decode_position(known)?;
     let position = match log.purged() {

@@ -1,10 +1,10 @@
-//! openraft's state machine: the metadata, and the content inside commands.
+//! The Raft state machine: applies entries to the metadata and stores their inline chunks.
 //!
-//! Entries are applied in batches: one [`Batch`](quorumfs_metadata::Batch) is published at once, and only then are the
-//! proposers answered. Content inside an entry goes to the content store before the entry becomes visible.
+//! Each [`Batch`](quorumfs_metadata::Batch) of entries is published atomically, and only then do the proposers get their results.
+//! An inline chunk goes to the chunk store before its entry becomes visible.
 //!
-//! Applying is synchronous and may wait for the disk (when the overlay is full), so it runs where it does not block the
-//! runtime.
+//! Applying is synchronous. A batch that is large, or may have to wait for the disk, first moves the runtime's other tasks off
+//! its thread.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,26 +31,26 @@ use super::snapshot::{Builder, SnapshotData, SnapshotTraffic, held_snapshot};
 use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, Position, RaftSnapshot, View};
 
-/// Most entries published at once: the first of them waits for the last.
+/// Maximum number of entries in a batch, whose first entry has to wait for the last.
 const BATCH_ENTRIES_MAX: usize = 1024;
-/// Most bytes of content in the entries published at once.
+/// Maximum size of the inline data in a batch.
 const BATCH_CONTENT_BYTES_MAX: usize = 8 << 20;
 /// Up to this many entries are applied without yielding to other tasks …
 const QUICK_ENTRIES_MAX: usize = 16;
-/// … if they have no more bytes of content than this.
+/// … if they have no more bytes of data than this.
 const QUICK_CONTENT_BYTES_MAX: usize = 128 << 10;
 
-/// The work for the content store. Sent after the change is visible in the metadata. Messages may be lost when the node
-/// stops or the receiver is slow: repair compares all content with the metadata from time to time in any case.
+/// The work for the chunk store. Sent after the change is visible in the metadata. Messages may be lost when the node stops or
+/// the receiver is slow: repair compares all data with the metadata from time to time in any case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppliedEffects {
     /// Effects of entries up to `index`.
     Entries {
         /// The last entry.
         index: u64,
-        /// Chunks that files now refer to, including those inside commands (which are held, unless the disk is full).
+        /// Chunks that files now reference, including those inside commands (which are held, unless the disk is full).
         named: Vec<ChunkId>,
-        /// Chunks that no file refers to any more.
+        /// Chunks that no file references any more.
         dead: Vec<ChunkId>,
     },
     /// The whole state was replaced by a snapshot.
@@ -64,17 +64,16 @@ pub enum AppliedEffects {
 pub struct Outlets {
     /// Work for recovery and sweep.
     pub effects: mpsc::Sender<AppliedEffects>,
-    /// The state at the last entry that asked for a comparison, until it is taken.
+    /// The state at the last audit entry, until the audit takes it.
     pub audited: Arc<Mutex<Option<View>>>,
-    /// Whether the node already takes part: see [`StateMachine::stall_or_fail`].
+    /// Whether Raft has started; see [`StateMachine::stall_or_fail`].
     pub takes_part: Arc<AtomicBool>,
     /// Whether nothing is applied, because there is no state to apply it to.
     pub log_only: bool,
-    /// Is told of each entry before its effect is visible.
+    /// Notified of each entry before its effect is visible.
     pub observer: Arc<dyn Observer>,
 }
 
-/// The state machine; see the module documentation.
 pub struct StateMachine {
     metadata: Arc<MetadataStore>,
     flusher: Arc<Flusher>,
@@ -105,7 +104,7 @@ struct Consequences {
 }
 
 impl StateMachine {
-    /// Makes a state machine of `metadata` as the last process left it.
+    /// Creates a state machine of `metadata` as the last process left it.
     pub fn new(
         metadata: Arc<MetadataStore>,
         flusher: Arc<Flusher>,
@@ -131,8 +130,8 @@ impl StateMachine {
         })
     }
 
-    /// Applies some entries; on a full disk only those that the log has on disk, since the rest may wait for a purge
-    /// behind them.
+    /// Applies `entries`. On a full disk, the flushed ones are applied first as a separate batch, because the rest may be waiting
+    /// for those to be purged.
     fn apply_some(&mut self, mut entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
         if self.log.is_out_of_reserve() {
             let flushed = entries.partition_point(|(entry, _)| self.log.is_flushed(entry.log_id.index));
@@ -255,9 +254,9 @@ impl StateMachine {
         worked.unwrap_or_else(|_| Err(fatal.raise(doing, "a panic")))
     }
 
-    /// Handles a failed step. If only the state is lost, the node continues to vote and to keep the log until it may
-    /// leave, so that other nodes that fail at the same time can be healed: applying waits, and openraft is not told.
-    /// The code that runs the node is told ([`FatalSignal`]), and makes sure that the node does not lead.
+    /// Handles a failed step. If only the metadata is lost, applying stalls and openraft sees no error. The node thus keeps
+    /// voting and replicating until it may leave, which lets other nodes that failed at the same time recover. [`FatalSignal`]
+    /// notifies the server, which keeps the node from leading.
     async fn stall_or_fail<T>(&self, error: FatalError) -> io::Result<T> {
         // The first failure shows what is lost; later ones may be its consequences.
         let error = self.fatal.raised().unwrap_or(error);
@@ -281,13 +280,13 @@ impl StateMachine {
                 .map_err(|fault| self.fatal.raise("install a snapshot", fault))?,
         };
         let installed = self.flusher.instead_of_flushing(|| {
-            // Content that redb has passed is stored, except for what did not fit on the disk; other stored content may
-            // not be on disk yet.
+            // The chunks of entries that redb has flushed are durable, unless they did not fit on the disk. Later chunks may not
+            // be durable yet.
             let beyond = self.metadata.durable_position().index + 1;
             let unstored = self.flusher.unstored_after(None, 1);
             let first = unstored.first().map_or(beyond, |(oldest, _)| beyond.min(*oldest));
             let rescued = rescue_content(self.flusher.content(), &self.log, &received.view(), first);
-            // If the snapshot's file is damaged, the state that it should replace is not.
+            // A corrupt snapshot file does not affect the state that it was meant to replace.
             let rescued = rescued.map_err(|error| match error {
                 RescueError::State(failure) => {
                     let damaged = Rebuild(failure.to_string());
@@ -409,8 +408,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        // Behind a new snapshot the log is purged, and a follower that is being sent the old snapshot would need
-        // another. So it is not built now, unless the log has grown too long.
+        // A new snapshot leads to a purge, after which a follower that is receiving the old snapshot would need another one. So
+        // postpone it, unless the log has grown too long.
         if self.outlets.log_only || !force && self.traffic.must_wait(self.log.weight_bytes()) {
             return None;
         }

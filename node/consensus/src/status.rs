@@ -1,4 +1,4 @@
-//! A node's report on its part in the consensus.
+//! The consensus status of a node: its role, log positions, memory use, and why it is not writable.
 
 use openraft::ServerState;
 use quorumfs_proto::{Member, NodeId};
@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::Consensus;
 use super::log::LogStatus;
 
-/// The trouble of a node that is about to set its state aside.
+/// The status of a node that is about to discard its metadata.
 pub(super) const STOOD_DOWN: &str =
     "this node's metadata is damaged or not that of the majority: it is about to be set aside";
 
@@ -19,11 +19,11 @@ pub enum Role {
     Learner,
     /// Votes, and follows a leader.
     Follower,
-    /// Stands for election.
+    /// Is campaigning.
     Candidate,
     /// Leads the cluster.
     Leader,
-    /// Takes no part any more.
+    /// Has shut down.
     Stopped,
 }
 
@@ -34,7 +34,7 @@ pub struct ConsensusStatus {
     pub id: NodeId,
     /// Role of this node.
     pub role: Role,
-    /// Present term of this node.
+    /// Current term of this node.
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<Member>,
@@ -54,7 +54,7 @@ pub struct ConsensusStatus {
     pub log: LogStatus,
     /// Bytes applied and not yet on disk.
     pub overlay_bytes: u64,
-    /// Messages to the content store that were dropped because it was slow.
+    /// Messages to the chunk store that were dropped because it was slow.
     pub effects_dropped: u64,
     /// Rounds of the read barrier since the start; many readers share one.
     pub barrier_rounds: u64,
@@ -69,7 +69,7 @@ pub struct ConsensusStatus {
 pub struct ConsensusMemory {
     /// The newest entries of the log, and the index of all.
     pub log_bytes: u64,
-    /// Metadata that were applied and are not in the database yet.
+    /// Metadata that was applied and is not in the database yet.
     pub overlay_bytes: u64,
     /// Pages of the metadata database.
     pub cache_bytes: u64,
@@ -96,7 +96,7 @@ impl Consensus {
                 ServerState::Follower => Role::Follower,
                 ServerState::Candidate => Role::Candidate,
                 ServerState::Leader if self.is_leader() => Role::Leader,
-                // It was elected, and would be again.
+                // The node was elected but has lost its quorum.
                 ServerState::Leader => Role::Candidate,
                 ServerState::Shutdown => Role::Stopped,
             },
@@ -126,7 +126,7 @@ impl Consensus {
         stood_down.then(|| STOOD_DOWN.to_string())
     }
 
-    /// Returns why this node neither leads nor follows a leader now, if it does not.
+    /// Returns why this node is not participating, or `None` if it is a working leader or follower.
     pub fn why_aside(&self) -> Option<String> {
         if let Some(trouble) = self.trouble() {
             return Some(trouble);
@@ -160,7 +160,7 @@ impl Consensus {
         None
     }
 
-    /// Returns why the log of this node does not take every command, if it does not.
+    /// Returns the reason if the log rejects commands for lack of space.
     pub fn why_no_space(&self) -> Option<String> {
         if self.0.log.status().disk_full || self.0.flusher.disk_full() {
             return Some("the disk is full".to_string());

@@ -17,7 +17,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// leader's last entries; after that, any node may win the election.
 pub const LAG_MAX: Duration = Duration::from_millis(100);
 
-/// The state behind the functions of this module.
 #[derive(Debug, Default)]
 pub struct Succession {
     ranks: Mutex<BTreeMap<NodeId, usize>>,
@@ -33,7 +32,7 @@ impl Succession {
         candidates
     }
 
-    /// Notes that a flush of the log was so slow that a leader would transfer leadership.
+    /// Records that a flush of the log was so slow that a leader would transfer leadership.
     pub fn note_slow_flush(&self) {
         *self.last_slow_flush.lock() = Some(Instant::now());
     }

@@ -1,10 +1,8 @@
-//! Handing leadership to another node: how a leader does it, how a node that must give up its state makes way, and how
-//! a leader checks that the other voters suffice without a node.
+//! Leadership transfer, stepping down, and checking that a quorum remains without a given node.
 //!
-//! A leader that hands on leadership takes no commands and sends no heartbeats from then on; openraft cannot undo this.
-//! If the chosen node does not stand for election, another must; if all others are nodes that may not lead, none does.
-//! So a node is asked first whether it could lead, and a leader without a successor starts again
-//! ([`Consensus::end_futile_transfer`]).
+//! Once a transfer begins, the leader accepts no more commands in its term. If the target does not take over within an election
+//! timeout, an ordinary election follows, in which the old leader may campaign too. To avoid that pause, the leader first checks
+//! that the target can lead.
 
 use std::time::{Duration, Instant};
 
@@ -15,15 +13,15 @@ use super::succession::LAG_MAX;
 use super::types::{VoterId, member};
 use super::{Consensus, ConsensusError, Ordering};
 
-/// Interval at which a change of leader, or new answers, are looked for.
+/// Polling interval while waiting for a new leader or for heartbeat responses.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The same for a node that ends.
+/// Polling interval during shutdown.
 const RESIGN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Most time that a node waits for its successor before it ends.
+/// Maximum time that a leader waits for its successor during shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most time for leadership to move to another node.
+/// Maximum time for leadership to move to another node.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most time for the others to answer the leader: many heartbeats.
+/// Timeout of [`Consensus::quorum_without`]; it spans many heartbeats.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The result of [`Consensus::step_down`].
@@ -31,14 +29,14 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub enum SteppedDown {
     /// The node does not lead.
     Follows,
-    /// Another node was asked to lead, and does not.
+    /// A transfer was started, but no other node took over.
     InVain,
-    /// No voter that can lead has all entries. This node continues to send them: no other node can.
+    /// No eligible voter has all entries. This node remains leader, because only it can replicate them.
     NobodyCanLead,
 }
 
 impl Consensus {
-    /// Asks the voter `to` to take over. It does so if it can lead and its log is as long.
+    /// Starts a transfer to the voter `to`, which takes over if its log is up to date.
     ///
     /// # Errors
     /// [`ConsensusError::Transfer`] if it cannot lead.
@@ -46,7 +44,7 @@ impl Consensus {
         self.hand_on([to]).await.map(drop)
     }
 
-    /// Asks the first of `candidates`, all voters, that can lead to take over, and returns its id. The order of
+    /// Starts a transfer to the first voter in `candidates` that can lead, and returns its id. The order of
     /// [`Consensus::rank_successors`] takes precedence over the order of `candidates`.
     ///
     /// # Errors
@@ -82,7 +80,7 @@ impl Consensus {
         }))
     }
 
-    /// Hands leadership to another voter before this node ends, so that no caller waits for an election. Returns when
+    /// Transfers leadership to another voter before this node shuts down, so that no caller waits for an election. Returns when
     /// another node leads, or after [`RESIGN_TIMEOUT`].
     pub async fn resign(&self) {
         if !self.claims_to_lead() {
@@ -131,14 +129,14 @@ impl Consensus {
         others.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// From now on this node serves nothing and does not stand for election.
+    /// From now on this node serves nothing and does not campaign.
     pub fn stand_down(&self) {
         self.0.stood_down.store(true, Ordering::Release);
         self.update_election_switch();
     }
 
-    /// Stands down, and hands leadership to a voter for which `may_lead` returns true. Returns when this node does not
-    /// lead, or after [`STEP_DOWN_TIMEOUT`].
+    /// Stands down, and transfers leadership to a voter for which `may_lead` returns true. Returns when this node does not lead,
+    /// or after [`STEP_DOWN_TIMEOUT`].
     pub async fn step_down(&self, may_lead: impl Fn(NodeId) -> bool) -> SteppedDown {
         self.stand_down();
         let began = Instant::now();
@@ -166,13 +164,12 @@ impl Consensus {
         }
     }
 
-    /// Checks that this node leads a quorum that does not include `node`, as it would have to if `node` were gone. A
-    /// voter counts if it answers a request sent from now on and has flushed all entries that are committed now, which
-    /// include everything acknowledged before. An answer to a heartbeat alone only shows that a voter is alive, however
-    /// far behind it is.
+    /// Checks that this node leads a quorum that does not include `node`, as it would have to if `node` were gone. A voter counts
+    /// if it answers a request sent from now on and has flushed all entries that are committed now, which include everything
+    /// acknowledged before. A response to a heartbeat alone only shows that a voter is alive, however far behind it is.
     ///
-    /// A voter whose metadata is damaged counts with its log, as in every other vote; a voter whose log is damaged has
-    /// stopped and does not answer.
+    /// A voter whose metadata is corrupt counts with its log, as in every other vote; a voter whose log is corrupt has stopped
+    /// and does not respond.
     ///
     /// # Errors
     /// The reason why there is no such quorum.

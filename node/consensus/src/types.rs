@@ -1,7 +1,6 @@
-//! The types with which openraft is instantiated.
+//! The types with which openraft is instantiated. Their encodings are released formats, pinned by `tests/encodings.rs`.
 //!
-//! Leaders as in standard Raft (one for each term): a term identifies one leadership, as [`super::Consensus::term`]
-//! promises.
+//! Leader IDs follow standard Raft, so each term has at most one leader, as [`super::Consensus::term`] guarantees.
 
 use std::fmt;
 
@@ -55,7 +54,7 @@ pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 /// The entries that a snapshot covers.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// Makes a member from the two parts that openraft stores.
+/// Creates a member from the two parts that openraft stores.
 pub fn member(id: VoterId, addresses: &Addresses) -> Member {
     Member {
         id: id.0,
@@ -63,7 +62,7 @@ pub fn member(id: VoterId, addresses: &Addresses) -> Member {
     }
 }
 
-/// Tells who follows requests (`requests=debug`) that the commands of sessions among `entries` have made a `step` on this node.
+/// Logs, under `requests=debug`, that the client commands among `entries` have reached `step` on this node.
 pub fn trace_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &str) {
     if !tracing::enabled!(target: "requests", tracing::Level::DEBUG) {
         return;
@@ -79,7 +78,7 @@ pub fn trace_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &s
     }
 }
 
-/// Returns the feature level that begins with `entry`, if this program does not know it.
+/// Returns the feature level that begins with `entry`, if this version does not know it.
 pub fn unknown_feature_level(entry: &Entry) -> Option<u32> {
     match &entry.payload {
         openraft::EntryPayload::Normal(LogCommand {

@@ -1,14 +1,14 @@
-//! The record of content that came inside commands and did not fit on the disk: on this node only the log has it. Pure.
+//! Tracks inline chunks that did not fit into the chunk store, and so exist only in this node's log. Does no I/O.
 //!
-//! Invariant: the log is not purged beyond the oldest recorded entry (see [`flusher`](super::flusher)). So there is at
-//! most one record for each chunk in the log, and the log uses more memory than that for each of its entries.
+//! Invariant: the oldest recorded entry is never purged (see [`flusher`](super::flusher)). There is thus at most one record per
+//! chunk in the log, which takes less memory than the log's own index.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 
 use quorumfs_proto::ChunkId;
 
-/// The recorded chunks by entry; see the module documentation.
+/// The recorded chunks by entry.
 #[derive(Debug, Default)]
 pub struct Unstored {
     in_order: BTreeSet<(u64, ChunkId)>,
@@ -33,12 +33,10 @@ impl Unstored {
         }
     }
 
-    /// Removes all chunks.
     pub fn clear(&mut self) {
         *self = Unstored::default();
     }
 
-    /// Returns the number of chunks.
     pub fn count(&self) -> usize {
         self.entries.len()
     }
@@ -50,8 +48,7 @@ impl Unstored {
         range.take(max).copied().collect()
     }
 
-    /// Returns the last entry up to which the log may be purged, given that it may be purged up to `upto` otherwise;
-    /// `None` if it may not be purged.
+    /// Lowers the purge target `upto` to before the oldest recorded entry. Returns `None` if nothing may be purged.
     pub fn purge_limit(&self, upto: u64) -> Option<u64> {
         match self.in_order.first() {
             Some((oldest, _)) => oldest.checked_sub(1).map(|before| before.min(upto)),

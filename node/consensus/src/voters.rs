@@ -1,7 +1,7 @@
-//! The voters, and the question whether some nodes are a quorum.
+//! Voter sets and quorum checks.
 //!
-//! During a change of the voters there are two configurations, and a quorum is a majority of each (joint consensus,
-//! Raft dissertation section 4.3).
+//! During a change of the voters there are two configurations, and a quorum is a majority of each (joint consensus, Raft
+//! dissertation section 4.3).
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ impl VoterSets {
         self.0.iter().any(|voters| voters.contains(node))
     }
 
-    /// Returns the voters of all configurations; with two configurations, most come twice.
+    /// Returns the voters of all configurations. A voter that is in both appears twice.
     pub fn iter(&self) -> impl Iterator<Item = &NodeId> {
         self.0.iter().flatten()
     }

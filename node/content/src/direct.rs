@@ -1,9 +1,9 @@
-//! Writing the records of whole chunks past the page cache.
+//! Writes full-size chunks with `O_DIRECT`, bypassing the page cache.
 //!
-//! A large file is a stream of chunks of [`CHUNK_BYTES_MAX`]. Pages for them cost more processor time than anything else that a node
-//! does with them, and push out what is read again. Their records are whole pages, so they can be written with `O_DIRECT`.
+//! A large file arrives as chunks of [`CHUNK_BYTES_MAX`]. Caching them would cost more CPU time than all other work on them, and
+//! would evict more useful pages. Their records consist of whole pages, which allows direct writes.
 //!
-//! This module does not know what a record is, nor flushes: a direct write is not durable by itself.
+//! A direct write is not durable until the caller flushes the file.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,13 +15,13 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use super::record::PAGE_BYTES;
 use super::segment::write_parts;
 
-/// Most records in one write: the disk works on them at once, and one with a long latency is asked less often.
+/// Maximum number of records per write. The disk processes them in parallel, which hides its latency.
 pub const RECORDS_TOGETHER_MAX: usize = 4;
 
 const PAGE: usize = PAGE_BYTES as usize;
 const BUFFER_BYTES: usize = RECORDS_TOGETHER_MAX * (PAGE + CHUNK_BYTES_MAX as usize);
 
-/// A file that is open for direct writes, and their memory.
+/// A file opened for direct writes, and its aligned buffer.
 #[derive(Debug)]
 pub struct DirectFile {
     file: File,

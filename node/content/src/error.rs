@@ -1,7 +1,7 @@
-//! The errors of the content store, as its callers must distinguish them.
+//! The errors of the chunk store, as its callers must distinguish them.
 //!
-//! Callers handle a full disk ([`ContentError::NoSpace`]) and a failed read. A failed flush ([`ContentError::Fatal`])
-//! ends the node: it is unknown which bytes the disk holds.
+//! Callers handle a full disk ([`ContentError::NoSpace`]) and a failed read. A failed flush ([`ContentError::Fatal`]) ends the
+//! node: it is unknown which bytes the disk holds.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,27 +11,27 @@ use quorumfs_blocks::is_medium_error;
 use quorumfs_proto::BadChunk;
 use quorumfs_proto::ChunkId;
 
-/// Why the content store did not do what it was asked. Each message includes its cause.
+/// An error of the chunk store. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum ContentError {
-    /// This node has no copy; another node may have one.
+    /// This node has no replica; another node may have one.
     #[error("chunk {id} is not held here")]
     NotFound {
-        /// The chunk asked for.
+        /// The requested chunk.
         id: ChunkId,
     },
-    /// This node's copy does not match its checksums; another node's may.
+    /// This node's replica does not match its checksums; another node's may.
     #[error("chunk {id} is damaged here: {what}")]
     Corrupt {
-        /// The chunk asked for.
+        /// The requested chunk.
         id: ChunkId,
-        /// The part of the copy that is wrong.
+        /// The part of the replica that is wrong.
         what: &'static str,
     },
-    /// The chunk ends before the range asked for begins.
+    /// The requested range begins after the end of the chunk.
     #[error("chunk {id} has {held} bytes, none at offset {offset}")]
     OutOfRange {
-        /// The chunk asked for.
+        /// The requested chunk.
         id: ChunkId,
         /// Offset of the range.
         offset: u32,
@@ -49,12 +49,12 @@ pub enum ContentError {
     Io {
         /// The action that failed.
         action: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The I/O error.
         error: io::Error,
     },
-    /// The segment was written by a newer program.
+    /// The segment was written by a newer version.
     #[error("{} has format version {found}, which this program does not know; use a newer one", path.display())]
     UnknownVersion {
         /// Path of the segment.
@@ -62,22 +62,22 @@ pub enum ContentError {
         /// The version in the segment.
         found: u32,
     },
-    /// The folder cannot be listed, and no other node has its content.
+    /// The directory cannot be listed, and no other node has its data.
     #[error(
         "{error}; no other node has its content, so it is left unchanged: repair the filesystem of {}, or put a copy of the \
          folder in its place",
         path.display()
     )]
     Unlisted {
-        /// Path of the folder.
+        /// Path of the directory.
         path: PathBuf,
         /// The error of the last attempt.
         error: Box<ContentError>,
     },
-    /// Another process has the folder open.
+    /// Another process has the directory open.
     #[error("{} is in use by another process", path.display())]
     InUse {
-        /// Path of the folder.
+        /// Path of the directory.
         path: PathBuf,
     },
     /// A flush failed. It is not retried, and nothing is acknowledged any more: the node must stop.
@@ -124,8 +124,8 @@ impl From<Stopped> for ContentError {
 }
 
 impl ContentError {
-    /// Whether the error says that the copy is bad. Any other failure to read it (too many open files, no memory, no
-    /// permission) says nothing about the copy, which may be the last good one.
+    /// Whether the error says that the replica is bad. Any other failure to read it (too many open files, no memory, no
+    /// permission) says nothing about the replica, which may be the last good one.
     pub fn is_bad_copy(&self) -> bool {
         match self {
             ContentError::Corrupt { .. } => true,
@@ -134,7 +134,7 @@ impl ContentError {
         }
     }
 
-    /// Makes an I/O error with its context. A full disk is [`ContentError::NoSpace`] wherever it is reported.
+    /// Creates an I/O error with its context. A full disk is [`ContentError::NoSpace`] wherever it is reported.
     pub(super) fn io(action: &'static str, path: &Path, error: io::Error) -> ContentError {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ContentError::NoSpace,

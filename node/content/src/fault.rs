@@ -1,8 +1,8 @@
 //! The first failed flush, or the first file found to be missing, remembered until the process ends.
 //!
-//! Invariant: after a failure no flush is retried and none is reported as successful. The kernel may have dropped the
-//! pages that it could not write, and would report success the second time. The content of a file without a name is
-//! lost when this process ends, so a flush of such a file is not reported as successful either.
+//! Invariant: after a failure no flush is retried and none is reported as successful. The kernel may have dropped the pages that
+//! it could not write, and would report success the second time. The data of a file without a name is lost when this process
+//! ends, so a flush of such a file is not reported as successful either.
 
 use std::fs::File;
 use std::io;
@@ -28,7 +28,6 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// Returns a state without a failure.
     pub fn new() -> Fault {
         Fault {
             first: OnceLock::new(),
@@ -67,7 +66,7 @@ impl Fault {
         self.stop(|| Stopped::gone(path))
     }
 
-    /// Flushes a folder whose entries have changed.
+    /// Flushes a directory whose entries have changed.
     pub fn flush_directory(&self, folder: &File, path: &Path) -> Result<(), Stopped> {
         self.check()?;
         self.remember("flush folder", path, folder.sync_all())

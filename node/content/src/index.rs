@@ -1,14 +1,12 @@
 //! The index: where each chunk is stored. It is a cache of what the segments contain.
 //!
-//! A sorted map of 28 bytes for each chunk (about 50 with the tree around them). It is sorted because recovery walks it
-//! in order.
+//! A sorted map of 28 bytes for each chunk (about 50 with the tree around them). It is sorted because recovery walks it in order.
 //!
-//! A copy that failed its check is set aside: it is not served and does not count as held, but its record stays in
-//! place until another copy has been written, so that an error in the check or damage of the other copies does not lose
-//! data.
+//! A replica that failed its check is quarantined: it is not served and does not count as held, but its record stays in place
+//! until another replica has been written, so that an error in the check or corruption of the other replicas does not lose data.
 //!
-//! Invariants: a segment's count of live records is the number of locations in it, set aside or not; both change under
-//! the same lock. The segment of every location is in `segments`.
+//! Invariants: a segment's count of live records is the number of locations in it, quarantined or not; both change under the same
+//! lock. The segment of every location is in `segments`.
 //!
 //! This module does not know files.
 
@@ -60,7 +58,6 @@ impl RecordLocation {
 /// Records of one segment that are no longer live.
 #[derive(Debug)]
 pub struct Removed {
-    /// The segment of the records.
     pub segment: Arc<Segment>,
     /// The positions of the records, in units.
     pub positions: Vec<u32>,
@@ -69,13 +66,13 @@ pub struct Removed {
 #[derive(Debug, Default)]
 struct Inner {
     places: BTreeMap<ChunkId, RecordLocation>,
-    /// Copies that failed their check.
+    /// Replicas that failed their check.
     aside: BTreeMap<ChunkId, RecordLocation>,
     payload_bytes: u64,
     segments: BTreeMap<u32, Arc<Segment>>,
 }
 
-/// The index of a store; see the module documentation.
+/// The index of a store.
 #[derive(Debug, Default)]
 pub struct Index {
     // Locked for one lookup or insertion, or for a batch of removals; never during I/O.
@@ -230,7 +227,7 @@ impl Index {
         }
     }
 
-    /// Removes chunks, with the copies of them that were set aside.
+    /// Removes chunks, with the replicas of them that were quarantined.
     pub fn remove(&self, ids: &[ChunkId]) -> Vec<Removed> {
         let mut inner = self.inner.write();
         let mut gone = Vec::new();
@@ -245,8 +242,8 @@ impl Index {
         inner.no_longer_live(&gone)
     }
 
-    /// Sets aside the copy of `id` at `place`, which failed its check: it is no longer held, but its record stays as
-    /// long as at most `bytes_max` are set aside. Returns the copies that must be removed for that.
+    /// Quarantines the replica of `id` at `place`, which failed verification. It no longer counts as held, but its record is kept
+    /// if the quarantine stays within `bytes_max`. Returns the records to free.
     pub fn quarantine(&self, id: ChunkId, place: RecordLocation, bytes_max: u64) -> Vec<Removed> {
         let mut inner = self.inner.write();
         if inner.places.get(&id) != Some(&place) {
@@ -264,7 +261,7 @@ impl Index {
         inner.no_longer_live(&gone)
     }
 
-    /// Removes the copies of these chunks that were set aside.
+    /// Removes the replicas of these chunks that were quarantined.
     pub fn take_quarantined(&self, ids: &[ChunkId]) -> Vec<Removed> {
         let mut inner = self.inner.write();
         let mut gone = Vec::new();
@@ -279,12 +276,12 @@ impl Index {
         self.inner.read().segments.contains_key(&segment.sequence)
     }
 
-    /// Whether a copy of `id` was set aside.
+    /// Whether a replica of `id` was quarantined.
     pub fn is_quarantined(&self, id: ChunkId) -> bool {
         self.inner.read().aside.contains_key(&id)
     }
 
-    /// Whether `segment` has a record that was set aside.
+    /// Whether `segment` has a record that was quarantined.
     pub fn has_quarantined(&self, segment: &Segment) -> bool {
         let inner = self.inner.read();
         inner

@@ -14,9 +14,9 @@ use super::error::ContentError;
 use super::writer::SegmentWriter;
 use quorumfs_proto::Chunk;
 
-/// Most bytes of chunks in the queue: about a second of work for a slow disk, and more than one flush can use.
+/// Maximum total size of chunks in the queue: about a second of work for a slow disk, and more than one flush can use.
 const PUT_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Most bytes written before a flush, so that the first of many puts does not wait for all of them.
+/// Maximum number of bytes written before a flush, so that the first of many puts does not wait for all of them.
 const FLUSH_BYTES_MAX: usize = 16 << 20;
 
 struct Put {
@@ -44,7 +44,6 @@ pub struct IoThread {
 }
 
 impl IoThread {
-    /// Starts the thread.
     pub fn start(writer: Arc<SegmentWriter>) -> std::io::Result<IoThread> {
         let (queue, jobs) = mpsc::channel();
         let puts = Arc::new(AtomicU64::new(0));
@@ -121,7 +120,7 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
         let mut flush_waiters = Vec::new();
         let mut written_bytes = 0;
         let mut arrived = std::iter::once(first).chain(jobs.try_iter());
-        // What arrives while some are written shares their flush.
+        // Puts that arrive during these writes share the same flush.
         loop {
             let mut together = Vec::new();
             while written_bytes < FLUSH_BYTES_MAX

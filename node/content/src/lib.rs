@@ -1,17 +1,16 @@
-//! The content store: immutable chunks in append-only segments on this node's disk.
+//! The chunk store: immutable chunks in append-only segment files on this node's disk.
 //!
-//! A put takes these steps: [`ContentStore::put`] → the I/O thread's queue → `SegmentWriter::append` (one `pwritev`
-//! into the active segment, then the index is updated) → `SegmentWriter::flush` (one `fdatasync` for all waiting puts)
-//! → answer. A read: [`ContentStore::read`] → index → header and block CRCs → blocks, both verified. A discard
-//! ([`ContentStore::discard`]) removes chunks from the index, marks their records dead in place, flushes the marks, and
-//! only then punches the holes.
+//! - [`ContentStore::put`] queues a chunk for the I/O thread. The thread appends it to the active segment with one `pwritev`,
+//!   updates the index, and flushes once for all waiting puts.
+//! - [`ContentStore::read`] looks the chunk up in the index, and verifies its header and the requested blocks.
+//! - [`ContentStore::discard`] removes chunks from the index, marks their records dead, flushes the marks, and only then punches
+//!   holes.
 //!
-//! From the bottom: `record` (bytes) · `segment` (one file) · `scan` (opening a segment) · `salvage` (a segment that
-//! the disk cannot read) · `index` (chunk → location) · `fault` (failed flushes) · `direct` (past the page cache) ·
-//! `writer` (append, flush) · `io_thread` (callers that wait for a flush) · `store` (the public interface) ·
-//! `place` (for readers on this machine) · `reclaim` (discarding).
+//! `record` defines the format, and `segment` manages one file. At startup, `scan` opens each segment, `salvage` handles
+//! unreadable ones, and `index` is rebuilt. `writer`, `direct` and `io_thread` append and flush, and `fault` remembers a failed
+//! flush. `store`, `place` and `reclaim` implement the public interface.
 //!
-//! This crate does not know metadata: its callers decide which chunks are needed and which are dead.
+//! This crate does not read metadata: its callers decide which chunks are still needed.
 
 mod direct;
 mod error;

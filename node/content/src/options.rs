@@ -1,23 +1,22 @@
-//! Options of a content store.
+//! Options of a chunk store.
 
-/// Options of a content store.
+/// Options of a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContentOptions {
     /// Size of a segment in bytes; segments are smaller if the disk has little space.
     pub segment_bytes: u64,
-    /// Bytes of the disk that content leaves free for the log, the metadata and deletions; at most a sixteenth of the
-    /// disk.
+    /// Bytes of the disk that data leaves free for the log, the metadata and deletions; at most a sixteenth of the disk.
     pub reserve_bytes: u64,
-    /// What to do with a folder that cannot be listed.
+    /// What to do with a directory that cannot be listed.
     pub unlisted: Unlisted,
 }
 
-/// What to do with a content folder that repeatedly cannot be listed.
+/// What to do with a chunk directory that repeatedly cannot be listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unlisted {
-    /// Set it aside; its content is fetched from other nodes.
+    /// Quarantine the directory; its data is fetched from other nodes.
     Quarantine,
-    /// Leave it, and do not open the store: no other node has its content.
+    /// Leave it, and do not open the store: no other node has its data.
     Refuse,
 }
 

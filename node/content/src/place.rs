@@ -1,7 +1,7 @@
-//! The place of a chunk on disk, for programs on the same machine that read it themselves.
+//! The location of a chunk on disk, for clients on the same machine that read it directly.
 //!
-//! A place is true when it is returned; the chunk may be discarded or moved at any time after. So its reader checks
-//! what it reads against the CRCs.
+//! The chunk may be discarded or moved at any time after its location was returned, so the reader must verify the data against
+//! the CRCs.
 
 use std::path::PathBuf;
 
@@ -24,7 +24,7 @@ pub struct ChunkPlace {
 }
 
 impl ContentStore {
-    /// Returns the place of `id`. Its header was verified, its payload was not. Blocks.
+    /// Returns the location of `id`. Its header was verified, its payload was not. Blocks.
     pub fn place(&self, id: ChunkId) -> Result<ChunkPlace, ContentError> {
         self.with_place(id, |segment, place| {
             let (header, block_crcs) = read_header(id, segment, &*self.file(segment)?, place)?;

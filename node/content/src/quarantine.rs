@@ -1,10 +1,10 @@
-//! Files and folders that the disk cannot read, renamed so that no store uses them.
+//! Files and directories that the disk cannot read, renamed so that no store uses them.
 
 use std::path::{Path, PathBuf};
 
 use super::error::ContentError;
 
-/// Prefix of the names of files that were set aside.
+/// Prefix of the names of files that were quarantined.
 const QUARANTINE_PREFIX: &str = "unreadable-";
 
 /// A segment that could not be opened.
@@ -18,7 +18,7 @@ pub(super) struct Unreadable {
 /// The result of salvaging.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Quarantine {
-    /// Files that were set aside.
+    /// Files that were quarantined.
     pub(super) files: u64,
     /// Files among them that were not read to the end.
     pub(super) partly_read: u64,
@@ -32,7 +32,7 @@ pub(super) fn set_aside(path: &Path) -> Result<PathBuf, ContentError> {
     Ok(aside)
 }
 
-/// Returns the files in `directory` that were set aside, now or by an earlier process, by name.
+/// Returns the files in `directory` that were quarantined, now or by an earlier process, by name.
 pub(super) fn files_set_aside(directory: &Path) -> Vec<PathBuf> {
     let is_quarantined = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default();
@@ -44,7 +44,7 @@ pub(super) fn files_set_aside(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Sets aside a folder that cannot be listed, so that the store starts with an empty one. Returns the new path.
+/// Quarantines a directory that cannot be listed, so that the store starts with an empty one. Returns the new path.
 pub(super) fn quarantine_directory(directory: &Path) -> Result<PathBuf, ContentError> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let number = (1..).find(|number| {

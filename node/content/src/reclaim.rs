@@ -1,17 +1,16 @@
-//! Discarding: chunks are removed from the index, their records are marked dead in place, the marks are flushed, and
-//! only then holes are punched. A segment without a live record is unlinked, a sparse one is rewritten.
+//! Discarding: chunks are removed from the index, their records are marked dead in place, the marks are flushed, and only then
+//! holes are punched. A segment without a live record is unlinked, a sparse one is rewritten.
 //!
-//! Small records stay in the segment that takes new ones until it is sealed, unless the disk is short of space: each hole
+//! Small records in the active segment are not punched out until it is sealed, unless the disk is short of space: each hole
 //! delays the appends and flushes of its file, and most often the whole segment is soon dead or sparse.
 //!
 //! Only rewriting needs space on the disk, and it frees more than it takes. So a full disk can be emptied.
 //!
-//! After a crash a discarded chunk may be back if its mark had not been flushed, but never without its bytes; the
-//! caller that decides which chunks are dead finds it again. A chunk whose mark was flushed and whose hole was not yet
-//! punched stays discarded, and its space is freed when the store is opened, or with its segment.
+//! After a crash a discarded chunk may reappear if its mark had not been flushed, but never without its bytes; the caller that
+//! decides which chunks are dead finds it again. A chunk whose mark was flushed and whose hole was not yet punched stays
+//! discarded, and its space is freed when the store is opened, or with its segment.
 //!
-//! Invariants: no hole is punched under a record whose mark is not on disk. One discard, quarantine or rewriting runs
-//! at a time.
+//! Invariants: no hole is punched under a record whose mark is not on disk. One discard, quarantine or rewriting runs at a time.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -30,17 +29,17 @@ const SPARSE_PART: u64 = 2;
 /// Below this many bytes rewriting is not worth the I/O; the disk's own granularity may waste as much.
 const SPARSE_BYTES_MIN: u64 = 64 << 10;
 
-/// Most bytes of bad copies that are kept until good ones have been written; beyond it they are removed at once.
+/// Maximum total size of bad replicas that are kept until good ones have been written; beyond it they are removed immediately.
 const QUARANTINE_BYTES_MAX: u64 = 256 << 20;
 
 /// The result of [`ContentStore::quarantine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quarantined {
-    /// The copy failed its check again. It is no longer held.
+    /// The replica failed its check again. It is no longer held.
     Quarantine,
-    /// The copy is good: another one has been written meanwhile, or the disk returns the right bytes now.
+    /// The replica is good: another one has been written meanwhile, or the disk returns the right bytes now.
     Healthy,
-    /// This node has no copy.
+    /// This node has no replica.
     NotHeld,
 }
 
@@ -53,7 +52,7 @@ pub struct Rewritten {
     pub moved_bytes: u64,
     /// Bytes of disk that the old segments occupied.
     pub freed_bytes: u64,
-    /// Chunks whose copy here is damaged; they are no longer held.
+    /// Chunks whose replica here is corrupt; they are no longer held.
     pub damaged: Vec<ChunkId>,
 }
 
@@ -93,12 +92,12 @@ impl ContentStore {
         self.release(removed)
     }
 
-    /// Checks again a copy that failed its check. If the copy is bad, or does not have the digest `named`, it is no
-    /// longer held, so that recovery fetches the chunk. Its record is kept until [`ContentStore::forget_aside`], or
-    /// until the store is opened and has another copy. Blocks.
+    /// Rechecks a replica that failed verification. If the replica is bad, or does not have the digest `named`, it is no longer
+    /// held, so that recovery fetches the chunk. Its record is kept until [`ContentStore::forget_aside`], or until the store is
+    /// opened and has another replica. Blocks.
     pub fn quarantine(&self, id: ChunkId, named: Option<Sha256>) -> Result<Quarantined, ContentError> {
         self.writer.fault.check()?;
-        // Prevents that another copy of the chunk is removed in between.
+        // The lock prevents a different replica of the chunk from being removed meanwhile.
         let _one_at_a_time = self.reclaim.lock();
         let Some((place, _)) = self.index.get(id) else {
             return Ok(Quarantined::NotHeld);
@@ -117,7 +116,7 @@ impl ContentStore {
         Ok(Quarantined::Quarantine)
     }
 
-    /// Frees the space of bad copies that were kept aside. Blocks.
+    /// Frees the space of quarantined replicas. Blocks.
     pub fn forget_aside(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
         self.writer.fault.check()?;
         let _one_at_a_time = self.reclaim.lock();
@@ -179,7 +178,7 @@ impl ContentStore {
         punch_all(segment, &file, &table, &segment.take_unpunched())
     }
 
-    /// Moves the live records of `segment`; returns the chunks whose records are damaged.
+    /// Moves the live records of `segment`; returns the chunks whose records are corrupt.
     fn rewrite(&self, segment: &Arc<Segment>) -> Result<Vec<ChunkId>, ContentError> {
         let table = segment.table(&*self.file(segment)?)?;
         let mut damaged = Vec::new();
@@ -233,7 +232,7 @@ impl ContentStore {
         Ok(self.remove_empty_segments()?.segments)
     }
 
-    /// Marks records that the index no longer refers to, and frees their space.
+    /// Marks records that the index no longer references, and frees their space.
     fn release(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
         let mut failure = None;
         let mut marked = Vec::new();

@@ -226,7 +226,7 @@ pub fn encode_segment_header(sequence: u32, salt: u64) -> [u8; SEGMENT_HEADER_BY
     out
 }
 
-/// Returns the format version in a segment's header; `None` if the header is damaged or was never written.
+/// Returns the format version in a segment's header; `None` if the header is corrupt or was never written.
 pub fn segment_version(header: &[u8]) -> Option<u32> {
     let header = header.get(..SEGMENT_HEADER_BYTES as usize)?;
     (u64_at(header, 0) == SEGMENT_MAGIC && crc32c::crc32c(&header[..24]) == u32_at(header, 24))
@@ -236,7 +236,6 @@ pub fn segment_version(header: &[u8]) -> Option<u32> {
 /// A record as listed in the footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Id of the chunk.
     pub id: ChunkId,
     /// The record's position, in units.
     pub position_units: u32,

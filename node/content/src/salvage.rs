@@ -1,12 +1,11 @@
-//! Segments that the disk cannot read whole: their readable records are copied to other segments, and the files are set
-//! aside.
+//! Salvages partly unreadable segments: copies their readable records to other segments, and quarantines the files.
 //!
-//! A file that is set aside keeps its bad sectors, so that nothing else is stored there; its name says what it is.
-//! Records that could not be read are missing from the index, so recovery fetches their chunks from other nodes. A file
-//! is set aside only when all records found in it are on disk elsewhere. If that fails, the file stays as it is, and
-//! the next opening of the store tries again. No readable record is lost, with one exception: a file with too many
-//! unreadable pages is not read beyond them. Records there may be readable, so the file must be kept until other nodes
-//! hold its chunks.
+//! A quarantined file is renamed but kept, so that its bad sectors are not reused. Unreadable records are missing from the index,
+//! so recovery fetches their chunks from other nodes. A file is quarantined only after its readable records are durable
+//! elsewhere. If that fails, the next startup tries again.
+//!
+//! No readable record is lost, with one exception: the scan gives up after too many unreadable pages. The rest of such a file may
+//! hold readable records, so it must be kept until other nodes have its chunks.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -19,7 +18,7 @@ use super::segment::read_exact_at;
 use super::store::ContentStore;
 use quorumfs_proto::Chunk;
 
-/// Most unreadable pages of a file before the rest of it is skipped: a failing disk takes seconds for each.
+/// Maximum number of unreadable pages of a file before the rest of it is skipped: a failing disk takes seconds for each.
 const UNREADABLE_PAGES_MAX: u64 = 256;
 
 /// The result of salvaging one segment.
@@ -27,7 +26,7 @@ const UNREADABLE_PAGES_MAX: u64 = 256;
 pub(super) struct Salvaged {
     /// Chunks that were copied.
     pub(super) chunks: u64,
-    /// Records that were found but could not be read whole.
+    /// Records that were found but could not be read completely.
     pub(super) lost_records: u64,
     /// Pages that could not be read.
     pub(super) unreadable_pages: u64,
@@ -36,7 +35,7 @@ pub(super) struct Salvaged {
 }
 
 impl ContentStore {
-    /// Copies the readable records of each of `unreadable`, and sets the files aside. Blocks.
+    /// Copies the readable records of each of `unreadable`, and quarantines the files. Blocks.
     pub(super) fn salvage_all(&self, unreadable: Vec<Unreadable>) -> Result<Quarantine, ContentError> {
         let mut set_aside = Quarantine::default();
         for Unreadable { path, salt, error } in unreadable {
@@ -92,7 +91,7 @@ impl ContentStore {
         Ok((salvaged, aside))
     }
 
-    /// Writes the live, whole records of `file` to the active segment; they are on disk when this returns.
+    /// Writes the live, intact records of `file` to the active segment; they are on disk when this returns.
     fn copy_readable(
         &self,
         file: &File,
@@ -121,7 +120,7 @@ impl ContentStore {
     }
 }
 
-/// Returns the chunk of a record; `None` if it cannot be read whole or does not match its checksums.
+/// Returns the chunk of a record; `None` if it cannot be read completely or does not match its checksums.
 fn intact_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
     let layout = header.layout;
     let mut head = vec![0; layout.head_bytes()];

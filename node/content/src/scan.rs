@@ -32,7 +32,6 @@ use super::segment::{Segment, SegmentState, punch_leftovers, read_exact_at, read
 pub struct Found {
     /// The segment, open for reading and for marks in place; its live records are not counted yet.
     pub segment: Segment,
-    /// The segment's file.
     pub file: File,
     /// The segment's records.
     pub table: Table,
@@ -58,7 +57,7 @@ pub struct Condition {
 /// Whether the header of a segment matches its checksum.
 ///
 /// # Errors
-/// [`ContentError::UnknownVersion`] if a later program wrote it.
+/// [`ContentError::UnknownVersion`] if a newer version wrote it.
 pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError> {
     let mut header = [0; SEGMENT_HEADER_BYTES as usize];
     match read_exact_at(file, &mut header, 0) {
@@ -333,7 +332,7 @@ impl<'file> Window<'file> {
             self.bytes.resize(take as usize, 0);
             self.position = at;
             if let Err(error) = self.tolerance.read(self.file, &mut self.bytes, at) {
-                // The content of the window is unknown.
+                // The buffer is undefined after a failed read.
                 self.bytes.clear();
                 return Err(error);
             }
@@ -370,10 +369,10 @@ impl<'file> Window<'file> {
     }
 }
 
-/// Returns the ranges of `file` that are no holes; all of it if the filesystem cannot tell.
+/// Returns the ranges of `file` that are not holes, or the whole file if the filesystem cannot tell.
 ///
-/// They are asked for before the scan: preallocated space counts as data once it has been read, or read ahead, so a scan that asked
-/// on its way would read to the end.
+/// The ranges are determined before the scan. Preallocated space counts as data once it has been read or read ahead, so a scan
+/// that looked for holes as it went would read to the end.
 fn data_ranges(file: &File, file_bytes: u64) -> Vec<Range<u64>> {
     let (mut ranges, mut at) = (Vec::new(), 0);
     loop {

@@ -1,9 +1,9 @@
 //! One segment: a preallocated file of records. Records are appended until it is full; then it is sealed with a footer.
 //!
 //! Invariants:
-//! - Records are only appended. In place change only the mark of a discarded record, and its state in the footer.
-//! - While a segment is open, its table is in memory and space for its footer is reserved in the file, so that sealing
-//!   needs no new space. Sealing frees the unused part of the preallocation.
+//! - Records are only appended. Only the mark of a discarded record and its state in the footer change in place.
+//! - While a segment is open, its table is in memory and space for its footer is reserved in the file, so that sealing needs no
+//!   new space. Sealing frees the unused part of the preallocation.
 //! - `flushed` never exceeds what a successful flush covered.
 //!
 //! This module does not know the index or threads.
@@ -26,8 +26,8 @@ use super::record::{
     encode_segment_header,
 };
 
-/// Most records of a segment. It bounds the table that an open segment keeps in memory (25 bytes each) and the bytes
-/// that a discard reads of a sealed one. 256 MiB hold as many chunks of 4 KiB.
+/// Maximum number of records of a segment. It bounds the table that an open segment keeps in memory (25 bytes each) and the bytes
+/// that a discard reads of a sealed one. This many chunks of 4 KiB fill 256 MiB.
 pub const SEGMENT_RECORDS_MAX: usize = 1 << 16;
 
 /// Preallocations are multiples of this.
@@ -52,7 +52,6 @@ pub struct Segment {
     pub sequence: u32,
     /// Random number in the segment's records, which distinguishes them from other bytes.
     pub salt: u64,
-    /// Path of the file.
     pub path: PathBuf,
     /// Locked while the table changes and while marks or the footer are written.
     pub state: Mutex<SegmentState>,
@@ -80,7 +79,7 @@ pub fn parse_file_name(name: &str) -> Option<(u32, u64)> {
 }
 
 impl Segment {
-    /// Makes a segment of which `flushed` bytes are on disk; no live record is counted yet.
+    /// Creates a segment of which `flushed` bytes are on disk; no live record is counted yet.
     pub fn new(path: PathBuf, sequence: u32, salt: u64, state: SegmentState, flushed: u64) -> Segment {
         let flushed = match &state {
             SegmentState::Open(_) => flushed,
@@ -99,8 +98,8 @@ impl Segment {
         }
     }
 
-    /// Creates an empty segment of `wanted` bytes, or of fewer if the disk has less space, but at least `least`. It is
-    /// not durable: the caller flushes file and folder before it acknowledges anything in it.
+    /// Creates an empty segment of `wanted` bytes, or of fewer if the disk has less space, but at least `least`. It is not
+    /// durable: the caller flushes file and directory before it acknowledges anything in it.
     pub fn create(
         directory: &Path,
         sequence: u32,
@@ -126,15 +125,14 @@ impl Segment {
                 Ok((Segment::new(path, sequence, salt, state, 0), file, capacity))
             }
             Err(source) => {
-                // Nothing refers to the file yet. If it cannot be removed, the next opening of the store finds it empty
-                // and removes it.
+                // Nothing references the file yet. If it cannot be removed, the next opening of the store finds it empty and
+                // removes it.
                 let _ = std::fs::remove_file(&path);
                 Err(ContentError::io("preallocate", &path, source))
             }
         }
     }
 
-    /// Counts a live record.
     pub fn add_live(&self, layout: Layout) {
         self.live_records.fetch_add(1, Ordering::AcqRel);
         self.live_bytes.fetch_add(layout.record_bytes(), Ordering::AcqRel);
@@ -146,7 +144,6 @@ impl Segment {
         self.live_bytes.fetch_sub(layout.record_bytes(), Ordering::AcqRel);
     }
 
-    /// Returns the number of live records.
     pub fn live_records(&self) -> u32 {
         self.live_records.load(Ordering::Acquire)
     }
@@ -227,7 +224,7 @@ impl Segment {
                 self.flushed.store(ALL, Ordering::Release);
                 Ok(Sealing::Sealed)
             }
-            // The records are whole and on disk; the next flush tries to write the footer again.
+            // The records are intact and on disk; the next flush tries to write the footer again.
             Err(error) => {
                 tracing::warn!(%error, path = %self.path.display(), "cannot write the footer of a content segment; it stays open, and the next flush tries again");
                 Ok(Sealing::Open)
@@ -276,9 +273,9 @@ impl Segment {
 /// Whether a segment has its footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sealing {
-    /// Not yet; the next group flush reaches it.
+    /// The segment has no footer yet; the next group flush covers it.
     Open,
-    /// Yes; a caller that changes the segment flushes it.
+    /// The segment has its footer; a caller that changes it must flush it.
     Sealed,
 }
 

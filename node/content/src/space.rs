@@ -1,12 +1,12 @@
-//! Space for content.
+//! Capacity and free space of the chunk store's disk.
 
-/// Space for content, in bytes.
+/// Space for data, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     /// Size of the filesystem.
     pub capacity_bytes: u64,
     /// Free space of the filesystem.
     pub available_bytes: u64,
-    /// Space that the store would use for content: the free space less the reserve, plus unused preallocations.
+    /// Space that the store would use for data: the free space less the reserve, plus unused preallocations.
     pub space_bytes: u64,
 }

@@ -1,8 +1,8 @@
-//! The content store: its public interface.
+//! The chunk store: its public interface.
 //!
 //! Invariants:
-//! - [`ContentStore::put`] and [`ContentStore::sync`] return when the data is on disk, and [`ContentStore::holds`]
-//!   reports only what is on disk.
+//! - [`ContentStore::put`] and [`ContentStore::sync`] return when the data is on disk, and [`ContentStore::holds`] reports only
+//!   what is on disk.
 //! - Every byte that is returned was verified against its CRC, and against a header with the chunk's id.
 //! - Only a failed flush, or files removed from under the store, make it unusable; a full disk does not.
 
@@ -30,13 +30,13 @@ use super::segment::{Segment, drop_cached, parse_file_name};
 use super::space::Space;
 use super::writer::{Appended, OpenSegment, SegmentWriter};
 
-/// Only the daemon's user may access the folder: it has the content of all files.
+/// Only the daemon's user may access the directory: it has the data of all files.
 const DIRECTORY_MODE: u32 = 0o700;
-/// Most files kept open for reading; others are opened when needed. Far below the usual limit of 1024 per process.
+/// Maximum number of files kept open for reading; others are opened when needed. Far below the usual limit of 1024 per process.
 const OPEN_FILES_MAX: usize = 256;
-/// Attempts to read a chunk. It can move once during a read (its segment was rewritten); more often is a fault.
+/// Maximum attempts to read a chunk, which may move during a read if its segment is rewritten.
 const READ_ATTEMPTS_MAX: usize = 3;
-/// Attempts to list a folder before it is set aside: it may have been unavailable for a moment.
+/// Attempts to list a directory before it is quarantined: it may have been unavailable for a moment.
 const LIST_ATTEMPTS_MAX: u32 = 5;
 const LIST_PAUSE: Duration = Duration::from_millis(200);
 /// Largest segment: positions are 32 bits in units of 8 bytes, and one file should not fill a disk.
@@ -51,7 +51,7 @@ pub struct OpenReport {
     pub scanned_segments: u64,
     /// Segments whose header does not match its checksum.
     pub corrupt_headers: u64,
-    /// Segments that the disk could not read whole. They were set aside, and their readable chunks copied.
+    /// Segments that the disk could not read completely. They were quarantined, and their readable chunks copied.
     pub unreadable_segments: u64,
     /// Segments among them with so many unreadable pages that the rest was not read.
     pub partly_read_segments: u64,
@@ -87,7 +87,7 @@ pub struct FlushCounts {
     pub puts: u64,
 }
 
-/// A node's content store. Dropping it stops its thread; records that were appended and not synced are not flushed.
+/// A node's chunk store. Dropping it stops its thread; records that were appended and not synced are not flushed.
 #[derive(Debug)]
 pub struct ContentStore {
     pub(super) index: Arc<Index>,
@@ -99,8 +99,8 @@ pub struct ContentStore {
 }
 
 impl ContentStore {
-    /// Refuses the store in `directory` if a later program wrote a part of it. Changes nothing; whatever else is wrong is found
-    /// when it is opened.
+    /// Refuses the store in `directory` if a newer version wrote a part of it. Changes nothing; other problems are detected when
+    /// it is opened.
     ///
     /// # Errors
     /// [`ContentError::UnknownVersion`].
@@ -114,12 +114,11 @@ impl ContentStore {
         Ok(())
     }
 
-    /// Opens the store in `directory`, which is created if it does not exist, and rebuilds the index. All chunks held
-    /// afterwards are durable.
+    /// Opens the store in `directory`, which is created if it does not exist, and rebuilds the index. All chunks held afterwards
+    /// are durable.
     ///
     /// # Errors
-    /// [`ContentError`]: another process uses the folder, it cannot be listed, a segment has a newer format, or I/O
-    /// failed.
+    /// [`ContentError`]: another process uses the directory, it cannot be listed, a segment has a newer format, or I/O failed.
     pub fn open(
         directory: &Path,
         options: ContentOptions,
@@ -325,8 +324,7 @@ impl ContentStore {
         Err(self.writer.fault.files_gone(&segment.path).into())
     }
 
-    /// Returns the files that the disk could not read whole and that were set aside, now or by an earlier process.
-    /// Blocks.
+    /// Returns the files that the disk could not read completely and that were quarantined, now or by an earlier process. Blocks.
     pub fn files_set_aside(&self) -> Vec<PathBuf> {
         files_set_aside(&self.writer.directory)
     }
@@ -440,8 +438,8 @@ impl ContentOptions {
 /// A segment's sequence, salt and path.
 type Listed = (u32, u64, PathBuf);
 
-/// Opens and locks the folder, and lists its segments. A folder that cannot be listed is set aside if other nodes have
-/// its content, which is then fetched into an empty one.
+/// Opens and locks the directory, and lists its segments. A directory that cannot be listed is quarantined if other nodes have
+/// its data, which is then fetched into an empty one.
 fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<Listed>), ContentError> {
     let folder = open_directory(directory)?;
     let mut attempt = 1;
@@ -466,7 +464,7 @@ fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<List
     Ok((folder, list_segments(directory)?))
 }
 
-/// Creates the folder if it does not exist, and locks it against other processes.
+/// Creates the directory if it does not exist, and locks it against other processes.
 fn open_directory(directory: &Path) -> Result<File, ContentError> {
     if !directory.is_dir() {
         std::fs::DirBuilder::new()

@@ -32,23 +32,22 @@ use super::segment::{SEGMENT_RECORDS_MAX, Sealing, Segment, SegmentState, begin_
 use super::space::Space;
 use quorumfs_proto::Chunk;
 
-/// Most segments that are full and wait for their footer. It bounds dirty data and tables in memory. The I/O thread
+/// Maximum number of segments that are full and wait for their footer. It bounds dirty data and tables in memory. The I/O thread
 /// seals a segment as soon as it is full, so more than one means that the disk is too slow.
 const FULL_SEGMENTS_MAX: usize = 4;
 
-/// From this size on, write-out of a record starts at once. Smaller records share pages, which would be written twice.
+/// From this size on, write-out of a record starts immediately. Smaller records share pages, which would be written twice.
 const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
 
-/// A new segment takes at most this part of the free space, so that it does not fill a small disk at once.
+/// A new segment takes at most 1/4 of the free space, so that one segment does not fill a small disk.
 const SEGMENT_PART_OF_SPACE: u64 = 4;
 
-/// The reserve is at most this part of the disk, so that a small disk has space for content too.
+/// The reserve is at most this part of the disk, so that a small disk has space for data too.
 const RESERVE_PART_OF_CAPACITY: u64 = 16;
 
 /// A segment that takes, or has taken, records.
 #[derive(Clone, Debug)]
 pub struct OpenSegment {
-    /// The segment itself.
     pub segment: Arc<Segment>,
     /// The one open file description that is flushed: another one would not report a failure that this one has
     /// reported.
@@ -71,7 +70,7 @@ impl OpenSegment {
         }
     }
 
-    /// Whether there is room for a payload of `length`.
+    /// Whether there is space for a payload of `length`.
     fn fits(&self, length: u32) -> bool {
         let end = self.next_layout(length).end() + Footer::bytes(self.records + 1);
         self.records < SEGMENT_RECORDS_MAX && end <= self.capacity
@@ -101,11 +100,11 @@ impl OpenSegment {
     }
 }
 
-/// The end of the content, where records are appended.
+/// The segments to which records are appended.
 #[derive(Debug, Default)]
 struct Tail {
     active: Option<OpenSegment>,
-    /// The segment for whole chunks.
+    /// The segment for full-size chunks.
     stream: Option<OpenSegment>,
     full: Vec<OpenSegment>,
     next_sequence: u32,
@@ -131,9 +130,8 @@ pub enum Appended {
 /// Appends and flushes.
 #[derive(Debug)]
 pub struct SegmentWriter {
-    /// The path of the folder.
     pub directory: PathBuf,
-    /// The folder's file. Flushed when an entry of the folder has changed; locked as long as the store is open.
+    /// The directory's file. Flushed when an entry of the directory has changed; locked as long as the store is open.
     pub folder: File,
     /// The first failed flush.
     pub fault: Arc<Fault>,
@@ -149,7 +147,7 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Makes a writer whose next segment is `next_sequence`; `full` are segments that could not be sealed yet.
+    /// Creates a writer whose next segment is `next_sequence`; `full` are segments that could not be sealed yet.
     pub fn new(
         directory: PathBuf,
         folder: File,
@@ -199,7 +197,7 @@ impl SegmentWriter {
         self.with_tail(|tail| self.write(tail, chunk))
     }
 
-    /// Calls `write`; on a full disk once more, with the space that the segment of whole chunks has not used.
+    /// Calls `write`. On a full disk, frees the unused space of the segment for full-size chunks and retries once.
     fn with_tail<T>(&self, write: impl Fn(&mut Tail) -> Result<T, ContentError>) -> Result<T, ContentError> {
         self.fault.check()?;
         let written = write(&mut self.tail.lock());
@@ -306,7 +304,8 @@ impl SegmentWriter {
     /// Writes the record to the end of the active segment, or of a new one if it does not fit.
     fn write(&self, tail: &mut Tail, chunk: &Chunk) -> Result<(Arc<Segment>, Entry), ContentError> {
         let length = chunk.length();
-        // At an opening the record in the newest segment counts, and that must not be a bad one.
+        // At startup the record in the newest segment wins, so a replacement must not go into an older segment than the
+        // quarantined record.
         let is_late_enough = |active: &OpenSegment| {
             active.segment.sequence + 1 == tail.next_sequence || !self.index.is_quarantined(chunk.id())
         };
@@ -327,7 +326,7 @@ impl SegmentWriter {
         Ok((Arc::clone(&active.segment), entry))
     }
 
-    /// Makes a new segment with space for a payload of `length`.
+    /// Creates a new segment with space for a payload of `length`.
     fn next_segment(&self, tail: &mut Tail, length: u32) -> Result<OpenSegment, ContentError> {
         if tail.full.len() >= FULL_SEGMENTS_MAX {
             self.seal_full(tail)?;

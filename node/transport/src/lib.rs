@@ -27,8 +27,8 @@ use tonic::transport::{Endpoint, Uri};
 /// The metadata key of the cluster in every request between nodes.
 pub const CLUSTER_KEY: &str = "quorumfs-cluster";
 
-/// The metadata key of the node that a request is for, used if the answer counts as that node's: a wiped node has
-/// another incarnation at the same address. Without it nothing is compared.
+/// The metadata key that names the intended receiver, which other nodes then reject. It is set when the identity of the responder
+/// matters, because a wiped node has a new incarnation at the same address.
 pub const NODE_KEY: &str = "quorumfs-node";
 
 /// The interval of pings on an idle connection, and the silence after which a connection is closed. Nodes poll each other every
@@ -48,7 +48,7 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 pub enum Purpose {
     /// Heartbeats, votes and probes.
     Raft,
-    /// Log entries. They carry the content of small files, which takes seconds on a slow link.
+    /// Log entries. They carry the data of small files, which takes seconds on a slow link.
     Log,
     /// Small requests and their responses.
     Control,
@@ -77,12 +77,12 @@ impl Interceptor for AddressHeaders {
     }
 }
 
-/// The gRPC address that was recorded for a member at the last look, and the one at which it was found.
+/// A member's gRPC address as recorded in the membership at the last check, and the address at which it was actually found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberAddress {
     /// The recorded address.
     pub recorded: String,
-    /// The present address.
+    /// The current address.
     pub found: String,
 }
 
@@ -96,7 +96,7 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Makes a transport without connections.
+    /// Creates a transport without connections.
     pub fn new(tls: Option<Arc<Certificates>>) -> Transport {
         Transport {
             tls,
@@ -116,17 +116,17 @@ impl Transport {
         *self.cluster.lock() = Some(cluster);
     }
 
-    /// From now on requests to members go to where they were found.
+    /// Directs future requests to the addresses at which the members were found.
     pub fn set_places(&self, places: HashMap<NodeId, MemberAddress>) {
         *self.places.lock() = places;
     }
 
-    /// Returns the present address of `member`.
+    /// Returns the current address of `member`.
     fn place_of(&self, member: &Member) -> String {
         let places = self.places.lock();
         match places.get(&member.id) {
             Some(place) if place.recorded == member.addresses.grpc => place.found.clone(),
-            // Recorded since the last look.
+            // The membership has recorded a new address since the last check.
             _ => member.addresses.grpc.clone(),
         }
     }
@@ -155,7 +155,7 @@ impl Transport {
         self.peer_at(&self.place_of(member), purpose)
     }
 
-    /// Like [`Transport::peer`], for a member whose `addresses` may be those of long ago.
+    /// Like [`Transport::peer`], for a member whose `addresses` may be outdated.
     ///
     /// # Errors
     /// If the address is not valid.
@@ -169,7 +169,7 @@ impl Transport {
         self.peer_at(found.as_ref().unwrap_or(&addresses.grpc), purpose)
     }
 
-    /// Returns a client of whoever is at `address`, a `host:port`.
+    /// Returns a client for whichever node is at `address` (`host:port`).
     pub fn peer_at(&self, address: &str, purpose: Purpose) -> Result<Peer, tonic::transport::Error> {
         self.client(address, None, purpose)
     }
@@ -240,15 +240,15 @@ impl Transport {
     }
 }
 
-/// The secret of the internal endpoints of REST: the content of a file that every node is given.
+/// The shared secret of the internal REST endpoints, read from a file on every node.
 #[derive(Clone)]
 pub struct ClusterSecret(Sha256);
 
 impl ClusterSecret {
-    /// Least number of bytes; a shorter secret can be guessed.
+    /// Minimum number of bytes; a shorter secret can be guessed.
     pub const BYTES_MIN: usize = 16;
 
-    /// Makes a secret of the content of a file, without surrounding white space; `None` if it is too short.
+    /// Creates a secret from a file's contents, ignoring surrounding whitespace. Returns `None` if it is too short.
     pub fn new(content: &[u8]) -> Option<ClusterSecret> {
         let content = content.trim_ascii();
         (content.len() >= ClusterSecret::BYTES_MIN).then(|| ClusterSecret(Sha256::of(content)))

@@ -1,4 +1,4 @@
-//! Flow control: what lets a transfer work at any speed of the network.
+//! Flow control that keeps transfers working at any network speed.
 //!
 //! - [`Activity`] records when bytes last moved, so that timeouts can measure silence instead of duration.
 //! - [`connect()`] opens a TCP connection although packets are lost.

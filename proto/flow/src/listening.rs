@@ -1,10 +1,12 @@
 //! Keeps an HTTP/2 connection reading while its socket is full.
 //!
-//! The `h2` crate reads no further frame until it has buffered a ping or the answer to one, and it cannot buffer anything while a large data
-//! frame waits for the socket. On a slow link that takes seconds, in which answers and progress reports lie unread, and the peer seems
-//! to have stalled. So a write only waits if a read was tried just before it. Otherwise its bytes are kept here, and sent before any later ones.
+//! The `h2` crate reads no further frame until it has buffered a ping or the response to one, and it cannot buffer anything while
+//! a large data frame waits for the socket. On a slow link that takes seconds, in which responses and progress reports lie
+//! unread, and the peer seems to have stalled. So a write only waits if a read was tried just before it. Otherwise its bytes are
+//! kept here, and sent before any later ones.
 //!
-//! Kept bytes are sent by every operation that waits, reads included, so one task must do both the reading and the writing, as in `h2`.
+//! Kept bytes are sent by every operation that waits, reads included, so one task must do both the reading and the writing, as in
+//! `h2`.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -22,7 +22,7 @@ const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(30);
 const OUTPACED_S_PER_MIB: f64 = 0.5;
 /// Connections that share one slow link differ by less than this factor.
 const OUTPACED_FACTOR: f64 = 8.0;
-/// The factor by which the silence that counts as a stall grows on a slow link, where a lost packet delays an answer for longer.
+/// The factor by which the silence that counts as a stall grows on a slow link, where a lost packet delays a response for longer.
 const PATIENCE_FACTOR_MAX: u32 = 4;
 
 /// The measurements of one link. Clones share them.
@@ -33,7 +33,7 @@ pub struct LinkMeter(Arc<Mutex<State>>);
 struct State {
     transferred_bytes: u64,
     bulk_in_flight: usize,
-    /// The start of the present service time, while bulk transfers are in flight.
+    /// The start of the current service time, while bulk transfers are in flight.
     serving_since: Option<Instant>,
     measured: Option<Measured>,
 }
@@ -67,7 +67,7 @@ impl State {
             .map_or(0.0, |since| since.elapsed().as_secs_f64())
     }
 
-    /// The time for a MiB, which is at least as long as the present transfer has taken so far.
+    /// The time for a MiB, which is at least as long as the current transfer has taken so far.
     fn s_per_mib(&self) -> f64 {
         self.pending_s()
             .max(self.recent().map_or(0.0, |measured| measured.s_per_mib))
@@ -75,7 +75,7 @@ impl State {
 }
 
 impl LinkMeter {
-    /// Notes the start of a transfer of `bytes`.
+    /// Records the start of a transfer of `bytes`.
     pub fn begin(&self, bytes: usize) -> Transfer {
         let began = Instant::now();
         if bytes >= BULK_BYTES_MIN {
@@ -114,7 +114,7 @@ impl LinkMeter {
         time_s >= OUTPACED_S_PER_MIB && is_known && state.s_per_mib() * OUTPACED_FACTOR < time_s
     }
 
-    /// Whether this link is slow, and its latest completed transfers were much faster than the present one.
+    /// Whether this link is slow, and its latest completed transfers were much faster than the current one.
     pub fn has_slowed_down(&self) -> bool {
         let state = self.0.lock();
         let known = state.recent().filter(|measured| !measured.is_lower_bound);
@@ -142,13 +142,13 @@ impl LinkMeter {
         silence >= Duration::from_secs_f64(before_silence).clamp(patience, PATIENCE_FACTOR_MAX * patience)
     }
 
-    /// Returns how long to wait for a small answer over this link, if `patience` is the limit on a fast one.
+    /// Returns how long to wait for a small response over this link, if `patience` is the limit on a fast one.
     pub fn patience(&self, patience: Duration) -> Duration {
         let factor = self.0.lock().s_per_mib() / OUTPACED_S_PER_MIB;
         patience.mul_f64(factor.clamp(1.0, PATIENCE_FACTOR_MAX.into()))
     }
 
-    /// Returns the present state of the link.
+    /// Returns the current state of the link.
     pub fn reading(&self) -> LinkStatistics {
         let state = self.0.lock();
         let recent = state.recent();
@@ -161,7 +161,7 @@ impl LinkMeter {
 }
 
 impl Transfer {
-    /// Notes that the peer has acknowledged the transfer.
+    /// Records that the peer has acknowledged the transfer.
     pub fn complete(mut self) {
         self.is_complete = true;
     }
@@ -177,7 +177,7 @@ impl Drop for Transfer {
             return;
         }
         let (now, service_s, recent) = (Instant::now(), state.pending_s(), state.recent());
-        // Of an abandoned transfer it is unknown how much has arrived, so it counts as a whole MiB.
+        // It is unknown how much of an abandoned transfer has arrived, so it counts as a whole MiB.
         let s_per_mib = service_s
             * if self.is_complete {
                 MIB / self.bytes as f64

@@ -1,7 +1,7 @@
-//! A stream whose writes wait for room in a [`SendWindow`].
+//! A stream whose writes wait for space in a [`SendWindow`].
 //!
-//! The kernel has no event for an acknowledgement, so a write that waits polls the socket. That happens only on slow links and for the
-//! first megabyte of a connection. Bytes are never kept here: a write accepts only what it has passed to the stream.
+//! The kernel has no event for an acknowledgement, so a write that waits polls the socket. That happens only on slow links and
+//! for the first megabyte of a connection. Bytes are never kept here: a write accepts only what it has passed to the stream.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use crate::socket::RemoteSocket;
 /// The bounds of the interval at which a waiting write polls. Between them it polls four times in a round trip.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
-/// The interval at which a connection that has room looks for congestion.
+/// The interval at which a connection that has space looks for congestion.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A stream that keeps the queue of a slow link short.

@@ -37,7 +37,7 @@ impl Path {
             })
     }
 
-    /// Notes the minimum round trip of one connection, and returns that of the path.
+    /// Records the minimum round trip of one connection, and returns that of the path.
     pub(crate) fn min_round_trip(&self, of_connection: Duration) -> Duration {
         let mut minimum = self.minimum.lock();
         minimum.take_if(|(known, at)| of_connection <= *known || at.elapsed() >= MINIMUM_LIFETIME);

@@ -1,8 +1,9 @@
 //! Keeps the queues of a wired network short by limiting TCP's receive window.
 //!
-//! A sender keeps some hundred kilobytes in flight on each connection. On a wired network nearly all of that waits in the queue of a
-//! switch, and every Raft message and small call waits behind it, several times for each `fsync`. So the receiver admits only what
-//! arrives in two round trips and [`QUEUE_TIME`]. While there is no queue, that is more than the sender uses, and the window grows.
+//! A sender keeps a few hundred kilobytes in flight on each connection. On a wired network nearly all of that waits in the queue
+//! of a switch, and every Raft message and small call waits behind it, several times for each `fsync`. So the receiver admits
+//! only what arrives in two round trips and [`QUEUE_TIME`]. While there is no queue, that is more than the sender uses, and the
+//! window grows.
 //!
 //! Longer paths and Wi-Fi need their queues, because their delay varies, and get no limit here. Neither does loopback.
 
@@ -16,8 +17,8 @@ use crate::socket::RemoteSocket;
 const WIRED_ROUND_TRIP_MAX: Duration = Duration::from_micros(500);
 /// The queueing delay that all connections over one link may cause together.
 const QUEUE_TIME: Duration = Duration::from_millis(1);
-/// The minimum of the window. A node receives on half a dozen connections at once, and each of them keeps this much in the queue.
-/// A smaller window costs noticeably more CPU time.
+/// The minimum of the window. A node receives on half a dozen connections concurrently, and each of them keeps this much in the
+/// queue. A smaller window costs noticeably more CPU time.
 const WINDOW_BYTES_MIN: usize = 32 << 10;
 const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The window is adjusted when this many bytes have arrived and this time has passed. A shorter sample would measure how fast the
@@ -47,7 +48,7 @@ impl ReceiveWindow {
         }
     }
 
-    /// Notes that `bytes` have arrived.
+    /// Records that `bytes` have arrived.
     pub(crate) fn received(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes < ADJUST_AFTER_BYTES {

@@ -1,14 +1,14 @@
 //! Keeps the queue of a slow link short by limiting the bytes that a connection has sent and its peer has not acknowledged.
 //!
-//! TCP fills whatever buffer it finds, and the buffer of a slow link holds seconds. Heartbeats and progress reports would wait there
-//! until the leader is replaced and healthy peers count as stalled. So the window shrinks while the round trip exceeds its minimum by
-//! [`QUEUE_TIME`], and grows otherwise. On a fast link it soon grows beyond what TCP uses. Below that delay, a busy connection on a
-//! slow link still gives up the part of its window that brings no throughput ([`Trimming`]).
+//! TCP fills whatever buffer it finds, and the buffer of a slow link holds seconds. Heartbeats and progress reports would wait
+//! there until the leader is replaced and healthy peers count as stalled. So the window shrinks while the round trip exceeds its
+//! minimum by [`QUEUE_TIME`], and grows otherwise. On a fast link it soon grows beyond what TCP uses. Below that delay, a busy
+//! connection on a slow link still gives up the part of its window that brings no throughput ([`Trimming`]).
 //!
-//! A queue that stays long although the window is at its minimum belongs to other programs. The connection then tolerates a longer
-//! queue for a while, so that those programs do not get the whole link.
+//! A queue that stays long although the window is at its minimum belongs to other programs. The connection then tolerates a
+//! longer queue for a while, so that those programs do not get the whole link.
 //!
-//! Pure: samples and the time are arguments.
+//! This module does no I/O: samples and the time are arguments.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::trimming::Trimming;
 
 /// The queueing delay at which a link counts as congested: far below the shortest silence that causes an election or counts as a stall.
 const QUEUE_TIME: Duration = Duration::from_millis(150);
-/// A window is trimmed from this queueing delay on, unless so much is in flight that the link cannot be slow.
+/// The queueing delay above which a window is trimmed, and the bytes in flight above which the link is too fast to need that.
 const TRIMMED_QUEUE_TIME: Duration = Duration::from_millis(30);
 const TRIMMED_BYTES_MAX: usize = 512 << 10;
 /// Enough packets for TCP to notice the loss of one without a timeout.
@@ -40,7 +40,7 @@ const MEMORY: Duration = Duration::from_secs(60);
 pub(crate) struct SendWindow {
     bytes: usize,
     congested_at: Option<Instant>,
-    /// The start of the present congestion with the window at its minimum.
+    /// The start of the current congestion with the window at its minimum.
     at_minimum_since: Option<Instant>,
     /// The tolerated queueing delay, and when it was raised above [`QUEUE_TIME`].
     raised: Option<(Duration, Instant)>,
@@ -111,8 +111,8 @@ impl SendWindow {
             && self.raised.is_none()
     }
 
-    /// Returns how many acknowledged bytes make the window grow by one. A traffic shaper lets a burst of some hundred kilobytes pass
-    /// without any delay, and a window that had grown by that much would then fill its queue.
+    /// Returns how many acknowledged bytes make the window grow by one. A traffic shaper lets a burst of a few hundred kilobytes
+    /// pass without any delay, and a window that had grown by that much would then fill its queue.
     fn growth_divisor(&self, sample: &Sample, now: Instant) -> usize {
         if self.congested_at.is_some_and(|at| now - at < MEMORY) {
             16

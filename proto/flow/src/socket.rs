@@ -1,4 +1,4 @@
-//! What the kernel knows about a TCP connection to another machine.
+//! Reads the kernel's statistics of a TCP connection to another machine, and limits its receive window.
 
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::Arc;

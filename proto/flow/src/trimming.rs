@@ -1,16 +1,17 @@
 //! Searches for the smallest window with which a connection keeps its throughput.
 //!
-//! A round trip also includes the queues in which the acknowledgements wait. In the middle of a chain these are the queues that the
-//! connections before and after it have built, and its window would shrink for them until its own link is half idle. Round trips cannot
-//! show whose queue it is, but the throughput can: a window that only fills its own queue can shrink without any loss.
+//! A round trip also includes the queues in which the acknowledgements wait. In the middle of a chain these are the queues that
+//! the connections before and after it have built, and its window would shrink for them until its own link is half idle. Round
+//! trips cannot show whose queue it is, but the throughput can: a window that only fills its own queue can shrink without any
+//! loss.
 //!
-//! Pure: the time is an argument.
+//! This module does no I/O: the time is an argument.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The minimum time over which the throughput is measured: some dozen packets at 2 Mbit/s.
+/// The minimum time over which the throughput is measured: a few dozen packets at 2 Mbit/s.
 const PERIOD_MIN: Duration = Duration::from_millis(200);
 /// The factor by which the throughput must change to count as the effect of a step.
 const SIGNIFICANT_FACTOR: f64 = 1.08;
@@ -39,7 +40,7 @@ impl Trimming {
         }
     }
 
-    /// Notes `acknowledged` bytes, and returns the size that follows `window`.
+    /// Records `acknowledged` bytes, and returns the size that follows `window`.
     pub(crate) fn adjust(
         &mut self,
         window: usize,

@@ -1,8 +1,8 @@
 //! A TCP connection that fails when its peer is silent, and not when the link is merely slow.
 //!
-//! The keep-alive of HTTP/2 waits for the answer to a ping, which queues behind bulk data. So pings only serve to make an idle
-//! connection speak, and this module decides when a connection is dead. A sign of life is any byte that arrives, and any write that
-//! succeeds after the socket was full, because the peer must have acknowledged earlier bytes.
+//! The keep-alive of HTTP/2 waits for the response to a ping, which queues behind bulk data. So pings only serve to generate
+//! traffic on an idle connection, and this module decides when a connection is dead. A sign of life is any byte that arrives, and
+//! any write that succeeds after the socket was full, because the peer must have acknowledged earlier bytes.
 
 use std::io;
 use std::pin::Pin;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::BULK_BYTES_MIN;
 
-/// The time that the bytes in flight should need.
+/// The target time for transferring all bytes in flight.
 const HORIZON: Duration = Duration::from_secs(1);
 /// The bounds of the window for small transfers.
 const SMALL_WINDOW_BYTES_MIN: usize = 1 << 20;
@@ -43,7 +43,7 @@ struct State {
     updated_at: Instant,
 }
 
-/// Room for one transfer. Dropping it frees the room.
+/// A share of the window for one transfer. Dropping it returns the share.
 #[derive(Debug)]
 pub struct WindowPermit {
     lane: Arc<Lane>,
@@ -69,7 +69,7 @@ impl Window {
         }
     }
 
-    /// Waits for room for a transfer of `bytes`.
+    /// Waits for space for a transfer of `bytes`.
     pub async fn admit(&self, bytes: usize) -> WindowPermit {
         let lane = if bytes >= BULK_BYTES_MIN {
             &self.bulk
@@ -104,7 +104,7 @@ impl Lane {
 }
 
 impl WindowPermit {
-    /// Frees the room, and counts the bytes as transferred.
+    /// Returns the share, and counts the bytes as transferred.
     pub fn complete(mut self) {
         self.is_complete = true;
     }
@@ -121,7 +121,7 @@ impl Drop for WindowPermit {
             state.recent_bytes += self.cost as f64;
         }
         let target = (lane.bytes_min + state.recent_bytes as usize).min(lane.bytes_max);
-        // The window shrinks by keeping the room that transfers give back.
+        // The window shrinks by keeping the space that transfers give back.
         let freed = (target + self.cost).saturating_sub(state.size);
         state.size = state.size + freed - self.cost;
         lane.free.add_permits(freed);

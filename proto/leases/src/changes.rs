@@ -9,7 +9,7 @@ use quorumfs_proto::InodeNumber;
 
 use crate::Map;
 
-/// See the module documentation.
+/// A bounded record of the log index at which each inode last changed.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub struct RecentChanges {
@@ -22,7 +22,7 @@ pub struct RecentChanges {
 }
 
 impl RecentChanges {
-    /// Makes a record of at most `changes_max` changes. All inodes may have changed up to the index `floor`.
+    /// Creates a record of at most `changes_max` changes. All inodes may have changed up to the index `floor`.
     pub fn new(changes_max: usize, floor: u64) -> RecentChanges {
         RecentChanges {
             last: Map::new(),

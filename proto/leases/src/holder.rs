@@ -1,11 +1,10 @@
-//! A client's view of the lease of its session: until when it may answer from what it keeps.
+//! A client's view of its session's lease: how long it may serve from its cache.
 //!
-//! The lease is counted from the sending of the request whose answer granted it, so it ends before the leader regards it
-//! as lapsed. What was learned under a lease is valid while the lease has not lapsed; a lease that begins after a lapse,
-//! or is granted by another leader, has a new number.
+//! The lease is counted from when the request was sent, so it expires on the client before it does on the leader. Cached state is
+//! valid until the lease expires. A lease that begins after an expiry, or comes from another leader, gets a new number.
 //!
-//! Invariant: between two moments at which [`SessionLease::held`] returns the same number, the lease did not lapse and
-//! one leader granted it.
+//! Invariant: if [`SessionLease::held`] returns the same number twice, the lease was held continuously in between, from one
+//! leader.
 
 use std::time::Duration;
 
@@ -17,10 +16,10 @@ use crate::{Map, Time};
 /// A lease is shortened by one twentieth, which bounds the difference in the rates of two machines' clocks.
 const DRIFT_DIVISOR: u32 = 20;
 
-/// See the module documentation.
+/// The read lease of one session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SessionLease {
-    /// When the session began, or gave up its lease; answers to earlier requests grant it nothing.
+    /// When the session began, or gave up its lease; responses to earlier requests grant it nothing.
     began: Time,
     /// The term of the leader that granted the lease.
     term: u64,
@@ -31,29 +30,29 @@ pub struct SessionLease {
 }
 
 impl SessionLease {
-    /// Starts a new session at `now`, without a lease; or the same one, which gives up everything that was granted so far.
+    /// Gives up all leases at `now`, also for the start of a new session.
     pub fn begin(&mut self, now: Time) {
         self.earlier_until = self.earlier_until.max(self.until);
         self.began = now;
         self.until = Time::ZERO;
     }
 
-    /// Notes that nobody uses any more what was given up at the time `given_up`, with [`SessionLease::begin`].
+    /// Records that the state which [`SessionLease::begin`] gave up at `given_up` is no longer in use.
     pub fn forgotten(&mut self, given_up: Time) {
         if self.began == given_up {
             self.earlier_until = Time::ZERO;
         }
     }
 
-    /// Takes the lease of `length` that the leader of `term` granted with the answer to a request sent at `sent_at`; the
-    /// answer arrived at `now`. Returns the number of the lease. `None` if the answer grants nothing: then what it shows
-    /// is not covered either, because the leader may have regarded the session's leases as lapsed since.
+    /// Records a lease of `length` from the leader of `term`, for a request sent at `sent_at` whose response arrived at `now`.
+    /// Returns the lease number, or `None` if the grant is stale. The response must then not be cached, because the leader may
+    /// already consider the session's leases expired.
     pub fn granted(&mut self, sent_at: Time, length: Duration, term: u64, now: Time) -> Option<u64> {
         let until = sent_at + (length - length / DRIFT_DIVISOR);
         if sent_at < self.began || until <= now || term < self.term {
             return None;
         }
-        // It is not enough that the lease was held when the request was sent: it may have lapsed before the answer.
+        // It is not enough that the lease was held when the request was sent: it may have expired before the response.
         if self.until > now && term == self.term {
             self.until = self.until.max(until);
         } else {
@@ -70,17 +69,17 @@ impl SessionLease {
         (self.until > now).then(|| (self.until - now, self.number))
     }
 
-    /// Returns the term of the leader that granted the present lease; 0 if none is held.
+    /// Returns the term of the leader that granted the current lease; 0 if none is held.
     pub fn term(&self, now: Time) -> u64 {
         if self.until > now { self.term } else { 0 }
     }
 
-    /// Returns the time until everything has lapsed that was granted to this client.
+    /// Returns the time until all of this client's leases have expired.
     pub fn expires_in(&self, now: Time) -> Duration {
         self.until.max(self.earlier_until).saturating_sub(now)
     }
 
-    /// Returns the time until everything has lapsed that was granted to this client before the present lease.
+    /// Returns the time until all leases before the current one have expired.
     pub fn earlier_expires_in(&self, now: Time) -> Duration {
         self.earlier_until.saturating_sub(now)
     }
@@ -98,7 +97,7 @@ const IDLE: Duration = Duration::from_millis(600);
 pub struct WriteLeases {
     /// The number of the session's lease under which they were granted.
     lease: u64,
-    /// With the time of their last use.
+    /// Each lease, with the time of its last use.
     inodes: Map<InodeNumber, (WriteLease, Time)>,
     terms: Option<WriteTerms>,
     /// A grant that is older than the last recall is void: the two may arrive in any order.
@@ -106,7 +105,7 @@ pub struct WriteLeases {
 }
 
 impl WriteLeases {
-    /// Takes what the leader granted together with the lease of this number.
+    /// Records the write leases that came with the read lease numbered `lease`.
     pub fn granted(
         &mut self,
         lease: u64,
@@ -162,7 +161,7 @@ impl WriteLeases {
         idle
     }
 
-    /// Gives up all.
+    /// Gives up all write leases.
     pub fn clear(&mut self) {
         self.inodes.clear();
     }

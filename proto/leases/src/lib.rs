@@ -1,33 +1,32 @@
-//! Leases on inodes: what a session may answer from its own memory, and how long.
+//! Inode leases, which determine what a session may serve from its cache and for how long.
 //!
-//! A lease covers the attributes, extended attributes and extents of an inode, and the names in it if it is a directory.
-//! Any number of sessions may hold a lease on one inode. It is granted with the answer to a call that needed the inode
-//! anyway, and it is taken back when another session changes the inode:
+//! A *read lease* covers the attributes, extended attributes and extents of an inode, and the entries of a directory. Any number
+//! of sessions may hold one on the same inode. It is granted with the response to a call that needed the inode, and recalled when
+//! another session changes the inode:
 //!
-//! 1. The leader applies the change. Before the new state can be seen, [`table::LeaseTable::changed`] finds the other
-//!    sessions with a lease on the changed inodes and makes a [`quorumfs_proto::lease::Recall`] for each.
-//! 2. Each of them forgets what is outdated, makes its kernel forget it, and answers the recall.
-//! 3. The change is acknowledged, and other answers that show it are sent, when all have answered or their leases have
-//!    lapsed ([`table::LeaseTable::must_wait`]).
+//! 1. The leader applies the change. Before the new state is visible, [`table::LeaseTable::changed`] creates a
+//!    [`quorumfs_proto::lease::Recall`] for every other session with a lease on a changed inode.
+//! 2. Each of those sessions invalidates its own cache and the kernel's, and acknowledges the recall.
+//! 3. Responses that reveal the change, including its own acknowledgement, wait until every recall is acknowledged or its lease
+//!    has expired ([`table::LeaseTable::must_wait`]).
 //!
-//! So no call that begins after another one has shown the new state is answered with the old one (P5), and the exact
-//! inodes of a change are known, because the change was applied before anybody is asked.
+//! So once any call has returned the new state, no later call returns the old one (P5). Because the change is applied before the
+//! recalls are sent, the exact set of affected inodes is known.
 //!
-//! All these *read leases* of a session expire together, at a deadline that each answer of the leader moves on ([`holder`]). A new
-//! leader does not know which ones earlier leaders granted: it withholds answers until every session has reported, or until they
-//! have expired.
+//! All read leases of a session share one deadline, which the leader's responses extend ([`holder`]). A new leader does not know
+//! the leases of earlier leaders, so it withholds responses until every session has reported its leases or they have expired.
 //!
-//! For the same reason, a leader need not ask a quorum before it answers a session that held its lease when it sent the query: no later
-//! leader had shown anything to anybody by then. Such an answer does not extend the lease.
+//! This lets a leader skip the quorum check for a query that was sent under a valid lease: no newer leader can have revealed a
+//! change by then. Such a response does not extend the lease.
 //!
-//! A session that changes a directory or a file may get a *write lease* on it, which lets it defer further changes for a moment
-//! ([`table::LeaseTable::grant_write`]). A write lease is recorded in the log, and lasts until it is returned or its holder is evicted.
+//! A session that changes a directory or a file may get a *write lease* on it, which lets it briefly defer further changes
+//! ([`table::LeaseTable::grant_write`]). A write lease is recorded in the log, and lasts until it is returned or its holder is
+//! evicted.
 //!
-//! An answer may overtake, or be overtaken by, the recall of what it shows. Both carry log indices, and whoever keeps
-//! something compares them ([`changes`]).
+//! A response and a recall of the same inode may arrive in either order. Both carry log indexes, which the cache compares
+//! ([`changes`]).
 //!
-//! Everything here is a pure function of the state, the message and the time; callers hold the locks and send the
-//! messages. This crate does not know sockets, clocks or the state machine.
+//! This crate is deterministic and does no I/O. Callers supply the time, hold the locks and send the messages.
 
 pub mod changes;
 pub mod holder;
@@ -38,7 +37,7 @@ pub mod wanted;
 /// Time since a fixed moment of the calling process.
 pub type Time = std::time::Duration;
 
-/// The maps of the tables. The model (`tests/lease-model`) compares whole states, for which their order must be certain.
+/// The maps of the tables. The model (`tests/lease-model`) compares whole states, which needs a deterministic order.
 #[cfg(not(feature = "comparable"))]
 type Map<K, V> = std::collections::HashMap<K, V>;
 #[cfg(feature = "comparable")]

@@ -1,20 +1,20 @@
-//! Which inodes an answer shows.
+//! Determines the inodes whose state a response reveals, so that the leader can check their leases.
 
 use quorumfs_proto::command::{Signature, Target};
 use quorumfs_proto::{Command, InodeNumber, Outcome, Query, Reply};
 
-/// The inodes whose state an answer shows.
+/// The inodes whose state a response shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShownInodes {
-    /// These.
+    /// Exactly these inodes.
     These(Vec<InodeNumber>),
-    /// Others too, which are not known.
+    /// An unknown set of inodes.
     Any,
 }
 
 impl ShownInodes {
-    /// Returns what `answer` to `query` shows; the look-up of a path has `passed` these directories. The absence of a name is
-    /// shown, too.
+    /// Returns the inodes that the reply to `query` reveals, including the directories that a path lookup has `passed`. A missing
+    /// name also reveals the state of its directory.
     pub fn by_query(query: &Query, answer: Option<&Reply>, passed: Vec<InodeNumber>) -> ShownInodes {
         let found = answer.into_iter().flat_map(Reply::found).map(|found| found.inode);
         let shown = passed.into_iter().chain(query.subject()).chain(found);

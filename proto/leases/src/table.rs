@@ -3,12 +3,12 @@
 //! A node keeps one table. While it does not lead, the table only records changes.
 //!
 //! Invariants:
-//! - A lease on an inode is granted only for a state that shows the inode's last change; every later change is announced
-//!   to its holder, unless the holder made the change itself.
-//! - While a recall is open, no other session gets an answer that shows the change.
+//! - A lease on an inode is granted only for a state that shows the inode's last change; every later change is announced to its
+//!   holder, unless the holder made the change itself.
+//! - While a recall is open, no other session gets a response that shows the change.
 //! - While a session has a write lease on an inode, no other session has a lease on it ([`writes`]).
-//! - The deadline of a session moves on only while none of its recalls has been open for the length of a lease. So a
-//!   recall ends after twice that time at the latest.
+//! - The deadline of a session is extended only while none of its recalls has been open for the length of a lease. So a recall
+//!   ends after twice that time at the latest.
 //! - Memory is bounded by [`LeaseOptions::grants_max`], and by the number of commands in progress for recalls.
 
 use std::collections::BTreeMap;
@@ -32,12 +32,12 @@ use writes::Writes;
 pub struct LeaseOptions {
     /// The length of a lease.
     pub length: Duration,
-    /// Most leases of all sessions together; about 64 bytes each.
+    /// Maximum number of leases of all sessions together; about 64 bytes each.
     pub grants_max: usize,
-    /// Most recent changes that are remembered. An answer is delayed by less than these take.
+    /// Maximum number of remembered changes. It should exceed the number that are applied while one response is pending.
     pub changes_max: usize,
-    /// An inode whose leases are recalled so often within [`LeaseOptions::contended_for`] is not leased again for that
-    /// time: its calls then cost one round trip each, and wait for nobody.
+    /// An inode that is recalled this many times within [`LeaseOptions::contended_for`] is not leased for that duration. Calls on
+    /// it then cost one round trip each, but never wait for another session.
     pub contended_recalls: u32,
     /// See [`LeaseOptions::contended_recalls`].
     pub contended_for: Duration,
@@ -60,7 +60,7 @@ struct Grant {
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 struct Session {
-    /// All its leases lapse then.
+    /// When all read leases of the session expire.
     until: Time,
     /// The epoch of new grants.
     epoch: u64,
@@ -81,7 +81,7 @@ struct OpenRecall {
 }
 
 impl Session {
-    /// Makes a recall that the session has not answered yet.
+    /// Creates a recall that the session has not answered yet.
     fn open(&mut self, number: u64, index: u64, scope: RecallScope, now: Time) -> Recall {
         let recall = Recall { number, index, scope };
         let open = OpenRecall {
@@ -102,7 +102,7 @@ struct Pending {
     index: u64,
 }
 
-/// See the module documentation.
+/// The leader's record of granted leases and open recalls.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub struct LeaseTable {
@@ -114,7 +114,7 @@ pub struct LeaseTable {
     through: u64,
     sessions: Map<SessionId, Session>,
     next_epoch: u64,
-    /// Recalls are numbered across sessions and terms, so that a late answer never counts for another recall.
+    /// Recalls are numbered across sessions and terms, so that a late response never counts for another recall.
     next_recall: u64,
     grants: Map<InodeNumber, SmallVec<[Grant; 1]>>,
     /// Number of grants, void ones included.
@@ -131,7 +131,7 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Makes an empty table of a node that does not lead.
+    /// Creates an empty table of a node that does not lead.
     pub fn new(options: LeaseOptions) -> LeaseTable {
         LeaseTable {
             options,
@@ -158,7 +158,7 @@ impl LeaseTable {
         self.term
     }
 
-    /// Returns the number of leases; some may have lapsed.
+    /// Returns the number of leases; some may have expired.
     pub fn grants_count(&self) -> usize {
         self.grants_count
     }
@@ -173,7 +173,7 @@ impl LeaseTable {
         now: Time,
     ) {
         self.term = term;
-        // No leader recalls as much in one term as would reach the next one's numbers.
+        // A term has far fewer than 2^32 recalls, so the numbers of two terms never overlap.
         self.next_recall = term << 32;
         self.through = self.through.max(applied);
         self.changes = RecentChanges::new(self.options.changes_max, self.through);
@@ -188,8 +188,7 @@ impl LeaseTable {
         self.inherited = living.map(|session| (session, until)).collect();
     }
 
-    /// Notes when everything has lapsed that earlier leaders granted to `session`, as the session says. Returns whether
-    /// that is earlier than it was known.
+    /// Records the session's report of when its leases from earlier leaders expire. Returns whether that is sooner than assumed.
     pub fn report(&mut self, session: SessionId, expires_in: Duration, now: Time) -> bool {
         let Some(until) = self.inherited.get_mut(&session) else {
             return false;
@@ -199,7 +198,7 @@ impl LeaseTable {
         is_earlier
     }
 
-    /// Ends all leases of a session that its client has closed: it answers neither programs nor recalls any more.
+    /// Ends all leases of a closed session, whose client no longer serves applications or acknowledges recalls.
     pub fn close(&mut self, session: SessionId, now: Time) {
         self.report(session, Duration::ZERO, now);
         if let Some(holder) = self.sessions.get_mut(&session) {
@@ -209,8 +208,8 @@ impl LeaseTable {
         self.sharing.forget(session);
     }
 
-    /// Moves the deadline of `session` on: it gets a decided answer to a call that arrived at `arrived`. Returns false if
-    /// it does not get a lease.
+    /// Extends the deadline of `session` for a completed call that arrived at `arrived`. Returns false if the session gets no
+    /// lease.
     pub fn renew(&mut self, session: SessionId, arrived: Time, now: Time) -> bool {
         let until = arrived + self.options.length;
         if self.term == 0 || until <= now {
@@ -236,10 +235,11 @@ impl LeaseTable {
         true
     }
 
-    /// Returns the length of the lease that `session` gets with a decided answer to a call that arrived at `arrived`; zero for none.
+    /// Returns the length of the lease that `session` gets with a decided response to a call that arrived at `arrived`; zero for
+    /// none.
     ///
-    /// If no quorum has confirmed the leader for the call, `unconfirmed_for` is what the session had left of its lease when it sent
-    /// the call. The lease is not extended then.
+    /// If no quorum has confirmed the leader for the call, `unconfirmed_for` is what the session had left of its lease when it
+    /// sent the call. The lease is not extended then.
     pub fn lease_with_reply(
         &mut self,
         session: SessionId,
@@ -255,8 +255,7 @@ impl LeaseTable {
         }
     }
 
-    /// Grants `session` leases on `inodes`, of which it gets the state at the index `as_of`. Returns true if all were
-    /// granted.
+    /// Grants `session` leases on `inodes`, for a response with the state at index `as_of`. Returns true if all were granted.
     pub fn grant(&mut self, session: SessionId, inodes: &[InodeNumber], as_of: u64, now: Time) -> bool {
         self.end_if_expired(session, now);
         if !self.has_room(session, inodes.len()) {
@@ -302,12 +301,11 @@ impl LeaseTable {
         all
     }
 
-    /// Whether `session` has so many leases that it must give them up before it gets more; returns the recall for that,
-    /// once.
+    /// Returns a recall of all leases of `session` if it has nearly used up its share, unless such a recall is already open.
     pub fn recall_all_if_full(&mut self, session: SessionId, now: Time) -> Option<Recall> {
         let share = self.share_max();
         let holder = self.sessions.get_mut(&session)?;
-        // Some room is left, so that leases are granted while the recall is on its way.
+        // Some space is left, so that leases are granted while the recall is on its way.
         if holder.grants < share / 4 * 3 || holder.epoch != holder.valid_from {
             return None;
         }
@@ -319,7 +317,7 @@ impl LeaseTable {
         Some(holder.open(number, self.through, RecallScope::All, now))
     }
 
-    /// Notes that `by` changed inodes with the entry at `index`, which nobody can see yet. Returns the recalls to send.
+    /// Records that `by` changed inodes with the entry at `index`, which nobody can see yet. Returns the recalls to send.
     pub fn changed(
         &mut self,
         index: u64,
@@ -370,7 +368,7 @@ impl LeaseTable {
                     content: change.content,
                 });
             }
-            // Of a directory the holders keep the other names, and release it when they do not use them.
+            // The holders of a directory keep their lease for its other names, and release it if they do not use those.
             if change.other_names == OtherNames::Gone {
                 let before = grants.len();
                 grants.retain(|grant| grant.session == by);
@@ -403,7 +401,7 @@ impl LeaseTable {
         Some(holder.open(number, index, RecallScope::Inodes(inodes), now))
     }
 
-    /// Notes that `session` has answered a recall, and has given up the directories `released`, too.
+    /// Records that `session` has answered a recall, and has given up the directories `released`, too.
     pub fn returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
         self.writes_returned(session, number, released);
         let Some(holder) = self.sessions.get_mut(&session) else {
@@ -425,7 +423,7 @@ impl LeaseTable {
                 for inode in released {
                     if let Some(grants) = self.grants.get_mut(inode) {
                         let before = grants.len();
-                        // What was granted after the recall is not meant.
+                        // A lease granted after the recall is not affected.
                         grants.retain(|grant| grant.session != session || grant.before_recall > number);
                         self.grants_count -= before - grants.len();
                         if grants.is_empty() {
@@ -446,8 +444,8 @@ impl LeaseTable {
         open.map(|open| open.recall.clone()).collect()
     }
 
-    /// Whether an answer to `session` that shows `shown` as of the index `as_of` must wait, because another session may
-    /// still answer with an older state. Returns the time at which to ask again, if nothing is returned before.
+    /// Checks whether a response to `session`, which reveals `shown` at index `as_of`, must wait because another session may
+    /// still serve an older state. If so, returns when to check again unless a lease is returned sooner.
     pub fn must_wait(
         &mut self,
         session: SessionId,
@@ -485,7 +483,7 @@ impl LeaseTable {
         wait
     }
 
-    /// Returns when the leases have lapsed that earlier leaders granted to others than `session`.
+    /// Returns when the leases that earlier leaders granted to other sessions expire.
     fn wait_for_inherited(&mut self, session: SessionId, now: Time) -> Option<Time> {
         if self.inherited.is_empty() {
             return None;
@@ -517,13 +515,13 @@ impl LeaseTable {
         true
     }
 
-    /// Whether `session` may get so many more leases.
+    /// Whether `session` may get `more` additional leases.
     fn has_room(&self, session: SessionId, more: usize) -> bool {
         let held = self.sessions.get(&session).map_or(0, |holder| holder.grants);
         held + more <= self.share_max() && self.grants_count + more <= self.options.grants_max
     }
 
-    /// Returns the most leases of one session: all have the same share, and four have room at least.
+    /// Returns the maximum number of leases per session: an equal share, but at most a quarter of the total.
     fn share_max(&self) -> usize {
         self.options.grants_max / self.sessions.len().max(4)
     }

@@ -1,9 +1,9 @@
-//! On which inodes the sender of a command wants write leases.
+//! Determines the inodes on which the sender of a command should get write leases.
 
 use quorumfs_proto::command::{ContentUse, NewKind};
 use quorumfs_proto::{Command, FileKind, InodeNumber, Operation};
 
-/// What a client defers under write leases.
+/// The kinds of changes that a client defers under write leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holding {
     /// Nothing: it wants no write leases.
@@ -12,17 +12,17 @@ pub enum Holding {
     NewFiles,
     /// All changes of names and attributes, and closed files.
     AllChanges,
-    /// These, and appends.
+    /// Everything in `AllChanges`, and appends.
     Appends,
 }
 
-/// What a command changes. A session that changes a directory or a file is likely to change more there, and has the lease already if
-/// it deferred the change.
+/// The candidates for write leases after a command. A session that changes a directory or a file is likely to change it again. If
+/// the change was deferred, the session already has the lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WantedWrites {
-    /// The directories in which it makes a change that the client defers if it has a lease, but did not.
+    /// Directories with a change that the client would have deferred if it had held a lease.
     pub directories: Vec<InodeNumber>,
-    /// The files of which the same is true.
+    /// Files with such a change.
     pub files: Vec<InodeNumber>,
     /// Whether it creates directories.
     pub new_directories: bool,
@@ -31,7 +31,7 @@ pub struct WantedWrites {
 }
 
 impl WantedWrites {
-    /// Returns what `command` changes.
+    /// Returns the candidates for `command`.
     pub fn by(command: &Command, holding: Holding) -> WantedWrites {
         let mut wanted = WantedWrites::default();
         for (held, operation) in command.with_deferred().filter(|_| holding > Holding::Nothing) {

@@ -8,7 +8,7 @@ use crate::distribution::{Distribution, HistogramSnapshot};
 /// How a call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The call did what was asked.
+    /// The call succeeded.
     Done,
     /// The call was answered with an error.
     Failed,
@@ -33,7 +33,7 @@ pub struct CallCounter {
 }
 
 impl CallCounter {
-    /// Records that a call ended. `bytes` of content moved count only for [`Ending::Done`].
+    /// Records that a call ended. `bytes` of data moved count only for [`Ending::Done`].
     pub fn record(&self, ending: Ending, bytes: u64, duration: Duration) {
         self.durations.record_duration(duration);
         match ending {

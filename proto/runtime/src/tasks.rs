@@ -1,14 +1,12 @@
-//! The supervisor: every task that runs as long as its process is started here, under a name.
+//! Supervises named background tasks that run for the life of the process.
 //!
-//! A task that panics or returns is recorded with its reason and started again after a pause, which grows while it
-//! keeps failing. A node shows the state of each task in `/status` and in its metrics, a mount sends what failed to the
-//! cluster with its statistics, so that a task that has stopped is visible. A task keeps no state of its own that must
-//! survive: such state is behind the `Arc` from which the task is made.
+//! A task that panics or returns is restarted with exponential backoff, and the reason is recorded. Nodes show task states in
+//! `/status` and their metrics; mounts report failed tasks with their statistics. State that must survive a restart belongs in
+//! the shared value from which the task is created. If continuing would violate a guarantee, the task itself must end the
+//! process.
 //!
-//! Work with an end is begun here too ([`spawn`], [`blocking`]). It is boxed, so that tokio's machinery for a task is compiled
-//! once and not for each caller: that was a sixth of the node's code.
-//!
-//! This crate does not know what the tasks do. If continuing would break a promise, a task ends its process itself.
+//! [`spawn`] and [`blocking`] start short-lived work. They box it, so that tokio's task machinery is not compiled for each
+//! caller, which would make up a sixth of the node's code.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +23,7 @@ use tracing::error;
 
 /// Pause between the first failure and the restart; doubled with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Longest pause before a restart.
+/// Maximum pause before a restart.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A task that ran this long before it failed restarts after the shortest pause.
 const STEADY_AFTER: Duration = Duration::from_secs(60);
@@ -39,11 +37,11 @@ tokio::task_local! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum TaskState {
-    /// It is running.
+    /// The task is running.
     Running,
-    /// It failed, and restarts after a pause.
+    /// The task failed, and will restart after a delay.
     Waiting,
-    /// It had an end, and has reached it.
+    /// The task has completed.
     Done,
 }
 
@@ -74,7 +72,7 @@ enum Returns {
 /// The work of a task from one start to its end.
 pub type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What a start of the task with this name does instead of its work.
+/// Wraps the work of the named task each time it starts.
 type Wrap = dyn Fn(&'static str, Work) -> Work + Send + Sync;
 
 /// All supervised tasks of a process.
@@ -94,7 +92,7 @@ impl fmt::Debug for Tasks {
 }
 
 impl Tasks {
-    /// Each start of a task does what `wrap` makes of its name and its work. A test makes tasks fail with it.
+    /// Creates a supervisor that passes each task through `wrap` when it starts. Tests use this to inject failures.
     pub fn wrapped(wrap: impl Fn(&'static str, Work) -> Work + Send + Sync + 'static) -> Tasks {
         Tasks {
             wrap: Some(Box::new(wrap)),
@@ -102,7 +100,7 @@ impl Tasks {
         }
     }
 
-    /// Runs `run` of `part`; restarts it whenever it ends.
+    /// Runs `run(part)`, and restarts it whenever it ends.
     pub fn supervise<Part, Run>(
         self: &Arc<Self>,
         name: &'static str,
@@ -117,7 +115,7 @@ impl Tasks {
         tokio::spawn(self.clone().run(name, Returns::Never, Box::new(make)))
     }
 
-    /// Runs `run` of `part` until it returns; restarts it after a panic.
+    /// Runs `run(part)` until it returns, and restarts it after a panic.
     pub fn supervise_until_done<Part, Run>(
         self: &Arc<Self>,
         name: &'static str,
@@ -197,20 +195,19 @@ impl Tasks {
     }
 }
 
-/// Begins `work`, which goes on when the handle is dropped.
+/// Spawns `work`. Dropping the handle does not cancel it.
 pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let work: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(work);
     tokio::spawn(work)
 }
 
-/// The result of [`blocking`], when it is there.
+/// The future returned by [`blocking`].
 pub type Blocking<T> = Pin<Box<dyn Future<Output = Result<T, JoinError>> + Send>>;
 
-/// Begins `work`, which waits for the disk or computes for long, on a thread for that. It runs to its end also when nobody waits
-/// for it any more.
+/// Runs blocking or CPU-heavy `work` on tokio's blocking pool. Dropping the future does not cancel it.
 ///
 /// # Errors
-/// It panicked, or the runtime ends.
+/// The work panicked, or the runtime is shutting down.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     let work: Box<dyn FnOnce() + Send> = Box::new(move || {
@@ -225,8 +222,7 @@ fn unix_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// From now on a panic is one line of the log, with the name of the task or else of the thread. Called once, when there is
-/// a log.
+/// Installs a hook that logs each panic as one line, with the name of its task or thread. Call it once, after logging is set up.
 pub fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let task = NAME.try_with(|name| (*name).to_string());

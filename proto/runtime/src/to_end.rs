@@ -1,4 +1,4 @@
-//! Work that comes to its end although its caller goes away: what was begun for a request must not stop half way.
+//! Cancellation safety for work that must not stop halfway when its caller goes away.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,19 +6,19 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 
-/// Work that is run to its end: by whoever waits for it, and in a task of its own from when this is dropped.
+/// A future that always runs to completion. If it is dropped early, a new task finishes the work.
 pub struct ToEnd<T: 'static> {
     work: Option<BoxFuture<'static, T>>,
     when_dropped: fn(BoxFuture<'static, T>) -> BoxFuture<'static, T>,
 }
 
 impl<T> ToEnd<T> {
-    /// `work`, which goes on unchanged when this is dropped.
+    /// Wraps `work`.
     pub fn new(work: impl Future<Output = T> + Send + 'static) -> ToEnd<T> {
         ToEnd::with(work, |work| work)
     }
 
-    /// `work`, which goes on as `when_dropped` makes of it.
+    /// Like [`ToEnd::new`], but passes the remaining work through `when_dropped` before spawning it.
     pub fn with(
         work: impl Future<Output = T> + Send + 'static,
         when_dropped: fn(BoxFuture<'static, T>) -> BoxFuture<'static, T>,

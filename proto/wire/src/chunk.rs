@@ -17,7 +17,7 @@ pub enum MalformedChunk {
 }
 
 impl MalformedChunk {
-    /// Returns the status to answer with.
+    /// Returns the status to respond with.
     pub fn status(&self) -> ChunkStatus {
         match self {
             MalformedChunk::Invalid(_) => ChunkStatus::Invalid,
@@ -74,7 +74,7 @@ impl TryFrom<PutChunkRequest> for Chunk {
     }
 }
 
-/// Takes the range of an answer with status OK and verifies the CRC-32C of each block.
+/// Takes the range of a response with status OK and verifies the CRC-32C of each block.
 impl TryFrom<GetChunkResponse> for ChunkRange {
     type Error = MalformedChunk;
 

@@ -1,4 +1,4 @@
-//! tonic's codec for prost, with room for the whole message from the start.
+//! tonic's codec for prost, with space for the whole message from the start.
 //!
 //! Otherwise the buffer grows to just the end of a payload, and the first field after it copies the whole MiB again.
 
@@ -31,7 +31,7 @@ impl<T: Message + Send + 'static, U: Message + Default + Send + 'static> Codec f
     }
 }
 
-/// See the module documentation.
+/// An encoder that reserves the size of each message first.
 pub struct SizedEncoder<T>(ProstEncoder<T>);
 
 impl<T: Message> Encoder for SizedEncoder<T> {

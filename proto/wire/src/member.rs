@@ -67,7 +67,7 @@ impl From<NodeId> for messages::NodeRef {
     }
 }
 
-/// Returns the nodes that `references` name, without those that no node can have.
+/// Converts `references` to node IDs, skipping invalid ones.
 pub fn node_ids(references: &[messages::NodeRef]) -> Vec<NodeId> {
     let id = |node: &messages::NodeRef| {
         Some(NodeId {

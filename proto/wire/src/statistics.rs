@@ -7,13 +7,13 @@ use quorumfs_proto::statistics::{
 
 use crate::messages;
 
-/// Most verbs accepted from a client.
+/// Maximum number of verbs accepted from a client.
 const VERBS_MAX: usize = 64;
-/// Most bytes of the name of a verb.
+/// Maximum size of the name of a verb.
 const VERB_BYTES_MAX: usize = 32;
-/// Most failed tasks accepted from a client.
+/// Maximum number of failed tasks accepted from a client.
 const TASKS_MAX: usize = 16;
-/// Most bytes of the name of a task, and of the reason of its failure, which is cut.
+/// Maximum size of a task's name and of its error message. Longer messages are truncated.
 const TASK_BYTES_MAX: usize = 1 << 10;
 
 impl From<&ClientStatistics> for messages::ClientStatistics {

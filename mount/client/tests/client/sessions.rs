@@ -1,4 +1,4 @@
-//! How a session is maintained: its answers, and its authentication on streams.
+//! How a session is maintained: its responses, and its authentication on streams.
 
 use std::time::{Duration, Instant};
 

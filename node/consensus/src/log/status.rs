@@ -1,4 +1,4 @@
-//! What the log tells about itself: sizes, counts and durations. Changes nothing but the slowest flush, which is told once.
+//! Statistics of the log: sizes, counts and flush durations.
 
 use std::sync::atomic::Ordering;
 

@@ -1,4 +1,4 @@
-//! The log's files under faults: torn, damaged, missing, full.
+//! The log's files under faults: torn, corrupt, missing, full.
 
 use std::path::{Path, PathBuf};
 

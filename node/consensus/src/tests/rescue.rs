@@ -1,4 +1,4 @@
-//! Content that is saved from the log, and content that is not.
+//! Which inline chunks are saved from the log before a snapshot replaces it.
 
 use bytes::Bytes;
 

@@ -1,14 +1,12 @@
-//! What is counted about the flushes of the log: for `/status`, the metrics, and the decision to hand on leadership.
+//! Flush statistics of the log, used by `/status`, the metrics, and the decision to transfer leadership.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use quorumfs_measure::Distribution;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Number of flushes.
     pub flushes: AtomicU64,
     /// Number of entries in them.
     pub entries_flushed: AtomicU64,

@@ -1,17 +1,17 @@
-//! Writes that are on stable storage when they complete, and for which no thread waits.
+//! Asynchronous writes that are durable when they complete.
 //!
-//! The file is opened a second time with `O_DIRECT` and `O_DSYNC`, and the kernel's asynchronous I/O (io_submit(2)) writes
-//! whole blocks. One system call writes and flushes, and the end of it wakes the task like a message from another node:
-//! a thread that writes and flushes costs four context switches more for each batch.
+//! The file is opened a second time with `O_DIRECT` and `O_DSYNC`, and whole blocks are written with io_submit(2). One system
+//! call both writes and flushes, and its completion wakes the task like a network message. A dedicated thread would cost four
+//! more context switches per batch.
 //!
-//! A batch rarely begins at the start of a block, so [`DirectWriter`] keeps the bytes of the last block and writes them
-//! again, as the page cache would do. The rest of the last block becomes zeros, as in a preallocated file.
+//! A batch rarely starts on a block boundary, so [`DirectWriter`] keeps the last block and rewrites it, as the page cache would.
+//! The rest of the last block is zeroed, as in a preallocated file.
 //!
-//! The first write to a preallocated block also changes the file's metadata, which takes the disk half as long again. So a small batch
-//! that reaches such blocks writes zeros ahead for those that follow it.
+//! The first write to a preallocated block also updates the file's metadata, which makes it about 50 % slower. So a small batch
+//! that reaches new blocks also zeroes the blocks after it.
 //!
-//! Not every filesystem can do this (tmpfs cannot), nor every sandbox: then [`DirectWriter::open`] says so, and the caller
-//! writes in another way. This module does not know what the bytes mean.
+//! Some filesystems (such as tmpfs) and sandboxes do not support this. [`DirectWriter::open`] then fails, and the caller falls
+//! back to buffered writes.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -22,11 +22,12 @@ use std::path::Path;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Direct writes begin and end at multiples of this: the largest block that disks ask for.
+/// Alignment of direct writes: the largest block size that disks require.
 const BLOCK_BYTES: usize = 4096;
-/// Blocks that a small batch writes when it reaches new ones; also those of the buffer that are kept after a large batch.
+/// Number of blocks that a small batch writes when it reaches new blocks. The buffer also shrinks to this size after a large
+/// batch.
 const BLOCKS_AHEAD: usize = 64;
-/// Most blocks of a small batch. For larger ones zeros would cost more than they save.
+/// Maximum number of blocks of a small batch. For larger ones zeros would cost more than they save.
 const SMALL_BLOCKS_MAX: usize = 4;
 
 #[derive(Clone)]
@@ -35,7 +36,7 @@ struct Block([u8; BLOCK_BYTES]);
 
 const ZEROS: Block = Block([0; BLOCK_BYTES]);
 
-/// Writes one file at a time; see the module documentation.
+/// Writes one file at a time.
 pub struct DirectWriter {
     ring: Ring,
     /// Open with `O_DIRECT` and `O_DSYNC`.
@@ -51,11 +52,11 @@ pub struct DirectWriter {
 }
 
 impl DirectWriter {
-    /// Opens the file at `path`, whose used bytes end at `end`, and proves with the last block that it can be written so.
-    /// Must be called in a tokio runtime.
+    /// Opens the file at `path`, whose used bytes end at `end`, and rewrites its last block to test direct writes. Must be called
+    /// in a tokio runtime.
     ///
     /// # Errors
-    /// If it cannot. Nothing has changed then.
+    /// Fails if direct writes are not possible. The file is unchanged in that case.
     pub async fn open(path: &Path, end: u64) -> io::Result<DirectWriter> {
         let (file, last) = open_at(path, end)?;
         let mut writer = DirectWriter {
@@ -93,11 +94,11 @@ impl DirectWriter {
         (at + bytes as u64).next_multiple_of(BLOCK_BYTES as u64)
     }
 
-    /// Writes `bytes` at `at`, for which [`DirectWriter::continues_at`] must be true, and zeros up to the end of the last
-    /// block. They are on stable storage when this returns.
+    /// Writes `bytes` at `at`, for which [`DirectWriter::continues_at`] must be true, and zeros up to the end of the last block.
+    /// They are on stable storage when this returns.
     ///
     /// # Errors
-    /// What the system reports. It is not known then what is on disk.
+    /// Any I/O error. The state on disk is then unknown.
     pub async fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         assert!(
             self.continues_at(at),
@@ -164,7 +165,7 @@ struct Request {
     event_file: u32,
 }
 
-/// The end of a request: `struct io_event` there.
+/// A completion event: `struct io_event` in linux/aio_abi.h.
 #[repr(C)]
 #[derive(Default)]
 struct Completion {
@@ -179,7 +180,7 @@ const SUBMIT_AGAIN: std::time::Duration = std::time::Duration::from_millis(5);
 const OPERATION_WRITE: u16 = 1;
 const FLAG_EVENT_FILE: u32 = 1;
 
-/// The kernel's queue for one request, and the eventfd that tells its end.
+/// The kernel's queue for one request, and the eventfd that signals its completion.
 struct Ring {
     context: libc::c_ulong,
     ended: AsyncFd<OwnedFd>,
@@ -220,7 +221,7 @@ impl Ring {
         loop {
             let mut ready = self.ended.readable().await?;
             let ended = self.completion()?;
-            // The descriptor is never read: each end of a request makes it ready anew.
+            // The eventfd is never read; each completion triggers a new readiness event.
             ready.clear_ready();
             match ended {
                 None => {}
@@ -266,7 +267,7 @@ impl Ring {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        // SAFETY: there is room for the one completion that is asked for.
+        // SAFETY: there is space for the one completion that is asked for.
         let count = checked(unsafe {
             libc::syscall(
                 libc::SYS_io_getevents,

@@ -1,15 +1,14 @@
 //! The files of the log: `<sequence>.wal` in one directory, without gaps, and a `reserve`.
 //!
 //! Invariants:
-//! - Only the file with the highest sequence is written to; the others were flushed completely. The length of a file
-//!   when it was left is in the [`Start`] record of the next.
+//! - Only the file with the highest sequence is written to; the others were flushed completely. The final length of a file is in
+//!   the [`Start`] record of the next.
 //! - A file is used only when its `Start` and its name are on stable storage.
-//! - Opening always begins a new file, after the tail of the last one has been written again and flushed: bytes that a
-//!   crashed process left in the page cache are not known to be on disk, and an fsync after a failed one proves
-//!   nothing.
-//! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file, so that
-//!   commands that free space can still be decided. After it files are small, so that each purged one makes space for
-//!   the next. A part of the disk is left to the metadata, because nothing is purged without their flushes.
+//! - Opening always begins a new file, after the tail of the last one has been written again and flushed: bytes that a crashed
+//!   process left in the page cache are not known to be on disk, and an fsync after a failed one proves nothing.
+//! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file, so that commands
+//!   that free space can still be decided. Later files are small, so that purging one frees enough space for the next. A part of
+//!   the disk is left to the metadata, because nothing is purged until the metadata is flushed.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -26,7 +25,7 @@ use super::frame::{self, BatchWriter, Kind, Scan};
 use super::memory::{Appended, EntryLocation, FileInfo, LogMemory};
 use crate::types::{LogId, Vote, unknown_feature_level};
 
-/// First record of each file: the state that the earlier files leave, since they may be gone.
+/// The first record of each file. It carries over the state of the earlier files, which may be purged.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Start {
     /// The length of the previous file.
@@ -41,7 +40,7 @@ pub struct Start {
 
 /// The `Start` record is within this many bytes from the beginning of a file.
 const START_BYTES_MAX: u64 = 4096;
-/// An entry that raises the feature level has only some numbers, and at most so many bytes.
+/// Maximum size of an entry that raises the feature level.
 const LEVEL_ENTRY_BYTES_MAX: usize = 64;
 
 /// Size of a file once the disk has no space for a whole one and the reserve is used.
@@ -70,7 +69,6 @@ pub struct WalDirectory {
 /// A file that is being written.
 #[derive(Debug)]
 pub struct OpenFile {
-    /// Its sequence number.
     pub sequence: u64,
     /// Open for reading and writing.
     pub file: Arc<File>,
@@ -92,9 +90,9 @@ impl OpenFile {
     }
 }
 
-/// Lets files that are made in `directory` keep their place on btrfs. There a block that is written again takes new space else, and
-/// the end of the log is written again and again: on a full disk even a purge could not be noted. Other filesystems do so anyway,
-/// and refuse the flag.
+/// Disables copy-on-write for new files in `directory` on btrfs. The tail of the log is overwritten repeatedly, and with
+/// copy-on-write each overwrite needs new space, so a full disk could not even record a purge. Filesystems without the flag
+/// reject it, which is ignored.
 fn keep_blocks_in_place(directory: &Path) {
     let Ok(folder) = File::open(directory) else { return };
     if let Ok(flags) = ioctl_getflags(&folder) {
@@ -113,12 +111,10 @@ impl WalDirectory {
         })
     }
 
-    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Returns the path of file `sequence`.
     pub fn file_path(&self, sequence: u64) -> PathBuf {
         self.path.join(format!("{sequence:016x}.wal"))
     }
@@ -154,7 +150,7 @@ impl WalDirectory {
             .allocate_some(&path, needed_bytes, purpose)
             .map_err(io_error("create log file", &path))?;
         if let Err(error) = file.write_all_at(&batch, 0) {
-            // Preallocation is no guarantee on some filesystems (ZFS), so the disk may still be full; a later attempt
+            // Preallocation does not guarantee space on some filesystems (ZFS), so the disk may still be full; a later attempt
             // starts again.
             let _ = std::fs::remove_file(&path);
             return Err(io_error("write log file", &path)(error));
@@ -251,7 +247,7 @@ impl WalDirectory {
         listing().map_err(io_error("list directory", &self.path))
     }
 
-    /// Returns the `Start` of file `sequence`, if it has a whole one.
+    /// Returns the `Start` record of file `sequence`, if it is intact.
     fn start_of(&self, sequence: u64) -> Result<Option<Start>, WalError> {
         let path = self.file_path(sequence);
         let mut bytes = Vec::new();
@@ -265,7 +261,7 @@ impl WalDirectory {
         }
     }
 
-    /// Refuses a file of a later program, which would look like one that was never finished.
+    /// Rejects a file written by a newer version, which would otherwise look like an unfinished file.
     fn require_known_version(&self, sequence: u64) -> Result<(), WalError> {
         let path = self.file_path(sequence);
         let mut bytes = Vec::new();
@@ -334,7 +330,7 @@ impl WalDirectory {
                 });
             }
         }
-        // One buffer for all: new memory costs more than reading into it.
+        // Reuse one buffer, because allocating memory costs more than reading into it.
         let mut bytes = Vec::new();
         for (at, &sequence) in sequences.iter().enumerate() {
             let sealed_bytes = match sequences.get(at + 1) {
@@ -416,11 +412,11 @@ fn replay(
             }
         }
         Kind::Entry => {
-            // Nearly all were applied long ago, and decoding them would be most of a start.
+            // Decode only short entries. Nearly all entries were applied long ago, and decoding them would dominate startup.
             if payload.len() <= LEVEL_ENTRY_BYTES_MAX
                 && let Some(level) = unknown_feature_level(&codec::decode(payload).map_err(unreadable)?)
             {
-                // The commands that follow would look like damage.
+                // The commands that follow would look like corruption.
                 return Err(unknown(path, format!("feature level {level}")));
             }
             let log_id = codec::decode_first(payload).map_err(unreadable)?;
@@ -435,10 +431,10 @@ fn replay(
     Ok(())
 }
 
-/// What the last process left at the end of the log.
+/// The end of the log as found at startup.
 #[derive(Default)]
 struct Ending {
-    /// The end of the last whole file.
+    /// The end of the last valid file.
     tail: Option<Tail>,
     /// A file after it whose creation was interrupted.
     unfinished: Option<u64>,
@@ -481,7 +477,7 @@ impl Tail {
     }
 }
 
-/// Replaces `bytes` by the first ones of a file.
+/// Reads up to `bytes_max` bytes from the start of a file into `bytes`.
 fn read_front(path: &Path, bytes_max: u64, bytes: &mut Vec<u8>) -> Result<(), WalError> {
     let read = File::open(path).and_then(|file| {
         let length = file.metadata()?.len().min(bytes_max);

@@ -1,4 +1,4 @@
-//! The memory of an entry: a small entry takes much more than on disk. Pure.
+//! Estimates the memory of a log entry, which for a small entry is much more than its size on disk.
 
 use std::mem::size_of;
 
@@ -13,8 +13,8 @@ const ALLOCATION_BYTES: usize = 16;
 /// The reference counts before the entry.
 const COUNTS_BYTES: usize = 2 * size_of::<usize>();
 
-/// Returns the approximate memory of `entry`, whose encoded size is `encoded_bytes`: names and content, which have
-/// their encoded size, and the structures around them.
+/// Returns the approximate memory of `entry`, whose encoded size is `encoded_bytes`: names and data, which have their encoded
+/// size, and the structures around them.
 pub fn resident_bytes(entry: &Entry, encoded_bytes: u32) -> u64 {
     let own = size_of::<Entry>() + COUNTS_BYTES + ALLOCATION_BYTES;
     let parts = match &entry.payload {

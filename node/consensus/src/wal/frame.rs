@@ -1,4 +1,4 @@
-//! The bytes of the log: how batches of records are written and found again. Pure: no files.
+//! Encodes and scans the batches of records in a log file. Does no I/O.
 //!
 //! ```text
 //! file   = batch*  then zeros (preallocated)
@@ -6,17 +6,17 @@
 //! record = payload length u32  crc u32  kind u8  payload
 //! ```
 //!
-//! All numbers are little-endian. Each CRC-32C covers the rest of its header or record and the position (file sequence
-//! and offset), so that bytes from another position are never accepted.
+//! All numbers are little-endian. Each CRC-32C covers the rest of its header or record and the position (file sequence and
+//! offset), so that bytes from another position are never accepted.
 //!
-//! A batch is written with one write and flushed before the next is begun. So a whole batch header at an offset is the
-//! **flushed watermark**: it proves that every byte before it was on stable storage. Only a batch without a later
-//! header can be torn by a crash; damage before a header is damage to flushed data.
+//! A batch is written with one write and flushed before the next is begun. So an intact batch header at an offset is the
+//! **flushed watermark**: it proves that every byte before it was on stable storage. Only a batch without a later header can be
+//! torn by a crash; a mismatch before a header means that flushed data is corrupt.
 
 use std::ops::Range;
 
-/// First bytes of each batch; the last one is the version of this format. Whatever else a later version changes, a file of it begins
-/// with these bytes and its number: only by that do earlier programs know not to touch it.
+/// The first bytes of each batch; the last byte is the format version. Every future format must keep this prefix, because older
+/// versions rely on it to recognize a file that they must not modify.
 pub const MAGIC: [u8; 8] = *b"QFSWALB\x01";
 /// Bytes of a batch's header.
 pub const BATCH_HEADER_BYTES: usize = 32;
@@ -26,7 +26,7 @@ pub const RECORD_HEADER_BYTES: usize = 9;
 /// The kind of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// First in each file: the state that earlier files leave, since they may be gone.
+    /// The first record of each file. It carries over the state of the earlier files, which may be purged.
     Start,
     /// A log entry.
     Entry,
@@ -127,21 +127,21 @@ fn long(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// Returns the version of a file that begins with `front`, if it is another than this one.
+/// Returns the format version of a file that begins with `front`, if it differs from the current one.
 pub fn other_version(front: &[u8]) -> Option<u8> {
     let (version, name) = MAGIC.split_last().expect("it has eight bytes");
     let found = front.strip_prefix(name)?.first()?;
     (found != version).then_some(*found)
 }
 
-/// Returns the kind of a whole record that this version does not have.
+/// Returns the kind of a record that is intact but unknown to this version.
 fn unknown_kind(bytes: &[u8], file_sequence: u64, at: u64) -> Option<u8> {
     let (length, crc, kind) = (word(bytes, 0)?, word(bytes, 4)?, *bytes.get(8)?);
     let is_whole = crc == record_crc(file_sequence, at, length, &bytes[8..]);
     (is_whole && Kind::from_byte(kind).is_none()).then_some(kind)
 }
 
-/// Returns the body length of the batch whose whole, undamaged header is at `at`.
+/// Returns the body length of the batch at `at`, if its header is intact.
 fn batch_body_at(bytes: &[u8], file_sequence: u64, at: usize) -> Option<u32> {
     let header = bytes.get(at..at + BATCH_HEADER_BYTES)?;
     let whole = header[..8] == MAGIC
@@ -183,16 +183,15 @@ impl FoundRecord {
 /// The contents of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Scan {
-    /// The records of its whole batches.
+    /// The records of its intact batches.
     pub records: Vec<FoundRecord>,
-    /// Start of the last whole batch (0 if there is none).
+    /// Start of the last intact batch (0 if there is none).
     pub last_batch: usize,
-    /// End of the last whole batch.
+    /// End of the last intact batch.
     pub end: usize,
-    /// If flushed data is damaged (see the module documentation): the offset from which the first damaged byte is to be
-    /// looked for.
+    /// The offset of the first corrupt record or header, if flushed data is corrupt.
     pub corrupt_below_watermark: Option<usize>,
-    /// The kind of a whole record that this version does not have: what follows it cannot be read either.
+    /// The kind of an intact record that is unknown to this version. The scan stops there.
     pub unknown_kind: Option<u8>,
 }
 
@@ -248,7 +247,7 @@ fn scan_batch(bytes: &[u8], file_sequence: u64, at: usize) -> Result<(Vec<FoundR
     Ok((records, end))
 }
 
-/// Whether a whole batch header exists at or after `from`.
+/// Whether an intact batch header exists at or after `from`.
 fn header_after(bytes: &[u8], file_sequence: u64, from: usize) -> bool {
     let mut at = from;
     while let Some(found) = bytes.get(at..).and_then(|rest| memchr::memchr(MAGIC[0], rest)) {

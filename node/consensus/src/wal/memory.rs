@@ -1,11 +1,10 @@
-//! The log in memory: the vote, the marks, each entry's id and location, and the newest entries themselves. Pure: no
-//! files are read or written here.
+//! The log in memory: the vote, the marks, each entry's id and location, and the newest entries themselves. Does no I/O.
 //!
 //! Invariants:
 //! - `slots` are consecutive: slot `i` is entry `first + i`.
 //! - An entry without a location on disk is in memory; only entries with a location are evicted, oldest first.
-//! - The cache has at most `cache_bytes_max` bytes of entries with a location, as they are in memory (plus the entries
-//!   without one, which the writer's bound limits).
+//! - The cache has at most `cache_bytes_max` bytes of entries with a location, as they are in memory (plus the entries without
+//!   one, which the writer's bound limits).
 //! - The index has a slot for each entry; bounds on the log count the slots: see [`FileInfo::weight_bytes`].
 
 use std::collections::{BTreeMap, VecDeque};
@@ -95,7 +94,6 @@ impl From<EntryLocation> for Written {
 pub enum Appended {
     /// New: operation `ticket` will write this many bytes.
     Unwritten {
-        /// The entry.
         entry: Arc<Entry>,
         /// Ticket of the operation.
         ticket: u64,
@@ -120,7 +118,7 @@ pub enum StoredEntry {
     },
 }
 
-/// The index and cache of the log; see the module documentation.
+/// The index and cache of the log.
 #[derive(Debug)]
 pub struct LogMemory {
     /// The last vote of the node.

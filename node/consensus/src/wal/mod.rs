@@ -1,17 +1,16 @@
 //! The write-ahead log, which makes log entries and votes durable.
 //!
-//! Contract: everything that it has reported as flushed is found again after a crash, or the log refuses to open and
-//! says so ([`WalError::CorruptBelowWatermark`]): a node must not vote with a log that has lost entries. Operations
-//! that it has not reported may be found or not, but never a later one without an earlier one.
+//! Every operation that was reported as flushed survives a crash, or else opening fails with [`WalError::CorruptBelowWatermark`]:
+//! a node must not vote with a log that has lost entries. Of the operations that were not yet reported, a prefix survives.
 //!
-//! - [`frame`]: the bytes; pure.
-//! - [`files`]: the files: creating, recovering, the reserve.
-//! - [`memory`]: the index of entries and the cache of the newest; pure. `footprint` estimates the memory of an entry.
-//! - `counters`: what is counted about the flushes.
-//! - [`writer`]: the one task or thread that writes: it drains the queue, writes and flushes once, then notifies the
-//!   waiting operations. [`direct`] writes for it where the filesystem can do so without a thread that waits.
+//! - [`frame`] encodes batches and records.
+//! - [`files`] creates and recovers the files, and manages the reserve.
+//! - [`memory`] indexes all entries and caches the newest; `footprint` estimates their memory.
+//! - `counters` keeps flush statistics.
+//! - [`writer`] does group commit: it drains the queue, writes and flushes once, and notifies the waiting operations. It uses
+//!   [`direct`] where the filesystem supports that.
 //!
-//! This module knows the types of entries and votes, not their meaning.
+//! This module stores entries and votes without interpreting them.
 
 pub mod counters;
 pub mod direct;
@@ -27,7 +26,8 @@ use std::path::PathBuf;
 /// Why the log cannot be opened. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// Flushed bytes are damaged. The node has lost promises: it must not vote under its incarnation again.
+    /// Flushed bytes are corrupt. The node may have lost votes or acknowledged entries, so it must not vote under this
+    /// incarnation again.
     #[error("log file {file} is damaged at byte {offset}, below what had been flushed", file = file.display())]
     CorruptBelowWatermark {
         /// Path of the log file.
@@ -41,7 +41,7 @@ pub enum WalError {
         /// Path of the log file.
         file: PathBuf,
     },
-    /// Whole records contradict each other: an error of the program that wrote them.
+    /// Intact records contradict each other, which indicates a bug in the version that wrote them.
     #[error("log file {file}: {reason}", file = file.display())]
     Inconsistent {
         /// Path of the log file.
@@ -49,7 +49,7 @@ pub enum WalError {
         /// How they contradict each other.
         reason: String,
     },
-    /// A later program wrote the file. Nothing is changed.
+    /// A newer version wrote the file. Nothing is changed.
     #[error(
         "log file {file} was written by a later program ({reason})",
         file = file.display()
@@ -57,7 +57,7 @@ pub enum WalError {
     UnknownVersion {
         /// Path of the log file.
         file: PathBuf,
-        /// What this program does not know.
+        /// The format, record kind or feature level that is unknown.
         reason: String,
     },
     /// A system call failed.
@@ -65,35 +65,35 @@ pub enum WalError {
     Io {
         /// The action that failed.
         doing: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The I/O error.
         error: io::Error,
     },
 }
 
-/// Where the log is written from.
+/// Where the log writer runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriterContext {
-    /// From a thread of its own, which waits for the disk.
+    /// On a dedicated thread.
     Thread,
-    /// From a task of the runtime that opens the log, if it has several threads and the filesystem writes and flushes
-    /// without a thread that waits; otherwise from a thread. The log must be closed before it is opened again.
+    /// As a task of the runtime that opens the log, if that is multi-threaded and direct writes work; otherwise on a thread. The
+    /// log must be closed before it is reopened.
     Runtime,
 }
 
 /// Options of the log.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
-    /// Where it is written from.
+    /// Where the writer runs.
     pub place: WriterContext,
     /// Size of each file. Purging removes whole files.
     pub file_bytes: u64,
-    /// Most entries in a file: each has a slot in memory.
+    /// Maximum number of entries in a file: each has a slot in memory.
     pub file_entries_max: u64,
-    /// Most bytes of memory for written entries that are cached for replication and apply.
+    /// Maximum memory for written entries that are cached for replication and apply.
     pub cache_bytes_max: u64,
-    /// Most bytes accepted and not yet flushed; above it appending waits for the disk.
+    /// Maximum number of bytes accepted and not yet flushed; above it appending waits for the disk.
     pub unflushed_bytes_max: u64,
     /// Simulates a slow disk: additional duration of each flush, in milliseconds.
     #[cfg(test)]
@@ -106,7 +106,7 @@ impl Default for WalOptions {
             place: WriterContext::Thread,
             file_bytes: 64 << 20,
             file_entries_max: 256 << 10,
-            // A second of the fastest writers; a follower that is further behind gets its entries from the disk.
+            // Holds about a second of writes at full speed. A follower that is further behind is served from disk.
             cache_bytes_max: 32 << 20,
             // Twice the bound of admission, since a follower gets the entries that several leaders in turn admitted.
             unflushed_bytes_max: 128 << 20,

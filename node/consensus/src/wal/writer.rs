@@ -1,14 +1,15 @@
 //! The one task that writes the log; it runs on the runtime of the node or on a thread of its own ([`WriterContext`]).
 //!
-//! It takes everything that is queued (up to a bound), makes one batch of it, writes and flushes it once, and then
-//! notifies all waiting operations: a thousand appends that wait together share a flush. A [`DirectWriter`] writes and
-//! flushes while other tasks continue. Where it cannot, and for what is rare or may wait for space, the writer blocks.
+//! It takes everything that is queued (up to a bound), makes one batch of it, writes and flushes it once, and then notifies all
+//! waiting operations: a thousand appends that wait together share a flush. A [`DirectWriter`] writes and flushes while other
+//! tasks continue. The writer blocks if direct writes are unavailable, and for rare steps that may wait for space, such as
+//! starting a new file.
 //!
-//! A failed write or flush is not retried: every waiting operation fails, and [`FatalSignal`] is raised. A full disk is
-//! no failure: the writer waits for space, and so do appends. A purge does not wait behind operations that wait for
-//! space, since it may free some: see [`WalWriter::purge_meanwhile`].
+//! A failed write or flush is not retried: every waiting operation fails, and [`FatalSignal`] is raised. A full disk is not a
+//! failure: the writer waits for space, and so do appends. A purge does not wait behind operations that wait for space, since it
+//! may free some: see [`WalWriter::purge_meanwhile`].
 //!
-//! [`WriterContext`]: super::Place
+//! [`WriterContext`]: super::WriterContext
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
@@ -35,7 +36,7 @@ use crate::blocking::blocking;
 use crate::fatal::{FatalError, FatalSignal};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Most bytes in one batch: flushing more takes so long that it is better left to the next flush.
+/// Maximum size of a batch, which bounds the latency of one flush.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// Idle time after which the end of the log is sealed (see [`WalWriter::seal`]).
 const IDLE_MS: u64 = 1_000;
@@ -48,14 +49,12 @@ const FULL_RETRY_MS: u64 = 200;
 pub enum Operation {
     /// Adds entries, in order.
     Append {
-        /// The entries to add.
         entries: Vec<Arc<Entry>>,
         /// Notified when they are on stable storage.
         flushed: IOFlushed<TypeConfig>,
     },
     /// Stores the vote.
     Vote {
-        /// The new vote of the node.
         vote: Vote,
         /// Notified when it is on stable storage.
         flushed: oneshot::Sender<io::Result<()>>,
@@ -74,7 +73,6 @@ pub struct Queued {
     pub ticket: u64,
     /// Encoded size, for the bounds.
     pub bytes: u64,
-    /// The operation to write.
     pub operation: Operation,
 }
 
@@ -91,7 +89,6 @@ pub struct Shared {
     pub reserve: Mutex<()>,
     /// Raised when the log is no longer reliable.
     pub fatal: FatalSignal,
-    /// Counters of the flushes.
     pub counters: Counters,
 }
 
@@ -137,7 +134,7 @@ pub struct WalWriter {
 type Places = Vec<(u64, u64, EntryLocation)>;
 
 impl WalWriter {
-    /// Makes a writer that continues in `open`. Blocking.
+    /// Creates a writer that continues in `open`. Blocking.
     pub fn new(
         shared: Arc<Shared>,
         directory: WalDirectory,
@@ -145,7 +142,7 @@ impl WalWriter {
         queue: UnboundedReceiver<Queued>,
         options: &WalOptions,
     ) -> WalWriter {
-        // Before anybody can ask: a log without its reserve counts as full.
+        // Create the reserve first, because a log without one is reported as full.
         shared.ensure_reserve(&directory);
         let written = {
             let memory = shared.memory.lock();
@@ -172,8 +169,7 @@ impl WalWriter {
         }
     }
 
-    /// Finds out whether batches can be written without a thread that waits; returns whether they can. The runtime that
-    /// this is called in must be the one of [`WalWriter::run`].
+    /// Tries to enable direct writes, and returns whether they work. Must be called in the runtime that runs [`WalWriter::run`].
     pub async fn write_directly(&mut self) -> bool {
         if DirectWriter::reach(self.open.offset, 0) > self.open.capacity_bytes {
             return false;
@@ -206,7 +202,7 @@ impl WalWriter {
             let Some(first) = first else {
                 return self.seal().await;
             };
-            // What tells the followers of the entries goes out first, and what comes meanwhile joins the batch.
+            // Let replication send the entries first. Operations that arrive meanwhile join the batch.
             tokio::task::yield_now().await;
             let (operations, stop) = self.gather(first);
             if !operations.is_empty() {
@@ -283,7 +279,7 @@ impl WalWriter {
             return Ok(false);
         };
         if !direct.continues_at(offset) {
-            // The last batch was written in the other way.
+            // The last batch was written through the page cache.
             let followed = direct.follow(&path(), offset);
             followed.map_err(io_error("open log file", path()))?;
         }
@@ -390,8 +386,8 @@ impl WalWriter {
         Ok(())
     }
 
-    /// While the disk is full, and operations wait whose first entry is `first_entry`: purges the entries before it,
-    /// all of which are written, as far as a queued purge allows. The mark is written to the end of the full file.
+    /// Runs a queued purge ahead of operations that are waiting for disk space, provided that it covers only entries before their
+    /// `first_entry`. The purge record goes into the space reserved at the end of the current file.
     fn purge_meanwhile(&mut self, first_entry: Option<u64>) -> Result<(), WalError> {
         let purged = self.shared.memory.lock().purged;
         let is_written = |upto: &LogId| first_entry.is_some_and(|first| upto.index < first);
@@ -500,13 +496,13 @@ impl WalWriter {
                 }
             }
         }
-        // The reserve is created first: content would leave no space for it.
+        // Recreate the reserve immediately, before file data takes the freed space.
         if gives_space && !self.shared.counters.reserve_held.load(Ordering::Relaxed) {
             self.shared.ensure_reserve(&self.directory);
         }
     }
 
-    /// Fails all present and later operations: the log is no longer reliable.
+    /// Fails all current and future operations: the log is no longer reliable.
     async fn fail(mut self, operations: Vec<Queued>, stop: bool, error: WalError) {
         let fatal = self.shared.fatal.raise("write the log", error);
         self.shared.flushed.notify_all();
@@ -529,8 +525,8 @@ impl WalWriter {
         }
     }
 
-    /// Writes an empty batch at the end, which the next one overwrites: its header proves that the bytes before it were
-    /// flushed, so that later damage to them is not taken for a torn write. Nothing depends on whether it is flushed.
+    /// Writes an empty batch at the end, which the next one overwrites: its header proves that the bytes before it were flushed,
+    /// so that later corruption of them is not taken for a torn write. Nothing depends on whether it is flushed.
     async fn seal(&mut self) {
         if self.sealed {
             return;

@@ -1,4 +1,4 @@
-//! Sectors and folders that cannot be read: reads of them by this test process fail with EIO.
+//! Sectors and directories that cannot be read: reads of them by this test process fail with EIO.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Torn tails and damaged bytes: damage is detected, the rest is served.
+//! Torn tails and corrupt bytes: corruption is detected, the rest is served.
 
 use std::os::unix::fs::FileExt;
 

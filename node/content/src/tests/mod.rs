@@ -1,4 +1,4 @@
-//! The content store as its callers see it, on a real disk, through crashes, damage and full disks.
+//! The chunk store as its callers see it, on a real disk, through crashes, corruption and full disks.
 
 pub(crate) mod bad_sectors;
 mod damage;

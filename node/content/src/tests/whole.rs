@@ -1,4 +1,4 @@
-//! Whole chunks, which are written past the page cache.
+//! Full-size chunks, whose writes bypass the page cache.
 
 use std::os::unix::fs::FileExt as _;
 

@@ -1,9 +1,9 @@
-//! Whole chunks go to a segment of their own, with direct writes ([`DirectFile`]).
+//! Writes full-size chunks to a separate segment, with direct I/O ([`DirectFile`]).
 //!
-//! A filesystem lets nobody else write to a file during a direct write. In the active segment that would hold up the small chunks of
-//! commands, and with them `apply`.
+//! A direct write blocks all other writes to its file. In the active segment it would delay inline chunks, and with them the
+//! state machine.
 //!
-//! All of this is optional: what is not written here, [`SegmentWriter::append`] writes, and reports why it cannot.
+//! This is only an optimization: [`SegmentWriter::append`] writes any chunk that is skipped here, and reports the errors.
 
 use std::sync::atomic::Ordering;
 
@@ -15,7 +15,7 @@ use crate::direct::{DirectFile, RECORDS_TOGETHER_MAX};
 use crate::error::ContentError;
 use crate::record::{PAGE_BYTES, encode_segment_header};
 
-/// Who holds the lock of this may write to `Tail::stream`, and end it.
+/// The lock around this value must be held to write to `Tail::stream` or to end it.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
     /// The file of that segment.
@@ -25,7 +25,7 @@ pub(super) struct Stream {
 }
 
 impl SegmentWriter {
-    /// Writes those of `chunks` that are whole, and not in the store. Not durable.
+    /// Writes those `chunks` that are full-size and not yet in the store. Does not flush.
     pub fn append_full_size<'a>(&self, chunks: impl Iterator<Item = &'a Chunk>) {
         let mut whole = Vec::from_iter(chunks.filter(|chunk| chunk.length() == CHUNK_BYTES_MAX));
         whole.sort_by_key(|chunk| chunk.id());
@@ -49,7 +49,8 @@ impl SegmentWriter {
         }
     }
 
-    /// Lets the segment of whole chunks be sealed, which frees what it has not used. Returns whether there is one.
+    /// Marks the segment for full-size chunks for sealing, which frees its unused space. Returns whether there was such a
+    /// segment.
     pub(super) fn end_stream(&self) -> bool {
         self.end_stream_locked(&mut self.stream.lock())
     }
@@ -60,7 +61,7 @@ impl SegmentWriter {
         tail.stream.take().map(|ended| tail.full.push(ended)).is_some()
     }
 
-    /// Writes the first of `chunks` with one call; returns how many.
+    /// Writes a prefix of `chunks` with one system call, and returns its length.
     fn write_together(&self, stream: &mut Stream, chunks: &[&Chunk]) -> Result<usize, ContentError> {
         let (mut open, file) = self.stream_with_space(stream)?;
         let from = open.end;
@@ -91,7 +92,7 @@ impl SegmentWriter {
             .expect("it ends under the lock of the stream");
         for (chunk, layout, _) in &records {
             let entry = open.add(chunk, *layout);
-            // Another thread may have appended it meanwhile. Then this record is superseded, or supersedes, at the next opening.
+            // Another thread may have appended the chunk meanwhile. The next startup then drops one of the two records.
             if !self.index.contains(chunk.id()) {
                 self.index.insert(&open.segment, &entry);
             }
@@ -100,10 +101,10 @@ impl SegmentWriter {
         Ok(records.len())
     }
 
-    /// Returns the segment for the next whole chunk, and its file.
+    /// Returns the segment for the next full-size chunk, and its file.
     ///
     /// # Errors
-    /// [`ContentError::NoSpace`] also if the disk is too short of space for two segments that are not used up.
+    /// [`ContentError::NoSpace`] also if the disk is too short of space for two open segments.
     fn stream_with_space<'a>(
         &self,
         stream: &'a mut Stream,

@@ -1,4 +1,4 @@
-//! Which inodes change hands so often that a lease on them costs more than it saves.
+//! Detects inodes that are recalled so often that a lease on them costs more than it saves.
 //!
 //! Such an inode is not leased for a while: its calls then cost one round trip each, and wait for no other session.
 
@@ -17,7 +17,6 @@ struct Conflicts {
     by: SessionId,
 }
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub(super) struct Contention(Map<InodeNumber, Conflicts>);
@@ -57,8 +56,8 @@ impl Contention {
         }
     }
 
-    /// Notes a change of `inode` that recalled nothing. While sessions take turns at a contended inode, it stays contended, because
-    /// each of their changes would recall the lease of the other.
+    /// Records a change of `inode` that recalled nothing. While sessions take turns at a contended inode, it stays contended,
+    /// because each of their changes would recall the lease of the other.
     pub(super) fn note_change(
         &mut self,
         options: &LeaseOptions,

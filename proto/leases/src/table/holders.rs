@@ -1,9 +1,9 @@
-//! The holders of write leases over time: they are asked to return idle leases, and evicted when they stay silent.
+//! Monitors the holders of write leases: recalls idle leases, and measures silence so that unresponsive holders can be evicted.
 //!
-//! A holder is asked about each lease within [`super::LeaseOptions::idle_check`], so a healthy one is never silent for long. One that
-//! cannot answer yet, because it has much to commit over a slow link, shows progress with each put and command.
+//! Each lease is checked every [`super::LeaseOptions::idle_check`], so a healthy holder is never silent for long. A holder that
+//! cannot respond yet, because it has much to commit over a slow link, shows progress with each put and command.
 //!
-//! The caller decides which time counts: it lets time pass only while this leader has a quorum.
+//! The caller advances the time only while this leader has a quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,15 +27,15 @@ impl LeaseTable {
         holder.is_some_and(|holder| !holder.leases.is_empty())
     }
 
-    /// Notes that the cluster has begun to work on a put or a command of `session`. Returns whether the session is a holder; only
-    /// then [`LeaseTable::end_work`] must follow.
+    /// Records that the cluster has begun to work on a put or a command of `session`. Returns whether the session is a holder;
+    /// only then [`LeaseTable::end_work`] must follow.
     pub fn begin_work(&mut self, session: SessionId) -> bool {
         let holder = self.writes.holders.get_mut(&session);
         holder.map(|holder| holder.in_flight += 1).is_some()
     }
 
-    /// Ends what [`LeaseTable::begin_work`] has begun. Work that failed is no progress: a holder that cannot commit for lack of
-    /// space must not block the others forever.
+    /// The counterpart of [`LeaseTable::begin_work`]. Failed work does not count as progress: a holder that cannot commit for
+    /// lack of space must not block the others forever.
     pub fn end_work(&mut self, session: SessionId, has_succeeded: bool) {
         if let Some(holder) = self.writes.holders.get_mut(&session) {
             holder.in_flight = holder.in_flight.saturating_sub(1);
@@ -45,8 +45,8 @@ impl LeaseTable {
         }
     }
 
-    /// Adds `step` to the silence of the holders. Returns the recalls to send: questions about idle leases, and again those that have
-    /// been open for the length of a read lease, because a notice may be dropped.
+    /// Adds `step` to the silence of the holders. Returns the recalls to send: checks for idle leases, and repeats of recalls
+    /// that have been open for the length of a read lease, because a notice may be dropped.
     pub fn pass_time(&mut self, step: Duration, now: Time) -> Vec<(SessionId, Recall)> {
         self.sharing.expire(now);
         let (mut recalls, mut checks) = (Vec::new(), Vec::new());
@@ -60,7 +60,8 @@ impl LeaseTable {
                     recalls.push((*session, open.recall.clone()));
                 }
             }
-            // The commit of open files may wait for another holder. Meanwhile the answers to these questions show that this one lives.
+            // Committing open files may have to wait for another holder. Meanwhile, responses to idle checks show that this
+            // holder is alive.
             let mut scopes = holder.open.values().map(|open| &open.recall.scope);
             let may_ask = scopes.all(|scope| matches!(scope, RecallScope::Writes(none) if none.is_empty()));
             let mut due = Vec::new();

@@ -1,11 +1,12 @@
 //! The parts of quotas that are reserved for the holders of write leases.
 //!
-//! A deferred change cannot be rejected, so its growth is admitted in advance: a session gets a write lease below a quota only together
-//! with an allowance, and never has more than that in its write-back queue.
+//! A deferred change cannot be rejected, so its growth is admitted in advance: a session gets a write lease below a quota only
+//! together with an allowance, and never has more than that in its write-back queue.
 //!
-//! Invariant: what a quota has left covers all allowances below it and all other commands in flight. A command that would break this
-//! waits until the holders have returned their leases. A commit of deferred changes that breaks it recalls them before its response,
-//! so that no queue is refilled. The log does not record allowances, so a new leader assumes the maximum for each inherited holder.
+//! Invariant: the unused part of a quota covers all allowances below it and all other commands in flight. A command that would
+//! break this waits until the holders have returned their leases. A commit of deferred changes that breaks it recalls them before
+//! its response, so that no queue is refilled. The log does not record allowances, so a new leader assumes the maximum for each
+//! inherited holder.
 
 use quorumfs_proto::lease::{Allowance, Recall};
 use quorumfs_proto::quota::Quota;
@@ -20,7 +21,7 @@ const ALLOWANCE_MIN: Allowance = Allowance {
     inodes: 8,
 };
 
-/// What a quota has left.
+/// The unused part of a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaSpace {
     /// The directory with the quota.
@@ -42,12 +43,11 @@ impl From<&Quota> for QuotaSpace {
     }
 }
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub(super) struct Reserves {
     quotas: Map<InodeNumber, Reserve>,
-    /// The last applied entry when a command below a quota ended last. An earlier state may show too much room.
+    /// The applied index when a command under a quota last completed. An earlier state may overstate the free space.
     changed_at: u64,
 }
 
@@ -92,7 +92,7 @@ impl Reserves {
                 continue;
             }
             let taken = reserve.map(Reserve::total).unwrap_or_default();
-            // Half, so that the holder can commit a whole queue before it is recalled, and others find room too.
+            // Half, so that the holder can commit a whole queue before it is recalled, and others find space too.
             let half = room
                 .left
                 .with(taken, |left, taken| left.saturating_sub(taken) / 2);
@@ -136,7 +136,7 @@ impl LeaseTable {
         self.recall_uncovered(quota_spaces, now, &mut Vec::new());
     }
 
-    /// Notes that a command in flight may add `growth` to the quotas of these directories, until [`LeaseTable::end_claim`].
+    /// Records that a command in flight may add `growth` to the quotas of these directories, until [`LeaseTable::end_claim`].
     pub fn begin_claim(&mut self, quotas: &[InodeNumber], growth: Allowance) {
         for directory in quotas {
             self.reserves
@@ -148,7 +148,7 @@ impl LeaseTable {
         }
     }
 
-    /// Ends what [`LeaseTable::begin_claim`] has noted.
+    /// Removes a claim made by [`LeaseTable::begin_claim`].
     pub fn end_claim(&mut self, quotas: &[InodeNumber], growth: Allowance) {
         self.reserves.changed_at = self.through;
         for directory in quotas {

@@ -1,7 +1,7 @@
-//! Which directories several sessions have used recently.
+//! Tracks the directories that several sessions have used recently.
 //!
-//! Such a directory gets no write lease. A lease there would bounce between the mounts, and a holder that vanishes would block a path
-//! that the others need.
+//! Such a directory gets no write lease. A lease there would bounce between the mounts, and a holder that vanishes would block a
+//! path that the others need.
 
 use quorumfs_proto::{InodeNumber, SessionId};
 
@@ -14,7 +14,6 @@ const DIRECTORIES_MAX: usize = 256 << 10;
 /// A session, and the time until which its use of a directory counts.
 type Use = (SessionId, Time);
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub(super) struct Sharing {
@@ -42,7 +41,7 @@ impl Sharing {
 }
 
 impl LeaseTable {
-    /// Notes that `session` has looked into `directory`, changed a name in it, or waited for its write lease.
+    /// Records that `session` has looked into `directory`, changed a name in it, or waited for its write lease.
     pub fn note_use(&mut self, session: SessionId, directory: InodeNumber, now: Time) {
         let uses = &mut self.sharing.uses;
         if self.options.shared_for.is_zero()

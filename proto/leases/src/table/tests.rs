@@ -1,4 +1,4 @@
-//! Stories of the table: who gets leases, who waits for whom, and for how long.
+//! Scenarios for the lease table: which sessions get leases, which must wait, and for how long.
 
 use quorumfs_proto::Name;
 use quorumfs_proto::lease::ContentChange;

@@ -1,15 +1,15 @@
 //! Write leases: the right of one session to defer its changes of a directory or a file.
 //!
-//! Its programs get their responses immediately, and the cluster learns of the changes within a second. Before any other session is
-//! told about the inode, or changes it, the lease is recalled, and the holder commits them.
+//! The session's applications get their responses immediately, and the cluster learns of the changes within a second. Before any
+//! other session is told about the inode, or changes it, the lease is recalled, and the holder commits its changes.
 //!
 //! Invariants:
-//! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to answer a recall
-//!   of it, or has a call in progress that needs it. Then what the holder knows of it is true.
+//! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to answer a recall of it, or
+//!   has a call in progress that needs it. The holder's cached state of the inode is therefore current.
 //! - A lease is granted only after the log has recorded it, so that it outlasts this leader.
 //! - A call of another session that needs the inode is executed after the lease has ended. A query is repeated after that.
-//! - A lease ends only when it is returned, or when its holder is evicted or ends ([`super::holders`]). It does not expire with the
-//!   read leases of its holder.
+//! - A lease ends only when it is returned, or when its holder is evicted or ends ([`super::holders`]). It does not expire with
+//!   the read leases of its holder.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,6 @@ use crate::{Map, Time};
 /// Stands for all inodes in a list of needed ones: a command that removes a tree or sets a quota concerns inodes that are not known.
 pub const ANY_DIRECTORY: InodeNumber = InodeNumber(0);
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub(super) struct Writes {
@@ -34,11 +33,11 @@ pub(super) struct Writes {
     pub(super) owners: Map<InodeNumber, SessionId>,
     /// The sessions that have leases or open recalls of them.
     pub(super) holders: Map<SessionId, Holder>,
-    /// Index of the last entry when a lease ended last. An earlier state may lack names that nobody defers any more.
+    /// The applied index when a write lease last ended. An earlier state may lack names that have since been committed.
     ended_at: u64,
     /// Records up to this index may have been removed from the log's state, so they justify no new lease.
     pub(super) trimmed_through: u64,
-    /// What the calls in progress need, once for each call.
+    /// For each inode, the session of every call in progress that needs it.
     needed: Map<InodeNumber, SmallVec<[SessionId; 1]>>,
 }
 
@@ -51,7 +50,7 @@ pub(super) struct Holder {
     pub(super) is_draining: bool,
     /// The time with a quorum since its last progress.
     pub(super) silent_for: Duration,
-    /// Its commands and puts that the cluster is working on: the wait for these is not the holder's silence.
+    /// The holder's commands and puts in progress. Time spent on them does not count as silence.
     pub(super) in_flight: u32,
 }
 
@@ -84,7 +83,7 @@ impl Writes {
         holder.into_iter().flat_map(|holder| holder.open.values())
     }
 
-    /// Notes that leases have ended after the entry `through` was applied.
+    /// Records that leases have ended after the entry `through` was applied.
     pub(super) fn ended(&mut self, through: u64) {
         self.ended_at = through;
     }
@@ -97,15 +96,15 @@ impl Writes {
 }
 
 impl LeaseTable {
-    /// Notes that a call of `session` needs `inodes`, until [`LeaseTable::end_call`]: no other session gets a write lease
-    /// on them meanwhile.
+    /// Records that a call of `session` needs `inodes`, until [`LeaseTable::end_call`]: no other session gets a write lease on
+    /// them meanwhile.
     pub fn begin_call(&mut self, session: SessionId, inodes: &[InodeNumber]) {
         for inode in inodes {
             self.writes.needed.entry(*inode).or_default().push(session);
         }
     }
 
-    /// Ends what [`LeaseTable::begin_call`] has noted.
+    /// The counterpart of [`LeaseTable::begin_call`].
     pub fn end_call(&mut self, session: SessionId, inodes: &[InodeNumber]) {
         for inode in inodes {
             let Some(sessions) = self.writes.needed.get_mut(inode) else {
@@ -233,7 +232,8 @@ impl LeaseTable {
         }
     }
 
-    /// Notes that `session` has answered the recall `number`, if that is one of write leases, and has given up `released` as well.
+    /// Records that `session` has answered the recall `number`, if that is one of write leases, and has given up `released` as
+    /// well.
     pub(super) fn writes_returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
         let Some(holder) = self.writes.holders.get_mut(&session) else {
             return;
@@ -246,7 +246,7 @@ impl LeaseTable {
             RecallScope::Writes(inodes) => &inodes[..],
             _ => &[],
         };
-        // A lease that was granted after the recall is not meant.
+        // A lease granted after the recall is not affected.
         let has_ended = |inode: &&InodeNumber| {
             holder.leases.get(inode).is_some_and(|write| match write.recall {
                 Some(recall) => recall == number,
@@ -257,8 +257,8 @@ impl LeaseTable {
         self.remove_writes(session, &ended);
     }
 
-    /// Whether the state at the index `as_of` may lack names that were deferred when it was read, although nobody defers
-    /// them any more. Must be asked after [`LeaseTable::recall_writes`].
+    /// Whether the state at index `as_of` may lack names that were deferred when it was read and have since been committed. Call
+    /// this after [`LeaseTable::recall_writes`].
     pub fn may_lack_names(&self, as_of: u64) -> bool {
         as_of < self.writes.ended_at
     }
@@ -268,7 +268,7 @@ impl LeaseTable {
         self.inherited.get(&session).is_some_and(|until| *until > now)
     }
 
-    /// Returns the number of the next recall, which an answer with write leases carries.
+    /// Returns the number of the next recall, which a response with write leases carries.
     pub fn next_recall(&self) -> u64 {
         self.next_recall
     }
@@ -299,7 +299,7 @@ impl LeaseTable {
         }
     }
 
-    /// Makes a recall of write leases of `session` that stays open until it is answered.
+    /// Creates a recall of write leases of `session` that stays open until it is answered.
     pub(super) fn open_write_recall(&mut self, session: SessionId, scope: RecallScope, now: Time) -> Recall {
         let recall = self.new_recall(scope);
         let holder = self.writes.holders.entry(session).or_default();
@@ -319,8 +319,8 @@ impl LeaseTable {
         recall
     }
 
-    /// Recalls the write leases of other sessions on what a call of `session` needs; adds the recalls to send to `recalls`. Returns
-    /// the time at which to ask again, if nothing is returned before; `None` if there are none (any more).
+    /// Recalls the write leases of other sessions on the inodes that a call of `session` needs; adds the recalls to send to
+    /// `recalls`. Returns when to check again unless a lease is returned sooner, or `None` if no lease is in the way.
     ///
     /// A leader of an earlier version did not record its write leases, so the call also waits for the leases of earlier leaders.
     pub fn recall_writes(

@@ -1,4 +1,4 @@
-//! What the TLS files had at one moment, and the settings of rustls that follow from it.
+//! Parses the TLS files and builds the rustls configurations from them.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use x509_parser::parse_x509_certificate;
 
 use crate::tls::TlsFiles;
 
-/// A file and its content.
+/// A file and its contents.
 #[derive(PartialEq)]
 struct Text {
     path: PathBuf,
@@ -47,7 +47,7 @@ impl Text {
     }
 }
 
-/// The content of [`TlsFiles`].
+/// The contents of [`TlsFiles`].
 #[derive(PartialEq)]
 pub struct Texts {
     authority: Text,
@@ -66,16 +66,16 @@ impl Texts {
     }
 }
 
-/// Files that belong together, ready for handshakes.
+/// A consistent set of TLS files, ready for handshakes.
 pub struct Material {
     pub texts: Texts,
     pub client: Arc<ClientConfig>,
     pub grpc: Arc<ServerConfig>,
     pub http: Arc<ServerConfig>,
-    /// The URIs among the names of the own certificate.
+    /// The URI subject alternative names of this process's certificate.
     pub uris: Vec<String>,
     pub ends_unix_s: i64,
-    /// Why somebody who trusts the same authority would refuse the own certificate now.
+    /// The error, if this process's certificate does not verify against the configured CA.
     pub refusal: Option<rustls::Error>,
 }
 
@@ -97,7 +97,7 @@ impl Material {
     pub fn of(texts: Texts) -> anyhow::Result<Material> {
         let provider = Arc::new(crypto_provider());
         let mut authorities = RootCertStore::empty();
-        // While one authority replaces another the file has both.
+        // During a CA rotation, the file contains both CAs.
         let mut ends_unix_s = i64::MIN;
         for certificate in texts.authority.certificates()? {
             ends_unix_s = ends_unix_s.max(expiry_of(&certificate));
@@ -138,7 +138,7 @@ impl Material {
                 .with_client_cert_verifier(clients.build()?);
             let mut server = match own.clone() {
                 Some(own) => server.with_cert_resolver(own),
-                // It knows no name, so every handshake fails.
+                // This resolver has no certificates, so every handshake fails.
                 None => server.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())),
             };
             server.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -156,13 +156,13 @@ impl Material {
     }
 }
 
-/// Whether a certificate can be used at all is for rustls to say.
+/// Returns the expiry time. An unparsable certificate is left for rustls to reject.
 fn expiry_of(certificate: &[u8]) -> i64 {
     parse_x509_certificate(certificate)
         .map_or(i64::MAX, |(_, parsed)| parsed.validity().not_after.timestamp())
 }
 
-/// Returns the URIs among the names of a certificate; none if it cannot be read.
+/// Returns the URI subject alternative names of a certificate, or none if it cannot be parsed.
 pub fn uris_of(certificate: &CertificateDer<'_>) -> Vec<String> {
     let parsed = EndEntityCert::try_from(certificate);
     let uris = parsed.iter().flat_map(|parsed| parsed.valid_uri_names());

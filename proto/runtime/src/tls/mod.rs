@@ -1,10 +1,10 @@
-//! The certificates of a node or a mount, for both sides of a connection.
+//! The TLS certificates of a node or a mount, reloaded when their files change.
 //!
-//! Each new connection uses what the files had last; open connections go on. Files that cannot be used, such as a certificate
-//! whose key has not been copied yet, replace nothing. The handshake of a client is done here and not by tonic, whose channels
-//! keep the certificate with which they were made.
+//! New connections use the most recently loaded files; open connections are unaffected. Unusable files, such as a certificate
+//! whose key has not been copied yet, are ignored. This module performs the client handshake itself, because a tonic channel
+//! keeps the certificate with which it was created.
 //!
-//! This crate does not know what a certificate permits, nor what is sent.
+//! Authorization is up to the callers.
 
 mod material;
 #[cfg(test)]
@@ -26,20 +26,20 @@ use tracing::{info, warn};
 use self::material::{Material, Texts};
 pub use self::material::{install_crypto_provider, uris_of};
 
-/// Interval at which the files are compared with what is in use. No notification tells of all ways to replace a file.
+/// Interval at which the files are reread. File notifications would miss some ways of replacing a file.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Most time for a handshake: a peer that hangs, or was switched off after it had accepted, never answers.
+/// Timeout of a handshake, in case the peer hangs or loses power after accepting the connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A certificate that ends within so many days is to be renewed.
+/// A certificate that expires within this many days is due for renewal.
 const ENDS_SOON_DAYS: i64 = 30;
 const DAY_S: i64 = 86_400;
 
 /// The files for mutual TLS, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The authority that signs the certificates of nodes and clients.
+    /// The CA that signs the certificates of nodes and clients.
     pub authority: PathBuf,
-    /// This program's own certificate; a client may have none.
+    /// This process's certificate; optional for a client.
     pub identity: Option<IdentityFiles>,
 }
 
@@ -52,16 +52,16 @@ pub struct IdentityFiles {
     pub key: PathBuf,
 }
 
-/// What a port serves.
+/// The protocol of a listening port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// gRPC: a client must show a certificate.
+    /// gRPC: a client certificate is required.
     Grpc,
-    /// HTTP: a client may show a token instead, later.
+    /// HTTP: a client may authenticate with a token instead.
     Http,
 }
 
-/// The present content of [`TlsFiles`].
+/// The currently loaded [`TlsFiles`].
 pub struct Certificates {
     files: TlsFiles,
     present: Mutex<Arc<Material>>,
@@ -79,7 +79,7 @@ impl Certificates {
     /// # Errors
     /// The file that cannot be used, and why.
     pub fn read(files: &TlsFiles) -> anyhow::Result<Arc<Certificates>> {
-        // A mount leaves its working directory.
+        // Make the paths absolute, because a mount changes its working directory.
         let mut files = files.clone();
         let own = files
             .identity
@@ -92,7 +92,7 @@ impl Certificates {
         Ok(Arc::new(Certificates { files, present }))
     }
 
-    /// Takes up changed files, and logs once a day what somebody must mend; never returns.
+    /// Reloads changed files, and logs a persistent problem once a day. Never returns.
     pub async fn follow_files(self: Arc<Self>) {
         let mut told: Option<(String, Instant)> = None;
         loop {
@@ -120,7 +120,7 @@ impl Certificates {
                 anyhow::bail!("the new certificate lacks the role {lost}");
             }
             anyhow::ensure!(next.ends_unix_s > now_unix_s(), "the new certificate has ended");
-            // A client's certificate may never have been of the authority that signs the servers'.
+            // Reject only a new mismatch: a client's certificate may come from a different CA than the servers'.
             if let (Some(refusal), None) = (&next.refusal, &before.refusal) {
                 anyhow::bail!("the new certificate and the authority do not fit together ({refusal})");
             }
@@ -134,7 +134,7 @@ impl Certificates {
         self.present.lock().clone()
     }
 
-    /// Returns when the own certificate or the authority ends, whichever is first, in seconds since 1970.
+    /// Returns when the certificate or its CA expires, whichever is first, in seconds since 1970.
     pub fn ends_unix_s(&self) -> i64 {
         self.present().ends_unix_s
     }
@@ -163,7 +163,8 @@ impl Certificates {
     }
 }
 
-/// Returns the rest of a sentence about a certificate that ends at this time, if it is to be renewed now.
+/// If a certificate with this expiry time is due for renewal, returns the predicate of a warning, such as "has expired: renew
+/// it".
 pub fn ending(ends_unix_s: i64) -> Option<String> {
     let when = match ends_unix_s.saturating_sub(now_unix_s()).div_euclid(DAY_S) {
         ENDS_SOON_DAYS.. => return None,
@@ -181,7 +182,7 @@ fn now_unix_s() -> i64 {
         .as_secs() as i64
 }
 
-/// Whether the server at `address` answers the beginning of plain gRPC with an alert of TLS.
+/// Whether the server at `address` responds to a plaintext HTTP/2 preface with a TLS alert.
 pub async fn demands_tls(address: &str) -> bool {
     /// The type of such a record (RFC 8446, section 5.1).
     const ALERT: u8 = 21;

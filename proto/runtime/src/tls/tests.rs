@@ -1,4 +1,4 @@
-//! Which changes of the files are taken up, and that a handshake has an end.
+//! Reloading of changed TLS files, and the handshake timeout.
 
 use std::path::Path;
 use std::sync::Arc;

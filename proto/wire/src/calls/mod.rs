@@ -1,6 +1,6 @@
 //! Calls over bidirectional streams: the client side and the server side, shared by all protocols.
 //!
-//! - [`Multiplexer`]: numbers calls, sends them over a stream and delivers the answers.
+//! - [`Multiplexer`]: numbers calls, sends them over a stream and delivers the responses.
 //! - [`NodeCalls`]: the calls to one node, over consecutive streams.
 //! - [`answer_calls`]: answers a stream of calls; [`answer_calls_with_reports`] also reports progress meanwhile.
 //!

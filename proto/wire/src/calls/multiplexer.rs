@@ -1,17 +1,17 @@
 //! The client side: many concurrent calls over one bidirectional stream, answered in any order.
 //!
 //! Contract:
-//! - **Answers.** A call ends once: with its answer or with a [`CallError`].
-//! - **Order.** Calls enter each stream in the order of submission. Answers come in any order.
-//! - **End of a stream.** [`Multiplexer::detach`] ends the calls that were sent over [`Limits::streams_max`] streams.
-//!   The others are sent over the next stream. A request may therefore arrive several times, with [`Limits::resend`]
-//!   also on one stream, so it must be idempotent.
-//! - **Cancellation.** Dropping a [`PendingCall`] withdraws the call: it is not sent again. If it was sent on the
-//!   current stream, what it holds (`H`, for example a permit) is released with its answer or with the end of the
-//!   stream, because until then its bytes may be in a queue.
-//! - **Backpressure.** [`Multiplexer::submit`] never waits. The callers bound the number of calls. The queue to the
-//!   stream has a separate bound; a call that does not fit is sent by [`Multiplexer::resend_due`], or ends as
-//!   [`CallError::QueueFull`] if nothing is resent.
+//! - **Responses.** A call ends once: with its response or with a [`CallError`].
+//! - **Order.** Calls enter each stream in the order of submission. Responses come in any order.
+//! - **End of a stream.** [`Multiplexer::detach`] ends the calls that were sent over [`Limits::streams_max`] streams. The others
+//!   are sent over the next stream. A request may therefore arrive several times, with [`Limits::resend`] also on one stream, so
+//!   it must be idempotent.
+//! - **Cancellation.** Dropping a [`PendingCall`] withdraws the call: it is not sent again. If it was sent on the current stream,
+//!   what it holds (`H`, for example a permit) is released with its response or with the end of the stream, because until then
+//!   its bytes may be in a queue.
+//! - **Backpressure.** [`Multiplexer::submit`] never waits. The callers bound the number of calls. The queue to the stream has a
+//!   separate bound; a call that does not fit is sent by [`Multiplexer::resend_due`], or ends as [`CallError::QueueFull`] if
+//!   nothing is resent.
 //!
 //! A call costs one queue entry and one oneshot channel, and no task. The lock is never held across an await.
 
@@ -28,7 +28,7 @@ use tonic::Status;
 
 use super::Numbered;
 
-/// Why a call has no answer.
+/// Why a call has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The connection could not be made, or it broke; with the reason.
@@ -56,7 +56,7 @@ impl From<&Status> for CallError {
 
 /// Returns the message of `status` with the messages of its sources, which name the cause of a "transport error".
 pub fn describe(status: &Status) -> String {
-    // tonic's words for an answer that is not gRPC: it came from the REST port of a node, or from another server.
+    // tonic's words for a response that is not gRPC: it came from the REST port of a node, or from another server.
     let foreign = ["grpc-status header missing", "invalid compression flag"];
     if foreign.iter().any(|words| status.message().contains(words)) {
         return String::from("it speaks HTTP, not gRPC; use the gRPC port of the node, such as 3030");
@@ -73,7 +73,7 @@ pub fn describe(status: &Status) -> String {
     text
 }
 
-/// Returns the next answer of a stream.
+/// Returns the next response of a stream.
 ///
 /// # Errors
 /// The error with which the stream ended.
@@ -86,10 +86,10 @@ pub async fn next_reply<R>(
     }
 }
 
-/// When a call without an answer is sent again on the same stream.
+/// When a call without a response is sent again on the same stream.
 #[derive(Clone, Copy, Debug)]
 pub struct Resend {
-    /// Time after which a call is first sent again. It doubles with each sending on one stream.
+    /// Time after which a call is first sent again. It doubles with each transmission on one stream.
     pub after: Duration,
     /// Upper bound of that time.
     pub after_max: Duration,
@@ -98,9 +98,9 @@ pub struct Resend {
 /// Bounds of a [`Multiplexer`].
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most requests in the queue to the stream.
+    /// Maximum number of requests in the queue to the stream.
     pub queue_max: usize,
-    /// Most streams over which one call is sent.
+    /// Maximum number of streams over which one call is sent.
     pub streams_max: u32,
     /// When a call is sent again on one stream; `None` means never.
     pub resend: Option<Resend>,
@@ -120,8 +120,8 @@ pub trait OnSend<Q, H>: Send {
 /// Sends requests unchanged.
 impl<Q, H> OnSend<Q, H> for () {}
 
-/// Concurrent calls with requests `Q` and answers `A`. Each call holds an `H` while it is outstanding; `S` completes
-/// requests just before they are sent. The module documentation has the contract.
+/// Concurrent calls with requests `Q` and responses `A`. Each call holds an `H` while it is outstanding; `S` completes requests
+/// just before they are sent. The module documentation has the contract.
 pub struct Multiplexer<Q, A, H = (), S = ()> {
     limits: Limits,
     state: Mutex<State<Q, A, H, S>>,
@@ -135,7 +135,7 @@ struct State<Q, A, H, S> {
     outstanding: BTreeMap<u64, Call<Q, A, H>>,
     /// Queue to the current stream.
     outbound: Option<mpsc::Sender<Q>>,
-    /// Time of the last answer on the current stream; before the first one, when the stream began.
+    /// Time of the last response on the current stream; before the first one, when the stream began.
     last_reply: Instant,
     on_send: S,
     closed: bool,
@@ -194,7 +194,7 @@ pub struct PendingCall<'a, Q, A, H, S> {
 }
 
 impl<Q, A, H, S> PendingCall<'_, Q, A, H, S> {
-    /// Waits for the answer; returns it with the number of times the request was sent.
+    /// Waits for the response; returns it with the number of times the request was sent.
     ///
     /// # Errors
     /// A [`CallError`]. The request may have arrived all the same, except after [`CallError::QueueFull`].
@@ -247,8 +247,8 @@ where
         }
     }
 
-    /// Submits `request`: it is sent at once if there is a stream, otherwise over the next one. `held` is kept until
-    /// the call ends.
+    /// Submits `request`: it is sent immediately if there is a stream, otherwise over the next one. `held` is kept until the call
+    /// ends.
     pub fn submit(&self, mut request: Q, held: H) -> PendingCall<'_, Q, A, H, S> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -329,7 +329,7 @@ where
         ReceiverStream::new(requests)
     }
 
-    /// Notes that the node accepted the stream: silence is measured from now.
+    /// Records that the node accepted the stream: silence is measured from now.
     pub fn opened(&self) {
         self.state.lock().last_reply = Instant::now();
     }
@@ -372,20 +372,20 @@ where
         self.end_all(&CallError::Closed);
     }
 
-    /// Ends a call with its answer. An unknown `call_id` is ignored.
+    /// Ends a call with its response. An unknown `call_id` is ignored.
     pub fn answer(&self, call_id: u64, answer: A) {
         let mut state = self.state.lock();
         state.last_reply = Instant::now();
         let call = state.outstanding.remove(&call_id);
         drop(state);
         if let Some(call) = call {
-            // Fails if the caller dropped the call, which is no error.
+            // The caller may have dropped the call.
             let _ = call.answer.send(Ok((answer, call.sends)));
         }
     }
 
-    /// Notes that an answer to a call arrived, without ending the call. Returns a copy of what the call holds, if it
-    /// is outstanding.
+    /// Records that a response to a call arrived, without ending the call. Returns a copy of what the call holds, if it is
+    /// outstanding.
     pub fn note_reply(&self, call_id: u64) -> Option<H>
     where
         H: Clone,
@@ -395,8 +395,8 @@ where
         state.outstanding.get(&call_id).map(|call| call.held.clone())
     }
 
-    /// Notes a progress report: the calls from `pending_from` on are in transit or being processed. They are resent only after
-    /// the longest delay, or when a later report shows that their answer is lost.
+    /// Records a progress report: the calls from `pending_from` on are in transit or being processed. They are resent only after
+    /// the longest delay, or when a later report shows that their response is lost.
     pub fn note_progress(&self, pending_from: u64) {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -438,8 +438,7 @@ where
         }
     }
 
-    /// Start of the current silence: calls are outstanding and no answer has arrived since. `None` if no call is
-    /// outstanding.
+    /// Start of the current silence: calls are outstanding and no response has arrived since. `None` if no call is outstanding.
     pub fn silent_since(&self) -> Option<Instant> {
         let state = self.state.lock();
         let (_, oldest) = state.outstanding.first_key_value()?;

@@ -1,9 +1,9 @@
 //! The calls of one kind to one node, over consecutive streams.
 //!
-//! A stream is opened for the first call. After a stream ends, the next call opens another, not before
-//! [`NodeLimits::pause`] has passed. If calls are outstanding and nothing arrives for [`NodeLimits::silence_max`]
-//! (including the time to open the stream), the stream is closed and its calls end as [`CallError::Timeout`]; they are
-//! not sent over another stream. Answers, progress reports and the bytes of a large answer all end a silence.
+//! A stream is opened for the first call. After a stream ends, the next call opens another, not before [`NodeLimits::pause`] has
+//! passed. If calls are outstanding and nothing arrives for [`NodeLimits::silence_max`] (including the time to open the stream),
+//! the stream is closed and its calls end as [`CallError::Timeout`]; they are not sent over another stream. Responses, progress
+//! reports and the bytes of a large response all end a silence.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,11 +20,11 @@ use super::multiplexer::{CallError, Limits, Multiplexer, next_reply};
 /// Bounds of [`NodeCalls`].
 #[derive(Clone, Copy, Debug)]
 pub struct NodeLimits {
-    /// Most requests in the queue to the stream.
+    /// Maximum number of requests in the queue to the stream.
     pub queue_max: usize,
-    /// Most streams over which one call is sent.
+    /// Maximum number of streams over which one call is sent.
     pub streams_max: u32,
-    /// Time without an answer, while calls are outstanding, after which the node is considered unreachable.
+    /// Time without a response, while calls are outstanding, after which the node is considered unreachable.
     pub silence_max: Duration,
     /// Time between the end of a stream and the start of the next, so that a node that is down is not called in a
     /// tight loop.
@@ -44,8 +44,8 @@ where
     R: Numbered + Send + 'static,
     H: Send + 'static,
 {
-    /// Creates the calls; `open` opens a stream for the given requests. Must be called in a tokio runtime, which runs
-    /// the task that reads the answers. `arrivals` shows the bytes that the connection receives.
+    /// Creates the calls; `open` opens a stream for the given requests. Must be called in a tokio runtime, which runs the task
+    /// that reads the responses. `arrivals` shows the bytes that the connection receives.
     pub fn new<Open, Opening, Replies>(
         limits: NodeLimits,
         arrivals: Activity,
@@ -91,7 +91,7 @@ where
         silent_since(&self.calls, &self.arrivals).map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Sends `request` and returns the answer; `held` is kept until the call ends.
+    /// Sends `request` and returns the response; `held` is kept until the call ends.
     ///
     /// # Errors
     /// A [`CallError`].
@@ -107,7 +107,7 @@ impl<Q, R, H> Drop for NodeCalls<Q, R, H> {
     }
 }
 
-/// Delivers answers until the stream ends; returns why it ended.
+/// Delivers responses until the stream ends; returns why it ended.
 async fn deliver_replies<Q, R, H>(
     opening: impl Future<Output = Result<Response<impl Stream<Item = Result<R, Status>> + Unpin>, Status>>,
     calls: &Multiplexer<Q, R, H>,

@@ -1,8 +1,8 @@
 //! Progress reports: how a server shows that it is slow and not stuck.
 //!
 //! A client cannot see how far a large request has got, or what the server does with it. So the server sends a report every
-//! [`INTERVAL`] in which bytes have arrived or its work has advanced. An idle or stuck server sends none, and the client's timeouts
-//! measure the time since the last answer or report. Only clients that ask for them get reports.
+//! [`INTERVAL`] in which bytes have arrived or its work has advanced. An idle or stuck server sends none, and the client's
+//! timeouts measure the time since the last response or report. Only clients that ask for them get reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tonic::metadata::MetadataValue;
 
 use crate::messages::{CallResponse, PutChunkResponse};
 
-/// The metadata key with which a client asks for messages that are not answers. Older clients would take them for answers.
+/// The metadata key with which a client asks for unsolicited notices. Older clients would take them for responses.
 const NOTICES_KEY: &str = "quorumfs-notices";
 /// The time between reports: well below the shortest silence that a client acts on.
 const INTERVAL: Duration = Duration::from_millis(200);

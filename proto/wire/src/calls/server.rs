@@ -1,15 +1,14 @@
 //! The server side: a stream of requests, each answered when it is done.
 //!
 //! Contract:
-//! - At most `at_once_max` requests are processed concurrently, and at most that number of answers wait to be sent.
-//!   Further requests stay in the flow-control window of the stream, so a client cannot fill memory.
-//! - `answer` is called in the order of the requests; the future that it returns is polled by the task that reads the
-//!   stream, so it moves work of more than some 100 µs to other threads. The answer gets the call id of its request.
-//! - An admitted request is processed even if the client disconnects. A request that waits for admission at that time
-//!   is dropped.
+//! - At most `at_once_max` requests are processed concurrently, and at most that number of responses wait to be sent. Further
+//!   requests stay in the flow-control window of the stream, so a client cannot fill memory.
+//! - `answer` is called in the order of the requests; the future that it returns is polled by the task that reads the stream, so
+//!   it moves work of more than about 100 µs to other threads. The response gets the call id of its request.
+//! - An admitted request is processed even if the client disconnects. A request that waits for admission at that time is dropped.
 //!
-//! A stream costs one task, a call one entry in the queue of answers: a task for each call would add a hand-over to
-//! every call. A panic in a call ends that call, without an answer.
+//! A stream costs one task, a call one entry in the queue of responses: a task for each call would add a hand-over to every call.
+//! A panic in a call ends that call, without a response.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -24,19 +23,19 @@ use tonic::Status;
 
 use super::{Numbered, Reports};
 
-/// The type of the streams of answers that the services return.
+/// The type of the streams of responses that the services return.
 pub type ReplyStream<A> = Pin<Box<dyn Stream<Item = Result<A, Status>> + Send>>;
 
 /// Admission control: decides when a request may be processed.
 pub trait Admission<Q>: Send + Sync + 'static {
-    /// Held from the admission of a request until its answer has been sent.
+    /// Held from the admission of a request until its response has been sent.
     type Permit: Send + 'static;
 
     /// Waits until `request` may be processed.
     fn admit(&self, request: &Q) -> impl Future<Output = Self::Permit> + Send;
 }
 
-/// Admits every request at once.
+/// Admits every request immediately.
 impl<Q: Sync> Admission<Q> for () {
     type Permit = ();
 
@@ -60,7 +59,7 @@ where
     answer_calls_with_reports(requests, at_once_max, admission, None, answer)
 }
 
-/// Like [`answer_calls`], and sends `reports` between the answers.
+/// Like [`answer_calls`], and sends `reports` between the responses.
 pub fn answer_calls_with_reports<Q, A, F, Fut>(
     requests: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
     at_once_max: usize,
@@ -110,7 +109,7 @@ where
                     }
                     None => admitted = None,
                 },
-                // A full queue has enough signs of life for the client.
+                // If the queue is full, its responses already show the client that the server is alive.
                 Some(report) = OptionFuture::from(reports.as_mut().map(Reports::next)) => drop(sender.try_send((report, None))),
             }
         }

@@ -1,4 +1,4 @@
-//! Whole nodes in one process with real connections: elections, proposals, death and return, snapshots, members.
+//! Complete nodes in one process, with real connections: elections, proposals, crashes, restarts, snapshots and membership.
 
 mod node;
 mod rates;

@@ -1,4 +1,4 @@
-//! A node in the tests: its folder, its own runtime, and a server with only the calls of the consensus.
+//! A node in the tests: its directory, its own runtime, and a server with only the calls of the consensus.
 
 use std::future::Future;
 use std::net::Ipv4Addr;

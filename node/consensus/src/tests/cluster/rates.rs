@@ -1,5 +1,5 @@
-//! The rate of decisions of three nodes in one process. Run by hand: `cargo test -p quorumfs-node --lib rates --
-//! --ignored --nocapture`.
+//! The commit rate of three nodes in one process. Run by hand: `cargo test -p quorumfs-consensus --lib rates -- --ignored
+//! --nocapture`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

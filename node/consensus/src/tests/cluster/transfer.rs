@@ -1,5 +1,5 @@
-//! Nodes whose state is unreliable: they keep the log and vote, and never lead. Also which nodes a leader can do
-//! without.
+//! Leadership transfers and elections, nodes with unreliable metadata (which vote but never lead), and quorum checks before a
+//! node leaves.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
