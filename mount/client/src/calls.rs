@@ -152,7 +152,7 @@ pub(crate) fn invalid_call(reason: &str) -> FsError {
     }
     TOLD.call_once(|| {
         tracing::warn!(
-            "the nodes run an older program than this mount: what they do not know is refused, such as locks (ENOLCK), \
+            "the nodes run an older version than this mount, so newer operations fail, such as locks (ENOLCK), \
              fallocate and quotas (EOPNOTSUPP); upgrade the nodes"
         );
     });
@@ -163,7 +163,7 @@ pub(crate) fn invalid_call(reason: &str) -> FsError {
 pub(crate) fn describe_reply(reply: &ClientResponse) -> String {
     match reply {
         ClientResponse::Outcome(_) => String::from("the outcome of a mutation"),
-        ClientResponse::Reply(_) => String::from("the answer to a query"),
+        ClientResponse::Reply(_) => String::from("the reply to a query"),
         ClientResponse::Session(_) => String::from("the state of a session"),
         ClientResponse::Refused(refusal) => match refusal {
             Refusal::NotLeader { .. } => String::from("the node is not the leader"),

@@ -177,7 +177,7 @@ impl ChunkReader {
                     Err(ReadError::NotFound) => round.not_found += 1,
                     Err(ReadError::Damaged(reason)) => {
                         round.damaged += 1;
-                        tracing::warn!(chunk = %id, node = reader.address, reason, "a node returned a damaged copy of a chunk; the next node is asked");
+                        tracing::warn!(chunk = %id, node = reader.address, reason, "a node returned a corrupt replica of a chunk; trying the next node");
                     }
                     Err(ReadError::Invalid(reason)) => {
                         tracing::error!(chunk = %id, offset, length, reason, "a node refused a read as invalid");
@@ -185,7 +185,7 @@ impl ChunkReader {
                     }
                     Err(ReadError::Failed(reason)) => {
                         round.nodes -= usize::from(!self.cluster.has_member_at(&reader.address));
-                        tracing::debug!(chunk = %id, node = reader.address, reason, "a node cannot serve a read; the next node is asked");
+                        tracing::debug!(chunk = %id, node = reader.address, reason, "a node cannot serve a read; trying the next node");
                     }
                 }
             }
@@ -316,7 +316,7 @@ impl NodeReader {
         match files.read_new(id, answer, offset, length).await {
             Ok(bytes) => return Ok((bytes, None)),
             Err(error) => {
-                tracing::debug!(chunk = %id, node = self.address, %error, "cannot read a chunk from the node's files; it is sent");
+                tracing::debug!(chunk = %id, node = self.address, %error, "cannot read a chunk from the node's files; fetching it over the network");
                 *self.without_files.lock() = Some(Instant::now());
             }
         }
@@ -341,7 +341,7 @@ impl NodeReader {
                 self.answered.fetch_max(number, Ordering::Relaxed);
                 answer.map_err(|error| ReadError::Failed(error.to_string())).and_then(good_reply)
             }
-            () = self.overtaken(number) => Err(ReadError::Failed(String::from("it answers later requests only"))),
+            () = self.overtaken(number) => Err(ReadError::Failed(String::from("the node responds only to later requests"))),
         };
         drop(in_flight);
         if result.as_ref().is_ok_and(|answer| answer.place.is_none()) {
@@ -432,7 +432,7 @@ fn requested_range(
     match range.exactly(offset, length) {
         Some(bytes) => Ok((bytes, Some(range))),
         None => Err(ReadError::Damaged(format!(
-            "the answer has {} bytes from offset {}, not {length} from {offset}",
+            "the response has {} bytes from offset {}, not {length} from {offset}",
             range.payload().len(),
             range.offset()
         ))),

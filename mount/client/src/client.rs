@@ -409,7 +409,7 @@ impl Client {
         let ask = self.inner.mutator.calls.execute(&call);
         match timeout(Duration::from_millis(CLOSE_TIMEOUT_MS), ask).await {
             Ok(_) => tracing::info!(%session, "closed the session"),
-            Err(_) => tracing::warn!(%session, "no leader answered to end the session; it expires by itself"),
+            Err(_) => tracing::warn!(%session, "cannot reach a leader to close the session; it will expire"),
         }
         self.inner.closing.cancel();
         self.inner.chunk_reader.close();

@@ -207,7 +207,7 @@ impl Cluster {
             .chain(problems.map(|(address, problem)| format!("{address}: {problem}")))
             .collect();
         if clauses.is_empty() {
-            String::from("no node has answered yet")
+            String::from("no node has responded yet")
         } else {
             clauses.join("; ")
         }
@@ -285,7 +285,7 @@ impl Cluster {
                 Some(began) => tracing::info!(
                     leader,
                     pause_ms = began.elapsed().as_millis() as u64,
-                    "calls are answered again"
+                    "the cluster is responding again"
                 ),
                 None => tracing::info!(leader, "found the leader"),
             }
@@ -484,7 +484,7 @@ async fn discover(
     let answer = match tokio::time::timeout(limit, client.discover(DiscoverRequest {})).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(describe(&status)),
-        Err(_) => Err(format!("no answer in {DISCOVER_TIMEOUT_MS} ms")),
+        Err(_) => Err(format!("no response in {DISCOVER_TIMEOUT_MS} ms")),
     };
     (address, answer)
 }

@@ -109,7 +109,7 @@ impl DiskCache {
             Ok(Ok(bytes)) => Some(bytes),
             Ok(Err(error)) => {
                 if error.kind() != ErrorKind::NotFound {
-                    tracing::debug!(chunk = %id, %error, "a chunk on the local disk is damaged, and is read again");
+                    tracing::debug!(chunk = %id, %error, "a chunk on the local disk is corrupt; fetching it again");
                     self.files.remove(&id);
                     remove(&path_of(&self.folder, id));
                 }

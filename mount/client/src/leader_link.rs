@@ -392,7 +392,7 @@ impl<P: Protocol> Stream<'_, P> {
         }
         if let Some(since) = silent_since.filter(|_| silence >= Duration::from_millis(SILENCE_MS_MAX)) {
             self.is_suspected = true;
-            cluster.report_unresponsive(self.view.version, since, "does not answer calls");
+            cluster.report_unresponsive(self.view.version, since, "does not respond to calls");
         } else if self.is_suspected && (silent_since.is_none() || !self.is_refusing) {
             self.is_suspected = false;
             cluster.clear_suspicion(self.view.version);

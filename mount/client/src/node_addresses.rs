@@ -156,10 +156,10 @@ impl NodeAddresses {
             return Err(String::from("the node belongs to no cluster yet"));
         }
         let cluster = ClusterId::from_bytes(&answer.cluster_id)
-            .ok_or_else(|| String::from("the node answered with a malformed cluster id"))?;
+            .ok_or_else(|| String::from("the node responded with a malformed cluster id"))?;
         let node = answer
             .node
-            .ok_or_else(|| String::from("the node answered without its identity"))?;
+            .ok_or_else(|| String::from("the node responded without its identity"))?;
         let node = Member::try_from(node).map_err(|error| error.to_string())?;
         let leader = answer
             .leader

@@ -262,9 +262,9 @@ impl Consensus {
                 match tokio::time::timeout_at(deadline, reply.recv()).await {
                     Ok(Some((peer, VoterReply::StillLeads))) => confirmed.insert(peer),
                     Ok(Some((_, VoterReply::Superseded))) => {
-                        return Err(unavailable("another node stands for election or leads"));
+                        return Err(unavailable("another node is campaigning or has become leader"));
                     }
-                    Ok(None) | Err(_) => return Err(unavailable("no quorum of the voters answers")),
+                    Ok(None) | Err(_) => return Err(unavailable("no quorum of voters is reachable")),
                 };
             }
         }
@@ -275,7 +275,7 @@ impl Consensus {
         match wait.applied_index_at_least(committed, "read barrier").await {
             Ok(_) => Ok(()),
             Err(error) => Err(BarrierError::Unavailable {
-                reason: format!("applying is behind: {error}"),
+                reason: format!("the state machine is behind the log: {error}"),
             }),
         }
     }
@@ -309,7 +309,7 @@ impl Consensus {
             }
             if Instant::now() >= deadline {
                 return Err(BarrierError::Unavailable {
-                    reason: "this node leads and has committed nothing yet".to_string(),
+                    reason: "the new leader has not committed its first entry yet".to_string(),
                 });
             }
             tokio::time::sleep(FIRST_COMMIT_INTERVAL).await;

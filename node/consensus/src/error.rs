@@ -42,7 +42,7 @@ pub enum ConsensusError {
         applied: String,
     },
     /// The log could not be truncated to match a snapshot.
-    #[error("cannot cut the log behind a snapshot: {0}")]
+    #[error("cannot truncate the log to match the snapshot: {0}")]
     Fit(std::io::Error),
     /// The metadata is corrupt: entries of the log could not be applied again. The node must rejoin under a new incarnation.
     #[error(transparent)]
@@ -51,7 +51,7 @@ pub enum ConsensusError {
     #[error("cannot decode the position of the metadata: {0}")]
     Position(codec::DecodeError),
     /// The timings contradict each other.
-    #[error("the timings of the consensus are not valid: {0}")]
+    #[error("invalid Raft timeouts: {0}")]
     Timings(openraft::ConfigError),
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
@@ -60,7 +60,7 @@ pub enum ConsensusError {
     #[error("openraft has stopped: {0}")]
     Raft(Box<Fatal<TypeConfig>>),
     /// No candidate can take over leadership.
-    #[error("leadership cannot be handed on: {0}")]
+    #[error("leadership cannot be transferred: {0}")]
     Transfer(String),
     /// The cluster cannot be created now.
     #[error("cannot create the cluster: {0}")]
@@ -119,7 +119,7 @@ impl FatalError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Another node leads.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<Member>,
@@ -145,7 +145,7 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
     /// Another node leads.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<Member>,
@@ -180,7 +180,7 @@ impl From<BarrierError> for Refusal {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MembershipError {
     /// Another node leads.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<Member>,

@@ -107,7 +107,7 @@ impl Flusher {
             let chunks = work.unstored.count();
             tracing::info!(
                 chunks,
-                "content that did not fit on the disk before is in the log"
+                "some chunks exist only in the log, because the disk was full"
             );
         }
         let flusher = Arc::new(Flusher {
@@ -226,7 +226,7 @@ impl Flusher {
         match self.content.sync() {
             Ok(()) => {}
             Err(ContentError::NoSpace) => return Err(FlushError::NoSpace("content".to_string())),
-            Err(error) => return Err(self.fatal.raise("flush content", error).into()),
+            Err(error) => return Err(self.fatal.raise("flush the chunk store", error).into()),
         }
         self.mark_unstored()?;
         match self.metadata.flush() {
@@ -244,7 +244,7 @@ impl Flusher {
                 self.work.lock().unstored.add(index, chunk.id());
                 Ok(())
             }
-            Err(error) => Err(self.fatal.raise("store content that came with a command", error)),
+            Err(error) => Err(self.fatal.raise("store an inline chunk", error)),
         }
     }
 
@@ -291,7 +291,7 @@ impl Flusher {
                     self.work.lock().has_stored_late = true;
                 }
                 Err(ContentError::NoSpace) => return Ok(()),
-                Err(error) => return Err(self.fatal.raise("flush content", error)),
+                Err(error) => return Err(self.fatal.raise("flush the chunk store", error)),
             }
             if stored.len() < waiting.len() {
                 return Ok(());
@@ -300,7 +300,7 @@ impl Flusher {
     }
 
     fn store_from_log(&self, index: u64, id: ChunkId) -> Result<Stored, FatalError> {
-        const DOING: &str = "store content of the log";
+        const DOING: &str = "store a chunk from the log";
         if self.content.contains(id) {
             return Ok(Stored::Here);
         }
@@ -328,12 +328,12 @@ impl Flusher {
         let changed = changed.and_then(|()| self.log.sync_directory());
         match changed {
             Ok(()) => Ok(()),
-            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
-                Err(FlushError::NoSpace("the mark of unstored content".to_string()))
-            }
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Err(FlushError::NoSpace(
+                "the marker file for unstored chunks".to_string(),
+            )),
             Err(error) => Err(self
                 .fatal
-                .raise("write the mark of content that only the log has", error)
+                .raise("write the marker file for unstored chunks", error)
                 .into()),
         }
     }

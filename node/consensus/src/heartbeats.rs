@@ -29,7 +29,7 @@ const SLOW_FOR: Duration = Duration::from_secs(10);
 type Reply = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 fn unanswered() -> Reply {
-    Err(NetworkError::from_string("the heartbeat was not answered in time").into())
+    Err(NetworkError::from_string("the heartbeat timed out").into())
 }
 
 /// The time before which heartbeats no longer count as proof that a peer is alive. Clones share it.

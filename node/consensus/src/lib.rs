@@ -527,7 +527,7 @@ impl Consensus {
     /// Stops Raft, after writing the operations that are queued for the log.
     pub async fn shutdown(&self) {
         if let Err(error) = self.0.raft.shutdown().await {
-            tracing::warn!(%error, "consensus did not stop in order");
+            tracing::warn!(%error, "consensus did not shut down cleanly");
         }
         for task in self.0.tasks.lock().drain(..) {
             task.abort();
@@ -539,7 +539,7 @@ impl Consensus {
             log.close();
         });
         if let Err(error) = stopped.await {
-            tracing::warn!(%error, "the log did not stop in order");
+            tracing::warn!(%error, "the log did not shut down cleanly");
         }
     }
 

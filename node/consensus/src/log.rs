@@ -405,7 +405,7 @@ pub fn read_held(held: &StoredEntry) -> io::Result<Entry> {
         Some((Kind::Entry, payload)) => codec::decode(payload).map_err(io::Error::other),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("log file {sequence:016x} is damaged at byte {at}"),
+            format!("log file {sequence:016x} is corrupt at byte {at}"),
         )),
     }
 }

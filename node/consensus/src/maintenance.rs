@@ -158,9 +158,9 @@ impl Consensus {
             return;
         }
         match self.hand_on(candidates).await {
-            Ok(to) => tracing::warn!(slowest_ms, %to, "flushing the log is slow: leadership is handed on"),
+            Ok(to) => tracing::warn!(slowest_ms, %to, "flushing the log is slow: transferring leadership"),
             Err(error) => {
-                tracing::warn!(slowest_ms, %error, "flushing the log is slow, and leadership cannot be handed on")
+                tracing::warn!(slowest_ms, %error, "flushing the log is slow, and leadership cannot be transferred")
             }
         }
     }

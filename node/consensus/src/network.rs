@@ -131,11 +131,11 @@ impl NetworkFactory {
             match found.is_some_and(|found| found.id == member.id) {
                 true if answer.trouble.is_empty() => Ok(()),
                 true => Err(answer.trouble),
-                false => Err("another incarnation is there".to_string()),
+                false => Err("a different incarnation has its address".to_string()),
             }
         };
         let asked = tokio::time::timeout(HELLO_TIMEOUT, ask).await;
-        asked.unwrap_or_else(|_| Err("it does not answer".to_string()))
+        asked.unwrap_or_else(|_| Err("it is unreachable".to_string()))
     }
 }
 
@@ -309,7 +309,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             .await?;
         match answers.next().await {
             Some(answer) => answer,
-            None => Err(NetworkError::from_string("the stream ended without an answer").into()),
+            None => Err(NetworkError::from_string("the stream ended without a response").into()),
         }
     }
 
@@ -430,7 +430,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         if self.shared.stood_down.load(Ordering::Acquire) || self.shared.fatal.raised().is_some() {
             return Err(NetworkError::from_string(
-                "the state of this node is unreliable; it is about to be set aside",
+                "the state of this node is unreliable; it will be rebuilt",
             )
             .into());
         }
@@ -466,7 +466,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
 
 /// The error for a stream that ended with requests outstanding.
 fn unanswered<T>() -> RpcResult<T> {
-    Err(NetworkError::from_string("the stream ended before all was answered").into())
+    Err(NetworkError::from_string("the stream ended with requests outstanding").into())
 }
 
 /// The reason why the stream to `follower` ends.
@@ -481,10 +481,11 @@ fn too_far_behind(follower: VoterId, overtaken: Overtaken) -> RPCError<TypeConfi
             %follower,
             acknowledged,
             upto,
-            "the follower is too slow for the log to wait for it: it gets a snapshot"
+            "the follower is too slow to catch up from the log; it will get a snapshot"
         );
     }
-    let reason = format!("the follower has entries up to {acknowledged} and the log goes up to {upto}");
+    let reason =
+        format!("the follower has entries up to {acknowledged} and the log is being purged up to {upto}");
     NetworkError::from_string(reason).into()
 }
 

@@ -36,10 +36,10 @@ pub enum Rescued {
 #[derive(Debug, thiserror::Error)]
 pub enum RescueError {
     /// The new state cannot be read.
-    #[error("cannot look up content in the snapshot: {0}")]
+    #[error("cannot look up chunks in the snapshot: {0}")]
     State(#[from] Failure),
     /// The chunk store failed.
-    #[error("cannot store content of the log: {0}")]
+    #[error("cannot store a chunk from the log: {0}")]
     Content(#[from] ContentError),
 }
 
@@ -59,7 +59,7 @@ pub fn rescue_content(
             // The entry was purged or truncated meanwhile.
             Ok(None) => continue,
             Err(error) => {
-                tracing::warn!(index, %error, "cannot read an entry of the log; if it has content, recovery fetches that from other nodes");
+                tracing::warn!(index, %error, "cannot read an entry of the log; recovery will fetch any chunks in it from other nodes");
                 continue;
             }
         };

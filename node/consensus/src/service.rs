@@ -87,7 +87,7 @@ impl Consensus {
                     let message = message?;
                     let mut request = body::<AppendEntriesRequest<TypeConfig>>(this, &message)?;
                     if !stream.admit(&request, message.payload.len() as u64).await {
-                        return Err(Status::cancelled("the receiver of the answers is gone"));
+                        return Err(Status::cancelled("the response stream was closed"));
                     }
                     stream.defer(&mut request);
                     Ok(request)
@@ -188,7 +188,7 @@ impl Consensus {
             }
             tracing::warn!(
                 chunks,
-                "content in the log is dropped with it, since the disk has no space; other nodes have it"
+                "dropping chunks that were only in the log, because the disk is full; other nodes have replicas"
             );
         }
         refusals.clear();

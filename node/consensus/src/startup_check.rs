@@ -22,7 +22,7 @@ pub async fn reconcile_log(log: &LogStore, state: &Position) -> Result<(), Conse
     let Some(applied) = log.with_index(|index| missed_truncation(index, state))? else {
         return Ok(());
     };
-    tracing::warn!(%applied, "the log was not cut behind the last snapshot; it is cut now");
+    tracing::warn!(%applied, "truncating the log to match the last installed snapshot");
     let mut log = log.clone();
     let before = applied.index.checked_sub(1).and_then(|index| log.log_id(index));
     let cut = async {
@@ -83,7 +83,7 @@ pub fn stand_in(metadata: &MetadataStore, log: &LogStore, known: &Position) -> R
         let stood_in = metadata.flush();
         stood_in.map_err(|fault| {
             ConsensusError::Metadata(
-                FatalSignal::default().raise("create metadata that stand in for the lost ones", fault),
+                FatalSignal::default().raise("create a placeholder for the lost metadata", fault),
             )
         })?;
     }

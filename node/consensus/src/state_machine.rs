@@ -170,7 +170,7 @@ impl StateMachine {
                     for chunk in applied.effects.inline {
                         consequences.named.push(chunk.id);
                         let chunk = Chunk::with_sha256(chunk.id, chunk.sha256, chunk.payload)
-                            .map_err(|bad| self.fatal.raise("read the content of a command", bad))?;
+                            .map_err(|bad| self.fatal.raise("read an inline chunk", bad))?;
                         self.flusher.store(log_id.index, &chunk)?;
                     }
                     crate::types::trace_requests([&entry], "applied");
@@ -290,14 +290,14 @@ impl StateMachine {
             let rescued = rescued.map_err(|error| match error {
                 RescueError::State(failure) => {
                     let damaged = Rebuild(failure.to_string());
-                    self.fatal.raise("look up content in a snapshot", damaged)
+                    self.fatal.raise("look up chunks in a snapshot", damaged)
                 }
-                error => self.fatal.raise("save the content of the log", error),
+                error => self.fatal.raise("save the chunks in the log", error),
             });
             match rescued? {
                 Rescued::All => {}
                 Rescued::AllBut(chunks) => {
-                    tracing::warn!(chunks, "content in the log is dropped with it, since the disk has no space; other nodes have it");
+                    tracing::warn!(chunks, "dropping chunks that were only in the log, because the disk is full; other nodes have replicas");
                 }
             }
             let installed = self.metadata.install(received);

@@ -9,7 +9,7 @@ use super::log::LogStatus;
 
 /// The status of a node that is about to discard its metadata.
 pub(super) const STOOD_DOWN: &str =
-    "this node's metadata is damaged or not that of the majority: it is about to be set aside";
+    "this node's metadata is corrupt or differs from the majority's, and will be rebuilt";
 
 /// The role of a node in the consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -137,7 +137,7 @@ impl Consensus {
         }
         if metrics.membership_config.get_node(&self.0.id).is_none() {
             return Some(
-                "this node was removed from its cluster, or has not caught up with its joining".to_string(),
+                "this node was removed from its cluster, or has not caught up since it joined".to_string(),
             );
         }
         if let Err(reason) = self.recovered() {
@@ -147,7 +147,7 @@ impl Consensus {
             return Some("no leader is known".to_string());
         }
         if self.claims_to_lead() && !self.is_leader() {
-            return Some("no quorum answers".to_string());
+            return Some("no quorum is reachable".to_string());
         }
         let silence_ms_max = u128::from(2 * self.0.options.timings.election_ms_max);
         if !self.is_leader()
@@ -155,7 +155,7 @@ impl Consensus {
             && heard.elapsed().as_millis() > silence_ms_max
         {
             let seconds = heard.elapsed().as_secs();
-            return Some(format!("the leader has not been heard of for {seconds} s"));
+            return Some(format!("no contact with the leader for {seconds} s"));
         }
         None
     }

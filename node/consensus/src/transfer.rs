@@ -59,7 +59,7 @@ impl Consensus {
             let membership = self.metrics().membership_config;
             let asked = match membership.get_node(&id) {
                 Some(node) => self.0.network.check_can_lead(&member(id, node)).await,
-                None => Err("it is no member".to_string()),
+                None => Err("it is not a member".to_string()),
             };
             match asked {
                 Ok(()) => {
@@ -102,7 +102,7 @@ impl Consensus {
         let _ = tokio::time::timeout(LAG_MAX, caught_up).await;
         // An error means that no other voter can lead.
         if let Ok(to) = self.hand_on(self.voters_up_to_date()).await {
-            tracing::info!(%to, "handing leadership on before this node ends");
+            tracing::info!(%to, "transferring leadership before shutting down");
             let succeeded = async {
                 while self.claims_to_lead() || self.leader().is_none() {
                     tokio::time::sleep(RESIGN_POLL_INTERVAL).await;
@@ -150,7 +150,7 @@ impl Consensus {
             candidates.retain(|voter| may_lead(*voter));
             // An error means that no voter can lead now; others may have caught up at the next attempt.
             if let Ok(to) = self.hand_on(candidates).await {
-                tracing::warn!(%to, "this node's state is about to be set aside: handing leadership on");
+                tracing::warn!(%to, "transferring leadership, because this node must rebuild its metadata");
                 stepped = SteppedDown::InVain;
             }
             tokio::time::sleep(4 * POLL_INTERVAL).await;
@@ -183,7 +183,7 @@ impl Consensus {
         let mut must_hold = None;
         loop {
             if !self.is_leader() {
-                return Err("the leader that was asked does not lead any more".to_string());
+                return Err("the contacted node is no longer the leader".to_string());
             }
             let metrics = self.metrics();
             // Everything that earlier leaders acknowledged is committed together with the first entry of this leader.
@@ -214,8 +214,8 @@ impl Consensus {
                 let whole = voters.iter().filter(|id| is_whole(id)).count();
                 let of = voters.len();
                 return Err(format!(
-                    "of {of} voters {living} live without this node, {whole} of them hold all that was acknowledged, and \
-                     a majority must"
+                    "without this node, {living} of {of} voters are reachable and {whole} have all committed entries, but \
+                     a majority is required"
                 ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -21,7 +21,7 @@ pub enum ContentError {
         id: ChunkId,
     },
     /// This node's replica does not match its checksums; another node's may.
-    #[error("chunk {id} is damaged here: {what}")]
+    #[error("chunk {id} is corrupt on this node: {what}")]
     Corrupt {
         /// The requested chunk.
         id: ChunkId,
@@ -42,7 +42,7 @@ pub enum ContentError {
     #[error(transparent)]
     Malformed(#[from] BadChunk),
     /// The disk is full, or nearly: a reserve is kept for deletions. The store stays usable.
-    #[error("no space left for content")]
+    #[error("no space left for file data")]
     NoSpace,
     /// A system call failed.
     #[error("cannot {action} {}: {error}", path.display())]
@@ -55,7 +55,7 @@ pub enum ContentError {
         error: io::Error,
     },
     /// The segment was written by a newer version.
-    #[error("{} has format version {found}, which this program does not know; use a newer one", path.display())]
+    #[error("{} has format version {found}, which this version cannot read; upgrade QuorumFS", path.display())]
     UnknownVersion {
         /// Path of the segment.
         path: PathBuf,
@@ -64,8 +64,8 @@ pub enum ContentError {
     },
     /// The directory cannot be listed, and no other node has its data.
     #[error(
-        "{error}; no other node has its content, so it is left unchanged: repair the filesystem of {}, or put a copy of the \
-         folder in its place",
+        "{error}; no other node has its data, so it is left unchanged: repair the filesystem of {}, or put a copy of the \
+         directory in its place",
         path.display()
     )]
     Unlisted {
@@ -81,7 +81,7 @@ pub enum ContentError {
         path: PathBuf,
     },
     /// A flush failed. It is not retried, and nothing is acknowledged any more: the node must stop.
-    #[error("the content store has stopped: {reason}")]
+    #[error("the chunk store has stopped: {reason}")]
     Fatal {
         /// The first failure.
         reason: Arc<str>,

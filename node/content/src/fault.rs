@@ -69,7 +69,7 @@ impl Fault {
     /// Flushes a directory whose entries have changed.
     pub fn flush_directory(&self, folder: &File, path: &Path) -> Result<(), Stopped> {
         self.check()?;
-        self.remember("flush folder", path, folder.sync_all())
+        self.remember("flush directory", path, folder.sync_all())
     }
 
     fn remember(&self, action: &str, path: &Path, result: io::Result<()>) -> Result<(), Stopped> {

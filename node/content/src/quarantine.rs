@@ -28,7 +28,7 @@ pub(super) struct Quarantine {
 pub(super) fn set_aside(path: &Path) -> Result<PathBuf, ContentError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let aside = path.with_file_name(format!("{QUARANTINE_PREFIX}{name}"));
-    std::fs::rename(path, &aside).map_err(|source| ContentError::io("set aside", path, source))?;
+    std::fs::rename(path, &aside).map_err(|source| ContentError::io("quarantine", path, source))?;
     Ok(aside)
 }
 
@@ -54,6 +54,6 @@ pub(super) fn quarantine_directory(directory: &Path) -> Result<PathBuf, ContentE
     let number: u32 = number.unwrap_or(u32::MAX);
     let aside = directory.with_file_name(format!("{QUARANTINE_PREFIX}{name}-{number}"));
     std::fs::rename(directory, &aside)
-        .map_err(|source| ContentError::io("set aside the folder", directory, source))?;
+        .map_err(|source| ContentError::io("quarantine the directory", directory, source))?;
     Ok(aside)
 }

@@ -111,7 +111,7 @@ impl ContentStore {
         let gone = self.index.quarantine(id, place, QUARANTINE_BYTES_MAX);
         if let Err(error) = self.release(gone) {
             // The space is freed with the segment.
-            tracing::warn!(%error, chunk = %id, "cannot free the space of a bad copy; it is freed with its segment");
+            tracing::warn!(%error, chunk = %id, "cannot free the space of a corrupt replica; it is freed with its segment");
         }
         Ok(Quarantined::Quarantine)
     }
@@ -225,7 +225,7 @@ impl ContentStore {
             Err(error @ ContentError::Fatal { .. }) => return Err(error),
             // The space is freed with the segments.
             Err(error) => {
-                tracing::warn!(%error, "cannot free the space of superseded copies; it is freed with their segments")
+                tracing::warn!(%error, "cannot free the space of superseded records; it is freed with their segments")
             }
             Ok(_) => {}
         }

@@ -56,8 +56,8 @@ impl ContentStore {
                         lost_records = salvaged.lost_records,
                         unreadable_pages = salvaged.unreadable_pages,
                         set_aside = %aside.display(),
-                        "a content segment cannot be read whole; its readable chunks were copied, the others are fetched from \
-                         other nodes. The disk fails; {advice}"
+                        "a segment of the chunk store is partly unreadable; its readable chunks were copied, the others are fetched from \
+                         other nodes. The disk is failing; {advice}"
                     );
                 }
                 Err(failed @ ContentError::Fatal { .. }) => return Err(failed),
@@ -65,7 +65,7 @@ impl ContentStore {
                     %error,
                     %failed,
                     path = %path.display(),
-                    "a content segment cannot be read whole, and its readable chunks cannot be copied; it is not used, and tried \
+                    "a segment of the chunk store is partly unreadable, and its readable chunks cannot be copied; it is not used, and tried \
                      again at the next start"
                 ),
             }

@@ -226,7 +226,7 @@ impl Segment {
             }
             // The records are intact and on disk; the next flush tries to write the footer again.
             Err(error) => {
-                tracing::warn!(%error, path = %self.path.display(), "cannot write the footer of a content segment; it stays open, and the next flush tries again");
+                tracing::warn!(%error, path = %self.path.display(), "cannot write the footer of a segment; it stays open, and the next flush tries again");
                 Ok(Sealing::Open)
             }
         }

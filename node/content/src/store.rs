@@ -459,7 +459,7 @@ fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<List
     }
     let aside = quarantine_directory(directory)?;
     drop(folder);
-    tracing::error!(%error, set_aside = %aside.display(), "the content folder cannot be listed: it was set aside, and all content is fetched from other nodes. Check the disk");
+    tracing::error!(%error, set_aside = %aside.display(), "the chunk directory cannot be listed: it was quarantined, and all data will be fetched from other nodes. Check the disk");
     let folder = open_directory(directory)?;
     Ok((folder, list_segments(directory)?))
 }
@@ -533,7 +533,7 @@ fn read_exact(
         .map_err(|source| match source.kind() {
             io::ErrorKind::UnexpectedEof => ContentError::Corrupt {
                 id,
-                what: "its segment was cut off",
+                what: "its segment is truncated",
             },
             _ => ContentError::io("read", &segment.path, source),
         })

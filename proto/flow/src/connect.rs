@@ -33,7 +33,7 @@ async fn connect_to(
     let unresolved = |_| {
         io::Error::new(
             io::ErrorKind::TimedOut,
-            format!("no name server answered for {host}"),
+            format!("no name server responded for {host}"),
         )
     };
     let addresses = Vec::from_iter(timeout(LOOKUP_TIMEOUT, lookup).await.map_err(unresolved)??);

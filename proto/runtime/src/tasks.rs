@@ -152,10 +152,7 @@ impl Tasks {
                     return;
                 }
                 Ok(()) => {
-                    error!(
-                        task = name,
-                        "a task that has no end has ended; it is started again"
-                    );
+                    error!(task = name, "a background task ended unexpectedly; restarting it");
                     "it ended".to_string()
                 }
                 // The panic hook has logged the panic with the task's name.
@@ -230,7 +227,7 @@ pub fn log_panics() {
         let task = task.unwrap_or_else(|_| thread.name().unwrap_or("a thread").to_string());
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         let backtrace = std::backtrace::Backtrace::capture();
-        let reason = panic.payload_as_str().unwrap_or("it does not say why");
+        let reason = panic.payload_as_str().unwrap_or("no message");
         match backtrace.status() {
             std::backtrace::BacktraceStatus::Captured => {
                 error!(task, place, reason, %backtrace, "a task panicked")

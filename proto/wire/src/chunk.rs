@@ -12,7 +12,7 @@ pub enum MalformedChunk {
     #[error("malformed chunk: {0}")]
     Invalid(String),
     /// The payload does not match the checksums in the message.
-    #[error("the chunk was damaged in transit: {0}")]
+    #[error("the chunk was corrupted in transit: {0}")]
     Corrupt(String),
 }
 

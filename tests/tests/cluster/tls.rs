@@ -184,7 +184,7 @@ fn certificates_and_their_authority_are_replaced_without_a_restart() {
     let judgement = || ask(&cluster, 1, "/status")["judgement"].clone();
     wait_for("the status warns of both", HANG, || {
         let reasons = judgement()["reasons"].to_string();
-        reasons.contains("node 3 ends within a day") && reasons.contains("ends within 20 days")
+        reasons.contains("node 3 expires within a day") && reasons.contains("expires within 20 days")
     });
     run("tls node a --renew; tls mount desk --renew; cp quorumfs-tls/a.pem quorumfs-tls/desk.pem .");
     wait_for("all is well", HANG, || judgement()["state"] == "well");

@@ -28,7 +28,7 @@ use std::path::PathBuf;
 pub enum WalError {
     /// Flushed bytes are corrupt. The node may have lost votes or acknowledged entries, so it must not vote under this
     /// incarnation again.
-    #[error("log file {file} is damaged at byte {offset}, below what had been flushed", file = file.display())]
+    #[error("log file {file} is corrupt at byte {offset}, within data that had been flushed", file = file.display())]
     CorruptBelowWatermark {
         /// Path of the log file.
         file: PathBuf,
@@ -51,7 +51,7 @@ pub enum WalError {
     },
     /// A newer version wrote the file. Nothing is changed.
     #[error(
-        "log file {file} was written by a later program ({reason})",
+        "log file {file} was written by a newer version ({reason})",
         file = file.display()
     )]
     UnknownVersion {

@@ -419,7 +419,7 @@ impl WalWriter {
 
     fn wait_for_space(&self) {
         if !self.shared.counters.disk_full.swap(true, Ordering::Relaxed) {
-            tracing::warn!("the disk is full and the log's reserve is used up: waiting for room");
+            tracing::warn!("the disk is full and the log's reserve is used up: waiting for free space");
         }
         std::thread::sleep(Duration::from_millis(FULL_RETRY_MS));
     }

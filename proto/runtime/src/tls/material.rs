@@ -41,7 +41,7 @@ impl Text {
     fn certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
         match found.map_err(|error| self.unusable(error))? {
-            none if none.is_empty() => Err(self.unusable("it has no certificate in the format PEM")),
+            none if none.is_empty() => Err(self.unusable("it has no certificate in PEM format")),
             found => Ok(found),
         }
     }

@@ -99,8 +99,8 @@ impl Certificates {
             tokio::time::sleep(POLL_INTERVAL).await;
             let own = self.clone();
             let problem = match crate::tasks::blocking(move || own.reload()).await {
-                Ok(Err(error)) => Some(format!("{error:#}; the certificates of before stay in use")),
-                _ => ending(self.ends_unix_s()).map(|ends| format!("the certificate of this program {ends}")),
+                Ok(Err(error)) => Some(format!("{error:#}; the previous certificates stay in use")),
+                _ => ending(self.ends_unix_s()).map(|ends| format!("the TLS certificate {ends}")),
             };
             told = told.filter(|(said, at)| {
                 Some(said) == problem.as_ref() && at.elapsed() < Duration::from_hours(24)
@@ -119,10 +119,10 @@ impl Certificates {
             if let Some(lost) = before.uris.iter().find(|uri| !next.uris.contains(uri)) {
                 anyhow::bail!("the new certificate lacks the role {lost}");
             }
-            anyhow::ensure!(next.ends_unix_s > now_unix_s(), "the new certificate has ended");
+            anyhow::ensure!(next.ends_unix_s > now_unix_s(), "the new certificate has expired");
             // Reject only a new mismatch: a client's certificate may come from a different CA than the servers'.
             if let (Some(refusal), None) = (&next.refusal, &before.refusal) {
-                anyhow::bail!("the new certificate and the authority do not fit together ({refusal})");
+                anyhow::bail!("the new certificate does not verify against the CA ({refusal})");
             }
             *self.present.lock() = Arc::new(next);
             info!("the TLS files have changed; new connections use them");
@@ -159,7 +159,7 @@ impl Certificates {
             ServerName::try_from(host.trim_matches(['[', ']']).to_string()).map_err(io::Error::other)?;
         let handshake = TlsConnector::from(self.present().client.clone()).connect(name, stream);
         let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
-        ended.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer to the TLS handshake"))?
+        ended.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"))?
     }
 }
 
@@ -168,9 +168,9 @@ impl Certificates {
 pub fn ending(ends_unix_s: i64) -> Option<String> {
     let when = match ends_unix_s.saturating_sub(now_unix_s()).div_euclid(DAY_S) {
         ENDS_SOON_DAYS.. => return None,
-        ..0 => "has ended".to_string(),
-        0 => "ends within a day".to_string(),
-        days => format!("ends within {} days", days + 1),
+        ..0 => "has expired".to_string(),
+        0 => "expires within a day".to_string(),
+        days => format!("expires within {} days", days + 1),
     };
     Some(format!("{when}: renew it (`quorumfs tls --help` says how)"))
 }

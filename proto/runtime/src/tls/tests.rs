@@ -52,12 +52,12 @@ fn only_files_that_can_serve_replace_those_in_use() {
     write(folder, "a:mount", 3001);
     refused("lacks the role a:node");
     write(folder, "a:node", 2001);
-    refused("has ended");
+    refused("has expired");
     write(folder, "a:node", 3002);
     let other = std::fs::read(folder.join("ca")).unwrap();
     write(folder, "a:node", 3001);
     std::fs::write(folder.join("ca"), other).unwrap();
-    refused("do not fit together");
+    refused("does not verify against the CA");
     write(folder, "a:node", 3001);
     certificates.reload().unwrap();
     assert!(certificates.ends_unix_s() > ends);
@@ -67,8 +67,8 @@ fn only_files_that_can_serve_replace_those_in_use() {
 fn a_month_before_its_end_a_certificate_is_to_be_renewed() {
     let after = |days| ending(now_unix_s() + days * DAY_S - DAY_S / 2);
     assert_eq!(after(31), None);
-    assert!(after(30).unwrap().starts_with("ends within 30 days"));
-    assert!(after(0).unwrap().starts_with("has ended"));
+    assert!(after(30).unwrap().starts_with("expires within 30 days"));
+    assert!(after(0).unwrap().starts_with("has expired"));
 }
 
 #[tokio::test]

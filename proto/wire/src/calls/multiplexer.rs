@@ -38,7 +38,7 @@ pub enum CallError {
     #[error("the node ended the stream")]
     Ended,
     /// No call was answered in this time although some were outstanding.
-    #[error("no answer in {} ms", .0.as_millis())]
+    #[error("no response in {} ms", .0.as_millis())]
     Timeout(Duration),
     /// The queue to the stream is full.
     #[error("the queue of requests to the node is full")]

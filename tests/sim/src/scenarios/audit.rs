@@ -114,7 +114,7 @@ fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_a
         cluster.incarnation(wrong) != before
     });
     let log = cluster.log(wrong);
-    let hands_on = log.find("is about to be set aside: handing leadership on");
+    let hands_on = log.find("transferring leadership, because this node must rebuild");
     let begins_anew = log.find("it was quarantined, and the node rejoins as a new incarnation");
     assert!(
         hands_on.is_some() && hands_on < begins_anew,

@@ -60,12 +60,12 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
     assert!(!places.is_empty(), "the log holds what was logged");
     places.iter().for_each(|(file, at)| flip(file, *at + 3));
     cluster.start_node(damaged);
-    let line = cluster.wait_log(damaged, "is damaged at byte", Duration::from_secs(20));
+    let line = cluster.wait_log(damaged, "is corrupt at byte", Duration::from_secs(20));
     // It names the file, and where the first corrupt record begins.
     let (file, first) = places.iter().min().expect("not empty");
     let byte: Option<u64> = line
-        .split_once(&format!("log file {} is damaged at byte ", file.display()))
-        .and_then(|(_, rest)| rest.split_once(", below what had been flushed"))
+        .split_once(&format!("log file {} is corrupt at byte ", file.display()))
+        .and_then(|(_, rest)| rest.split_once(", within data that had been flushed"))
         .and_then(|(byte, _)| byte.parse().ok());
     assert!(
         byte.is_some_and(|byte| (byte..byte + 4096).contains(first)),
