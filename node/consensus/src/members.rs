@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, EntryPayload, Membership, Precondition};
 use quorumfs_proto::{Member, NodeId};
 
 use super::error::MembershipError;
@@ -24,6 +24,26 @@ impl Consensus {
     /// the set leaves the cluster.
     pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
         let voters: BTreeSet<VoterId> = voters.into_iter().map(VoterId).collect();
+        // openraft would skip the joint configuration if the old and new majorities always overlap. That protects the log, but
+        // chunk quorums and placement also follow the voter sets, and must cover the old voters until the change is committed.
+        let current = self.metrics().membership_config;
+        if let [old] = &current.membership().get_joint_config()[..]
+            && *old != voters
+        {
+            let nodes = BTreeMap::from_iter(current.nodes().map(|(id, node)| (*id, node.clone())));
+            let joint = Membership::new(vec![old.clone(), voters.clone()], nodes);
+            let joint = joint.map_err(|error| MembershipError::Refused {
+                reason: error.to_string(),
+            })?;
+            let unchanged = Precondition::LastMembershipLogId {
+                last_membership_log_id: *current.log_id(),
+            };
+            let appended = self
+                .0
+                .raft
+                .append_membership(joint, EntryPayload::Blank, [unchanged]);
+            appended.await.map_err(membership_error)?;
+        }
         let changed = self.0.raft.change_membership(voters, false);
         changed.await.map(|_| ()).map_err(membership_error)
     }

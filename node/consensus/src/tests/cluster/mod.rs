@@ -199,7 +199,6 @@ async fn a_wiped_node_is_replaced_by_its_next_incarnation() {
     cluster.shutdown().await;
 }
 
-/// Makes the command for a new file with `payload` inside.
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn the_next_leader_completes_a_change_of_voters_that_stopped_half_way() {
     let mut cluster = Cluster::start(3, steady).await;
@@ -236,10 +235,16 @@ async fn the_next_leader_completes_a_change_of_voters_that_stopped_half_way() {
     );
     consensus.finish_change().await.unwrap();
     assert_eq!(consensus.voter_sets(), VoterSets::from_iter([remaining]));
+    assert_eq!(
+        consensus.members().len(),
+        2,
+        "the removed voter is not kept as a learner"
+    );
     drop(consensus);
     cluster.shutdown().await;
 }
 
+/// Makes the command for a new file with `payload` inside.
 pub fn create_inline(session: u64, sequence: u64, name: &str, payload: Bytes) -> (LogCommand, ChunkId) {
     let id = ChunkId {
         session: SessionId(session),
