@@ -128,10 +128,12 @@ impl NetworkFactory {
                 .map_err(|status| status.message().to_string())?
                 .into_inner();
             let found = answer.node.and_then(|node| Member::try_from(node).ok());
-            match found.is_some_and(|found| found.id == member.id) {
-                true if answer.trouble.is_empty() => Ok(()),
-                true => Err(answer.trouble),
-                false => Err("a different incarnation has its address".to_string()),
+            if found.is_none_or(|found| found.id != member.id) {
+                Err("a different incarnation has its address".to_string())
+            } else if answer.trouble.is_empty() {
+                Ok(())
+            } else {
+                Err(answer.trouble)
             }
         };
         let asked = tokio::time::timeout(HELLO_TIMEOUT, ask).await;

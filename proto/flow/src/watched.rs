@@ -189,9 +189,9 @@ mod tests {
             for step in 0..20 {
                 tokio::time::sleep(SILENCE / 2).await;
                 if step < 10 {
-                    far.write_u8(0).await.unwrap()
+                    far.write_u8(0).await.unwrap();
                 } else {
-                    drop(far.read_u8().await.unwrap())
+                    far.read_u8().await.unwrap();
                 }
             }
         };

@@ -187,17 +187,15 @@ impl WalWriter {
     /// Runs until [`Operation::Stop`], or until a write or flush fails.
     pub async fn run(mut self) {
         loop {
-            let first = match self.sealed {
-                true => self.queue.recv().await,
-                false => {
-                    match tokio::time::timeout(Duration::from_millis(IDLE_MS), self.queue.recv()).await {
-                        Ok(first) => first,
-                        Err(_) => {
-                            self.seal().await;
-                            continue;
-                        }
-                    }
-                }
+            let first = if self.sealed {
+                self.queue.recv().await
+            } else if let Ok(first) =
+                tokio::time::timeout(Duration::from_millis(IDLE_MS), self.queue.recv()).await
+            {
+                first
+            } else {
+                self.seal().await;
+                continue;
             };
             let Some(first) = first else {
                 return self.seal().await;
