@@ -13,13 +13,14 @@
 
 mod adapter;
 mod convert;
+mod credentials;
 mod dentries;
 mod file_calls;
-mod groups;
 mod inode_map;
 mod inode_use;
 mod kernel_caches;
 mod lock_calls;
+mod lock_owners;
 mod name_calls;
 mod name_times;
 mod notices;
@@ -37,31 +38,29 @@ mod xattr_calls;
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, FopenFlags, INodeNo, IoctlFlags, KernelConfig, LockOwner, PollEvents,
-    PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    BsdFileFlags, Errno, FileHandle, FopenFlags, INodeNo, IoctlFlags, KernelConfig, LockOwner, Owner,
+    PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll,
-    ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
 };
 use quorumfs_proto::SymlinkTarget;
 use quorumfs_proto::command::{FileRange, NewKind};
 use quorumfs_proto::query::EntryDetail;
 
 use crate::statistics::Verb;
-use adapter::{close_directory, name_bytes};
+use adapter::{name_bytes, new_file};
 use convert::SetAttrFields;
-use groups::Unprivileged;
+
 use lock_calls::LockArguments;
-use places::EntryLocation;
-use quorumfs_fs::{Cluster, Order, Reader};
+
+use quorumfs_fs::{Cluster, Order, Reader, spawn_commit};
 use replies::{
-    answer_attr, answer_changed, answer_entries, answer_made, answer_moved, answer_names, answer_ok,
-    answer_space, answer_xattr,
+    answer_attr, answer_entries, answer_names, answer_ok, answer_space, answer_statx, answer_xattr,
 };
 
 pub use adapter::FuseAdapter;
@@ -73,7 +72,15 @@ const LISTING_BYTES: usize = 32 << 10;
 
 impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        session::negotiate(config)
+        session::negotiate(config, self.access)
+    }
+
+    fn interrupt(&self, _request: &Request, target: RequestId) -> Result<(), Errno> {
+        // After EAGAIN, fuser retries until the request is either registered as waiting or finished.
+        self.callers
+            .interrupt(target.0)
+            .then_some(())
+            .ok_or(Errno::EAGAIN)
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -83,9 +90,26 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     fn getattr(&self, request: &Request, inode: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::GetAttributes, request.pid(), reply),
+            (Verb::GetAttributes, request, reply),
             move |fs| async move { fs.attributes(inode?, handle.map(u64::from)).await },
             answer_attr(self.view.clone()),
+        );
+    }
+
+    fn statx(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        let inode = self.cluster_inode(inode);
+        self.serve(
+            (Verb::GetAttributes, request, reply),
+            move |fs| async move { fs.attributes(inode?, handle.map(u64::from)).await },
+            answer_statx(self.view.clone()),
         );
     }
 
@@ -105,6 +129,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let fields = SetAttrFields {
@@ -115,30 +140,14 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
             atime,
             mtime,
         };
-        let changes = convert::attribute_changes(fields, request.uid());
-        let program = Unprivileged::of(request).filter(|_| size.is_some());
-        let inode = self.cluster_inode(inode);
-        self.serve(
-            (Verb::SetAttributes, request.pid(), reply),
-            move |fs| async move {
-                let (inode, handle) = (inode?, handle.map(u64::from));
-                let changed = fs.set_attributes(inode, handle, changes).await?;
-                match program {
-                    Some(program) => {
-                        fs.changed_by(inode, |gid| program.is_in(gid)).await?;
-                        fs.attributes(inode, handle).await
-                    }
-                    None => Ok(changed),
-                }
-            },
-            answer_changed(self.view.clone()),
-        );
+        let changes = convert::attribute_changes(fields, kill_suid_gid);
+        self.change_attributes(request, inode, handle, changes, reply);
     }
 
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::ReadLink, request.pid(), reply),
+            (Verb::ReadLink, request, reply),
             move |fs| async move { fs.read_link(inode?).await },
             |reply, target: SymlinkTarget| reply.data(target.as_bytes()),
         );
@@ -152,15 +161,11 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         mode: u32,
         umask: u32,
         rdev: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.make(
-            request,
-            (parent, name),
-            convert::node_kind(mode, rdev),
-            (mode, umask),
-            (Verb::Mknod, reply),
-        );
+        let (kind, new) = (convert::node_kind(mode, rdev), new_file(mode, umask, owner));
+        self.make((Verb::Mknod, request, reply), parent, name, kind, new);
     }
 
     fn mkdir(
@@ -170,32 +175,31 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         name: &OsStr,
         mode: u32,
         umask: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.make(
-            request,
-            (parent, name),
-            Ok(NewKind::Directory),
-            (mode, umask),
-            (Verb::Mkdir, reply),
-        );
+        let (kind, new) = (Ok(NewKind::Directory), new_file(mode, umask, owner));
+        self.make((Verb::Mkdir, request, reply), parent, name, kind, new);
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
-        let target = SymlinkTarget::new(Bytes::copy_from_slice(target.as_os_str().as_bytes()));
-        self.make(
-            request,
-            (parent, name),
-            target.map(NewKind::Symlink),
-            (0o777, 0),
-            (Verb::Symlink, reply),
-        );
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let target = SymlinkTarget::new(name_bytes(target.as_os_str()));
+        let (kind, new) = (target.map(NewKind::Symlink), new_file(0o777, 0, owner));
+        self.make((Verb::Symlink, request, reply), parent, name, kind, new);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
         self.serve(
-            (Verb::Unlink, request.pid(), reply),
+            (Verb::Unlink, request, reply),
             move |fs| async move { fs.unlink(parent?, &name).await },
             answer_ok,
         );
@@ -213,37 +217,30 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         to_parent: INodeNo,
         to_name: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let (from_name, to_name) = (name_bytes(from_name), name_bytes(to_name));
-        let (from, to) = ((from_parent, from_name.clone()), (to_parent, to_name.clone()));
-        let answer = answer_moved(self.view.clone(), from, to, flags);
-        self.view.caches.may_move(from_parent, &from_name);
-        self.view.caches.may_move(to_parent, &to_name);
-        let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));
-        self.serve(
-            (Verb::Rename, request.pid(), reply),
-            move |fs| async move {
-                let mode = convert::rename_mode(flags)?;
-                fs.rename(from_parent?, &from_name, to_parent?, &to_name, mode)
-                    .await
-            },
-            answer,
+        self.move_name(
+            request,
+            (from_parent, from_name),
+            (to_parent, to_name),
+            flags,
+            reply,
         );
     }
 
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let name = name_bytes(name);
-        let place = EntryLocation::In(parent, name.clone());
-        let (inode, parent) = (self.cluster_inode(inode), self.cluster_inode(parent));
-        self.serve(
-            (Verb::Link, request.pid(), reply),
-            move |fs| async move { fs.link(inode?, parent?, &name).await },
-            answer_made(self.view.clone(), place),
-        );
+        self.add_name(request, inode, parent, name, reply);
     }
 
-    fn open(&self, request: &Request, inode: INodeNo, flags: fuser::OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        flags: fuser::OpenFlags,
+        _kill: bool,
+        reply: ReplyOpen,
+    ) {
         self.open_file(request, inode, flags.0, reply);
     }
 
@@ -255,9 +252,26 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         mode: u32,
         umask: u32,
         flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.create_file(request, parent, name, (mode, umask), flags, reply);
+        let new = new_file(mode, umask, owner);
+        self.create_file(request, parent, name, new, flags, reply);
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.create_unnamed(request, parent, new_file(mode, umask, owner), flags, reply);
     }
 
     fn read(
@@ -271,9 +285,9 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (order, reader) = (Order(request.unique().0), Reader(request.pid()));
+        let (order, reader) = (Order(request.request_id().0), Reader(request.pid()));
         self.serve_moving(
-            (Verb::Read, request.pid(), reply),
+            (Verb::Read, request, reply),
             |bytes: &Bytes| bytes.len() as u64,
             move |fs| async move { fs.read(handle.0, offset, size, order, reader).await },
             |reply, bytes: Bytes| reply.data(&bytes),
@@ -318,13 +332,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         process: u32,
         reply: ReplyLock,
     ) {
-        let lock = LockArguments {
-            handle,
-            owner,
-            range: (first, last),
-            kind,
-            process,
-        };
+        let lock = LockArguments::fcntl(handle, owner, (first, last), kind, process);
         self.get_lock(request, lock, reply);
     }
 
@@ -341,14 +349,31 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let lock = LockArguments {
-            handle,
-            owner,
-            range: (first, last),
-            kind,
-            process,
-        };
+        let lock = LockArguments::fcntl(handle, owner, (first, last), kind, process);
         self.set_lock(request, lock, waits, reply);
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        _inode: INodeNo,
+        handle: FileHandle,
+        _owner: LockOwner,
+        kind: i32,
+        process: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.set_lock(request, LockArguments::flock(handle, kind, process), waits, reply);
+    }
+
+    // Linux sends this only to `fuseblk` mounts so far. That type is not used, because it needs root and a block device.
+    fn syncfs(&self, request: &Request, _root: INodeNo, reply: ReplyEmpty) {
+        self.serve(
+            (Verb::Syncfs, request, reply),
+            |fs| spawn_commit(async move { fs.commit_all().await }),
+            answer_ok,
+        );
     }
 
     fn fsync(
@@ -360,7 +385,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         reply: ReplyEmpty,
     ) {
         self.serve(
-            (Verb::Fsync, request.pid(), reply),
+            (Verb::Fsync, request, reply),
             move |fs| async move { fs.fsync(handle.0).await },
             answer_ok,
         );
@@ -376,20 +401,18 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.serve(
-            (Verb::Release, request.pid(), reply),
-            move |fs| fs.release(handle.0),
-            answer_ok,
-        );
+        self.release_file(request, handle, reply);
     }
 
     fn opendir(&self, request: &Request, inode: INodeNo, _flags: fuser::OpenFlags, reply: ReplyOpen) {
         let inode = self.cluster_inode(inode);
         self.serve_opening(
-            (Verb::OpenDirectory, request.pid(), reply),
+            (Verb::OpenDirectory, request, reply),
             move |fs| async move { fs.open_directory(inode?).await },
             |reply, handle: u64| reply.opened(FileHandle(handle), FopenFlags::empty()),
-            close_directory,
+            |fs, handle| {
+                let _ = fs.release_directory(handle);
+            },
         );
     }
 
@@ -403,7 +426,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     ) {
         let view = self.view.clone();
         self.serve(
-            (Verb::ReadDirectory, request.pid(), reply),
+            (Verb::ReadDirectory, request, reply),
             move |fs| async move {
                 fs.read_directory(handle.0, offset, EntryDetail::Name, LISTING_BYTES)
                     .await
@@ -422,7 +445,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     ) {
         let view = self.view.clone();
         self.serve(
-            (Verb::ReadDirectory, request.pid(), reply),
+            (Verb::ReadDirectory, request, reply),
             move |fs| async move {
                 fs.read_directory(handle.0, offset, EntryDetail::Attributes, LISTING_BYTES)
                     .await
@@ -440,7 +463,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         reply: ReplyEmpty,
     ) {
         self.serve(
-            (Verb::ReleaseDirectory, request.pid(), reply),
+            (Verb::ReleaseDirectory, request, reply),
             move |fs| async move { fs.release_directory(handle.0) },
             answer_ok,
         );
@@ -456,7 +479,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     ) {
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::FsyncDirectory, request.pid(), reply),
+            (Verb::FsyncDirectory, request, reply),
             move |fs| async move { fs.fsync_directory(inode?).await },
             answer_ok,
         );
@@ -465,7 +488,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     fn statfs(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::Space, request.pid(), reply),
+            (Verb::Space, request, reply),
             move |fs| async move { fs.room(inode?).await },
             answer_space,
         );
@@ -491,7 +514,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     fn listxattr(&self, request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::ListXattrs, request.pid(), reply),
+            (Verb::ListXattrs, request, reply),
             move |fs| async move {
                 let names = fs.list_xattrs(inode?).await?;
                 Ok(Bytes::from(convert::joined_xattr_names(&names)))

@@ -25,10 +25,6 @@ const EXIT_MOUNT_FAILED: u8 = 32;
 /// The environment variable with a log filter, in the syntax of tracing-subscriber.
 const LOG_VARIABLE: &str = "QUORUMFS_LOG";
 
-/// The kernel reports every signal to a waiting program; fuser refuses on another descriptor than the kernel expects,
-/// and logs that as an error of the reply.
-const QUIET: &str = "fuser::reply=off";
-
 /// Most arenas of glibc's allocator. Its default is eight for each core, and memory freed in one arena is not used by
 /// others: chunks, which are allocated on one thread and freed on another, would leave much unused memory (measured:
 /// 350 MiB for 200 MiB in use; with two arenas 250 MiB, and faster; jemalloc has 275, mimalloc 290).
@@ -154,8 +150,8 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
 
 fn start_logging(request: &MountRequest, file: Option<File>) {
     let default = match request.verbosity {
-        Verbosity::Normal => format!("info,{QUIET}"),
-        Verbosity::Verbose => format!("info,{QUIET},quorumfs_mount=debug,quorumfs_client=debug"),
+        Verbosity::Normal => "info",
+        Verbosity::Verbose => "info,quorumfs_mount=debug,quorumfs_client=debug",
     };
     let filter = EnvFilter::try_from_env(LOG_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
     let builder = tracing_subscriber::fmt().with_env_filter(filter);

@@ -202,7 +202,7 @@ impl MountPoint {
             nix::unistd::geteuid(),
             nix::unistd::getegid(),
             match access {
-                Access::Everyone => ",allow_other",
+                Access::Everyone | Access::Idmapped => ",allow_other",
                 Access::Owner => "",
             }
         );

@@ -37,10 +37,7 @@ pub fn parse(value: &[u8]) -> Result<QuotaLimits, String> {
         }
         has_any = true;
     }
-    match has_any {
-        true => Ok(limits),
-        false => Err(invalid("")),
-    }
+    if has_any { Ok(limits) } else { Err(invalid("")) }
 }
 
 fn invalid(setting: &str) -> String {

@@ -364,7 +364,7 @@ async fn start(
         tasks,
         tokio::runtime::Handle::current(),
     );
-    let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(edge.statistics()));
+    let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&edge.statistics));
     client.set_statistics_source(move || {
         let filesystem = counted.upgrade();
         let filesystem = filesystem.as_ref();

@@ -74,6 +74,7 @@ verbs! {
     Seek "lseek",
     Allocate "fallocate",
     CopyRange "copy_file_range",
+    Syncfs "syncfs",
 }
 
 /// The counters of a mount. Takes about 250 KiB.
@@ -82,12 +83,6 @@ pub struct Statistics {
     began: Instant,
     verbs: Vec<CallCounter>,
     tasks: Arc<Tasks>,
-}
-
-impl Default for Statistics {
-    fn default() -> Statistics {
-        Statistics::new(Arc::default())
-    }
 }
 
 impl Statistics {
@@ -159,7 +154,7 @@ mod tests {
 
     #[test]
     fn the_attribute_is_json_of_the_counters() {
-        let statistics = Statistics::default();
+        let statistics = Statistics::new(Arc::default());
         for (index, verb) in Verb::ALL.into_iter().enumerate() {
             assert_eq!(verb as usize, index);
             statistics.record(verb, Ending::Done, 0, Duration::from_secs(1000));

@@ -1,215 +1,138 @@
-//! Interruption of requests whose caller receives a signal.
+//! Interrupts requests whose caller has received a signal.
 //!
-//! The kernel cannot withdraw a request that has been read: its caller waits in state D, whatever signals it receives,
-//! until the request is answered. (FUSE_INTERRUPT would report a signal, once per request and without its number; fuser
-//! does not deliver it.) So the callers of requests that have waited for [`INTERRUPT_AFTER`] are checked periodically,
-//! and a request whose caller is about to be terminated by a signal is answered with EINTR.
+//! Once the mount has read a request, the caller cannot exit until it gets a reply. The kernel reports the caller's first signal
+//! ([`Callers::interrupt`]), but it does not say which signal that is, and it reports no later ones. From that report on, the
+//! caller's pending signals are therefore polled in `/proc`.
 //!
-//! As with NFS, only terminating signals count. Programs do not expect EINTR from files, so one that handles timers,
-//! children or a profiler's signals is not disturbed. With one exception: a program that handles SIGINT, SIGQUIT or
-//! SIGTERM (as `ls` does, to reset the terminal's colours) receives EINTR from a call that only queries. A program that
-//! waits for a lock may wait for hours, and sets a timer for that: there every signal counts.
+//! As with NFS, only fatal signals interrupt a request. Applications do not expect EINTR from files, so handled signals from
+//! timers, child processes or profilers must not disturb them. [`InterruptedBy`] lists the exceptions.
 //!
-//! The work of an interrupted request runs to completion ([`run_interrupted`]), so that nothing is left half-done:
-//! cached state stays true, and written bytes are committed. Where it only waits ([`interruptible`]), it ends with
-//! [`FsError::TimedOut`]: the client voids a command that was sent, or waits for its result, before it sends a later
-//! one.
-//!
-//! This module must not know FUSE or the meaning of requests.
+//! The work of an interrupted request runs to completion ([`run_interrupted`]), so that caches stay consistent and written data
+//! is committed. Only waits that are marked [`interruptible`] end early, with [`FsError::TimedOut`]. If such a wait has already
+//! sent a command, the client voids the command or waits for its result before it sends the next one.
 
 mod caller;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorumfs_proto::FsError;
-use quorumfs_runtime::Tasks;
+use tokio::sync::Notify;
 
 use caller::SignalState;
 
-/// Age from which a request is checked. With a working quorum few requests reach it.
+/// Minimum age at which a request is interrupted. With a working quorum, few requests take this long.
 const INTERRUPT_AFTER: Duration = Duration::from_millis(300);
 
-/// Age from which a handled termination request interrupts.
+/// Minimum age at which a handled termination signal interrupts a request.
 const INTERRUPT_HANDLED_AFTER: Duration = Duration::from_secs(1);
 
-/// Interval between two checks.
-const CHECK_PERIOD: Duration = Duration::from_millis(200);
-
-/// Most callers per check, at about 20 µs each. The next check continues with the others.
-const CHECKS_PER_PERIOD_MAX: usize = 512;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The signals that interrupt a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InterruptedBy {
-    /// Also handled requests to terminate: the request only queries.
-    TerminationRequests,
-    /// Only signals that terminate the program: the request changes something or transfers content.
+    /// Signals that terminate the caller. Applies to requests that modify something or transfer data.
     FatalSignals,
-    /// Every signal that is not ignored: the request waits for another program.
+    /// Fatal signals, including one from which the caller is already exiting. Applies to the closing of files. The kernel does not
+    /// report a signal that it has already delivered, so the caller is polled without waiting for a report.
+    FatalSignalsOrExit,
+    /// Fatal signals, and also a handled SIGINT, SIGQUIT or SIGTERM (`ls` handles them to reset the terminal). Applies to queries.
+    TerminationRequests,
+    /// Every signal. Applies to locks: the wait can take hours, so applications limit it with a timer.
     AnySignal,
 }
 
 /// The caller of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The id of the thread; 0 if none waits, or it is not visible from here.
+    /// The kernel's id of the request.
+    pub request: u64,
+    /// The id of the calling thread, or 0 if there is none or it is outside of this PID namespace.
     pub thread: u32,
-    /// The signals that interrupt it.
+    /// The signals that interrupt the request.
     pub interrupted_by: InterruptedBy,
 }
 
-#[derive(Debug)]
-struct WaitingRequest {
-    caller: Caller,
-    since: Instant,
-    interrupted: AtomicBool,
-    waker: AtomicWaker,
-}
-
-#[derive(Debug, Default)]
-struct Table {
-    last_number: u64,
-    /// By number, so the oldest first.
-    waiting: BTreeMap<u64, Arc<WaitingRequest>>,
-}
-
-/// All unanswered requests, except those that never had to wait. The kernel bounds their number by the threads that
-/// wait.
+/// The requests that are waiting for their result. The kernel bounds their number.
 #[derive(Debug, Default)]
 pub struct Callers {
-    table: Mutex<Table>,
+    waiting: Mutex<HashMap<u64, Arc<Notify>>>,
+    /// Held while `/proc` is read, so that polling occupies at most one blocking thread.
+    polling: tokio::sync::Mutex<()>,
 }
 
 impl Callers {
-    /// Makes a table and starts the task that checks it under `tasks`; it ends when the table is dropped. Must be called
-    /// within a tokio runtime.
-    pub fn start(tasks: &Arc<Tasks>) -> Arc<Callers> {
-        let callers = Arc::new(Callers::default());
-        tasks.supervise_until_done("interrupts", Arc::downgrade(&callers), watch);
-        callers
+    /// Reports that the caller of `request` has received a signal. Returns false if no such request is waiting.
+    pub fn interrupt(&self, request: u64) -> bool {
+        let waiting = self.waiting.lock();
+        waiting.get(&request).map(|signal| signal.notify_one()).is_some()
     }
 
-    /// Runs `work` for `caller`, which has waited since `since`. Returns `None` if the caller is interrupted: it must
-    /// be answered now, and `work` be continued with [`run_interrupted`].
+    /// Runs `work` for `caller`, which has waited since `since`. Returns `None` if the caller is interrupted. In that case, reply
+    /// immediately and then finish `work` with [`run_interrupted`].
     pub async fn serve<Work: Future>(
         &self,
         caller: Caller,
         since: Instant,
         mut work: Pin<&mut Work>,
     ) -> Option<Work::Output> {
-        let mut entry: Option<Entry> = None;
+        let mut interrupted = None;
         poll_fn(|context| {
             if let Poll::Ready(done) = work.as_mut().poll(context) {
                 return Poll::Ready(Some(done));
             }
-            // A future polled with the no-op waker is polled again at once.
-            if caller.thread == 0 || context.waker().will_wake(Waker::noop()) {
+            // A poll with the no-op waker is followed immediately by a real one.
+            if context.waker().will_wake(Waker::noop()) {
                 return Poll::Pending;
             }
-            let entry = entry.get_or_insert_with(|| self.insert(caller, since));
-            entry.waiting.waker.register(context.waker());
-            match entry.waiting.interrupted.load(Ordering::Acquire) {
-                true => Poll::Ready(None),
-                false => Poll::Pending,
-            }
+            let interrupted = interrupted.get_or_insert_with(|| Box::pin(self.interrupted(caller, since)));
+            interrupted.as_mut().poll(context).map(|()| None)
         })
         .await
     }
 
-    fn insert(&self, caller: Caller, since: Instant) -> Entry<'_> {
-        let waiting = Arc::new(WaitingRequest {
-            caller,
-            since,
-            interrupted: AtomicBool::new(false),
-            waker: AtomicWaker::new(),
-        });
-        let mut table = self.table.lock();
-        table.last_number += 1;
-        let number = table.last_number;
-        table.waiting.insert(number, Arc::clone(&waiting));
-        Entry {
-            callers: self,
-            number,
-            waiting,
+    /// Resolves when `caller` must be interrupted.
+    async fn interrupted(&self, caller: Caller, since: Instant) {
+        let signal = Arc::new(Notify::new());
+        self.waiting.lock().insert(caller.request, Arc::clone(&signal));
+        let _registration = Registration(self, caller.request);
+        if caller.interrupted_by != InterruptedBy::FatalSignalsOrExit {
+            signal.notified().await;
         }
+        tokio::time::sleep_until((since + INTERRUPT_AFTER).into()).await;
+        while caller.interrupted_by != InterruptedBy::AnySignal && !self.is_terminating(caller, since).await {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        tracing::debug!(thread = caller.thread, "a signal interrupted a request");
     }
 
-    /// Checks callers after `number`, then those up to it, as many as one check allows. Returns the number of the last
-    /// one checked.
-    fn check(&self, number: u64) -> u64 {
-        let due: Vec<(u64, Arc<WaitingRequest>)> = {
-            let table = self.table.lock();
-            let later = table.waiting.range(number + 1..);
-            let earlier = table.waiting.range(..=number);
-            later
-                .chain(earlier)
-                .filter(|(_, waiting)| waiting.since.elapsed() >= INTERRUPT_AFTER)
-                .take(CHECKS_PER_PERIOD_MAX)
-                .map(|(number, waiting)| (*number, Arc::clone(waiting)))
-                .collect()
-        };
-        for (_, waiting) in &due {
-            if waiting.should_interrupt() && !waiting.interrupted.swap(true, Ordering::AcqRel) {
-                tracing::debug!(
-                    thread = waiting.caller.thread,
-                    "interrupted a request: its caller has a signal"
-                );
-                waiting.waker.wake();
+    async fn is_terminating(&self, caller: Caller, since: Instant) -> bool {
+        let _polling = self.polling.lock().await;
+        // Reading `/proc` may wait for a request, so it must not run on a thread that serves requests.
+        match quorumfs_runtime::blocking(move || caller::signal_state(caller.thread)).await {
+            Ok(SignalState::Fatal) => true,
+            Ok(SignalState::TerminationRequested) => {
+                caller.interrupted_by == InterruptedBy::TerminationRequests
+                    && since.elapsed() >= INTERRUPT_HANDLED_AFTER
             }
-        }
-        due.last().map_or(0, |(number, _)| *number)
-    }
-}
-
-impl WaitingRequest {
-    fn should_interrupt(&self) -> bool {
-        match caller::signal_state(self.caller.thread) {
-            SignalState::None => false,
-            SignalState::Handled => self.caller.interrupted_by == InterruptedBy::AnySignal,
-            SignalState::TerminationRequested => match self.caller.interrupted_by {
-                InterruptedBy::AnySignal => true,
-                InterruptedBy::TerminationRequests => self.since.elapsed() >= INTERRUPT_HANDLED_AFTER,
-                InterruptedBy::FatalSignals => false,
-            },
-            SignalState::Fatal => true,
+            Ok(SignalState::None) | Err(_) => false,
         }
     }
 }
 
-/// The table entry of a request; removes it when dropped.
-struct Entry<'a> {
-    callers: &'a Callers,
-    number: u64,
-    waiting: Arc<WaitingRequest>,
-}
+/// Removes a request from [`Callers`] when dropped.
+struct Registration<'a>(&'a Callers, u64);
 
-impl Drop for Entry<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.callers.table.lock().waiting.remove(&self.number);
-    }
-}
-
-async fn watch(callers: Weak<Callers>) {
-    let mut ticks = tokio::time::interval(CHECK_PERIOD);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut last = 0;
-    loop {
-        ticks.tick().await;
-        let Some(callers) = callers.upgrade() else {
-            return;
-        };
-        // Not on a thread that serves requests: reading `/proc` may wait for one of them.
-        let checked = quorumfs_runtime::blocking(move || callers.check(last)).await;
-        last = checked.unwrap_or(last);
+        self.0.waiting.lock().remove(&self.1);
     }
 }
 
@@ -259,9 +182,10 @@ pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) ->
 /// # Errors
 /// [`FsError::TimedOut`] if the caller was interrupted.
 pub async fn check_interrupted() -> Result<(), FsError> {
-    match INTERRUPTED.get() {
-        true => Err(FsError::TimedOut),
-        false => Ok(()),
+    if INTERRUPTED.get() {
+        Err(FsError::TimedOut)
+    } else {
+        Ok(())
     }
 }
 
@@ -279,6 +203,7 @@ mod tests {
 
     fn caller(thread: u32, interrupted_by: InterruptedBy) -> Caller {
         Caller {
+            request: 1,
             thread,
             interrupted_by,
         }
@@ -312,19 +237,19 @@ mod tests {
         let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
         let mut ready = pin!(async { 7 });
         assert_eq!(callers.serve(own, Instant::now(), ready.as_mut()).await, Some(7));
-        assert_eq!(callers.table.lock().last_number, 0, "it did not wait");
+        assert!(!callers.interrupt(1), "it did not wait");
         let mut work = pin!(receiver);
         let mut serving = pin!(callers.serve(own, Instant::now(), work.as_mut()));
         assert!(futures::poll!(serving.as_mut()).is_pending());
-        assert_eq!(callers.table.lock().waiting.len(), 1);
-        callers.check(0);
+        assert_eq!(callers.waiting.lock().len(), 1);
+        assert!(callers.interrupt(1));
         assert!(
             futures::poll!(serving.as_mut()).is_pending(),
             "no caller is killed"
         );
         sender.send(()).unwrap();
         assert_eq!(serving.await, Some(Ok(())));
-        assert!(callers.table.lock().waiting.is_empty());
+        assert!(callers.waiting.lock().is_empty());
     }
 
     #[tokio::test]
@@ -341,11 +266,13 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let begin = Instant::now().checked_sub(INTERRUPT_AFTER).unwrap();
+        let gate = Notify::new();
         let committed = Cell::new(false);
         let mut work = pin!(async {
             uninterruptible(async {
                 let slept = interruptible(async {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    gate.notified().await;
+                    tokio::task::yield_now().await;
                     Ok(())
                 });
                 committed.set(slept.await.is_ok());
@@ -357,9 +284,10 @@ mod tests {
             let mut serving =
                 pin!(callers.serve(caller(thread, InterruptedBy::FatalSignals), begin, work.as_mut()));
             assert!(futures::poll!(serving.as_mut()).is_pending());
-            callers.check(0);
+            assert!(callers.interrupt(1));
             assert_eq!(serving.await, None);
         }
+        gate.notify_one();
         assert_eq!(run_interrupted(work).await, Err(FsError::TimedOut));
         assert!(committed.get(), "an uninterruptible part was interrupted");
         assert!(!INTERRUPTED.get());
@@ -367,17 +295,15 @@ mod tests {
 
     #[tokio::test]
     async fn every_caller_is_checked_in_turn() {
-        let callers = Callers::default();
-        let long_ago = Instant::now().checked_sub(INTERRUPT_AFTER).unwrap();
-        let own = caller(std::process::id(), InterruptedBy::TerminationRequests);
-        let entries: Vec<Entry<'_>> = (0..CHECKS_PER_PERIOD_MAX + 5)
-            .map(|_| callers.insert(own, long_ago))
-            .collect();
-        let first = callers.check(0);
-        assert_eq!(first, CHECKS_PER_PERIOD_MAX as u64);
-        let second = callers.check(first);
-        assert_eq!(second, first - 5, "the last five, and from the front again");
-        drop(entries);
-        assert_eq!(callers.check(second), 0);
+        let (callers, killed) = (&Callers::default(), Killed::new());
+        let closing = caller(killed.0.id(), InterruptedBy::FatalSignalsOrExit);
+        let requests = (0..600).map(|request| async move {
+            let work = pin!(std::future::pending::<()>());
+            callers
+                .serve(Caller { request, ..closing }, Instant::now(), work)
+                .await
+        });
+        assert_eq!(futures::future::join_all(requests).await, [None; 600]);
+        assert!(callers.waiting.lock().is_empty());
     }
 }

@@ -3,31 +3,34 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use fuser::{Errno, INodeNo, ReplyWrite, ReplyXattr, Request};
+use fuser::{Errno, INodeNo, Owner, ReplyWrite, ReplyXattr, Request};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorumfs_client::LeaseHolder;
 use quorumfs_measure::Ending;
 use quorumfs_proto::lease::RecalledInode;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, SessionId};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 use quorumfs_runtime::Tasks;
 
 use super::convert;
 use super::inode_map::InodeMap;
 use super::inode_use::InodeUse;
 use super::kernel_caches::{KernelCaches, KernelLeases};
+use super::lock_owners::LockOwners;
 use super::notices::Notices;
 use super::payloads::WaitingPayloads;
 use super::replies::{View, answer_xattr};
 use crate::errno::errno;
+use crate::options::Access;
 use crate::statistics::{Statistics, Verb, attribute_value};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
-use quorumfs_fs::{Cluster, Filesystem, Handle, NewFile, Opened};
+use quorumfs_fs::{Cluster, Filesystem, NewFile, Opened};
 
 /// A reply that can be an error. Dropped without an answer, it sends EIO.
 pub trait Refuse: Send + 'static {
@@ -53,20 +56,31 @@ refuse!(
     ReplyDirectoryPlus,
     ReplyEmpty,
     ReplyEntry,
+    ReplyLock,
     ReplyLseek,
+    ReplyStatx,
     ReplyOpen,
     ReplyStatfs,
     ReplyWrite,
     ReplyXattr
 );
 
+/// The future that computes the result of a request.
+pub(super) trait Pending<Value>: Future<Output = Result<Value, FsError>> + Send + 'static {}
+
+impl<Value, Work: Future<Output = Result<Value, FsError>> + Send + 'static> Pending<Value> for Work {}
+
 /// The edge of one mount.
 pub struct FuseAdapter<C: Cluster> {
-    filesystem: Arc<Filesystem<C>>,
+    pub(super) filesystem: Arc<Filesystem<C>>,
     pub(super) view: View,
     runtime: tokio::runtime::Handle,
-    statistics: Arc<Statistics>,
-    callers: Arc<Callers>,
+    pub(crate) statistics: Arc<Statistics>,
+    pub(super) callers: Arc<Callers>,
+    pub(super) access: Access,
+    pub(super) lock_owners: Arc<LockOwners>,
+    /// Whether the mount is currently `ro` or `noatime`.
+    pub(crate) noatime: Arc<AtomicBool>,
     pub(super) payloads: WaitingPayloads,
 }
 
@@ -116,8 +130,8 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
     }
 }
 
-/// A request being served: its verb, the waiting thread, and its reply.
-pub(super) type Call<Reply> = (Verb, u32, Reply);
+/// A request being served: its verb, its header, and its reply.
+pub(super) type Call<'a, Reply> = (Verb, &'a Request, Reply);
 
 impl<C: Cluster> FuseAdapter<C> {
     /// Makes the edge of `filesystem`, whose root is the cluster's directory `root`. The kernel may keep names and
@@ -129,7 +143,6 @@ impl<C: Cluster> FuseAdapter<C> {
         tasks: Arc<Tasks>,
         runtime: tokio::runtime::Handle,
     ) -> FuseAdapter<C> {
-        let _inside = runtime.enter();
         let inodes = InodeMap::new(root);
         let leases = Box::new(Leases(Arc::downgrade(&filesystem)));
         FuseAdapter {
@@ -141,8 +154,11 @@ impl<C: Cluster> FuseAdapter<C> {
                 entrances: Arc::default(),
                 caches: Arc::new(KernelCaches::new(leases, inodes, cache)),
             },
-            callers: Callers::start(&tasks),
-            runtime: runtime.clone(),
+            callers: Arc::default(),
+            access: Access::Owner,
+            lock_owners: Arc::default(),
+            noatime: Arc::default(),
+            runtime,
             statistics: Arc::new(Statistics::new(tasks)),
             payloads: WaitingPayloads::new(),
         }
@@ -150,23 +166,15 @@ impl<C: Cluster> FuseAdapter<C> {
 
     /// Connects the filesystem to the kernel: which unlinked inodes programs still use, which pages are invalid, and which
     /// names and attributes.
-    pub(super) fn attach_notices(&self, notices: Notices) {
-        let notices = Arc::new(notices);
-        self.filesystem.share_leases_with(Box::new(KernelHolder {
-            filesystem: Arc::downgrade(&self.filesystem),
-            view: self.view.clone(),
-            kernel: Arc::clone(&notices),
+    pub(super) fn attach_notices(filesystem: &Arc<Filesystem<C>>, view: View, notices: Notices) {
+        let kernel = Arc::new(notices);
+        filesystem.share_leases_with(Box::new(KernelHolder {
+            filesystem: Arc::downgrade(filesystem),
+            view: view.clone(),
+            kernel: Arc::clone(&kernel),
         }));
-        self.filesystem.set_kernel_inodes(Arc::new(InodeUse {
-            view: self.view.clone(),
-            kernel: Arc::clone(&notices),
-        }));
-        self.filesystem.set_page_cache(notices);
-    }
-
-    /// Returns the counters of requests.
-    pub fn statistics(&self) -> &Arc<Statistics> {
-        &self.statistics
+        filesystem.set_page_cache(kernel.clone());
+        filesystem.set_kernel_inodes(Arc::new(InodeUse { view, kernel }));
     }
 
     /// Answers a request for [`ATTRIBUTE`](crate::statistics::ATTRIBUTE).
@@ -178,11 +186,6 @@ impl<C: Cluster> FuseAdapter<C> {
         answer_xattr(space_bytes)(reply, attribute_value(&report).into());
     }
 
-    /// Returns the session of this mount.
-    pub(super) fn session(&self) -> SessionId {
-        self.filesystem.cluster().session()
-    }
-
     /// Returns the cluster's number of the kernel's `inode`.
     pub(super) fn cluster_inode(&self, inode: INodeNo) -> Result<InodeNumber, FsError> {
         let in_snapshot = self.view.entrances.to_cluster(inode);
@@ -190,72 +193,53 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 
     /// Runs `work` and gives its result to `answer`, or its error to the kernel.
-    pub(super) fn serve<Reply, Work, Running, Value>(
+    pub(super) fn serve<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
-        call: Call<Reply>,
-        work: Work,
+        call: Call<'_, Reply>,
+        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         answer: impl FnOnce(Reply, Value) + Send + 'static,
-    ) where
-        Reply: Refuse,
-        Work: FnOnce(Arc<Filesystem<C>>) -> Running,
-        Running: Future<Output = Result<Value, FsError>> + Send + 'static,
-        Value: Send + 'static,
-    {
+    ) {
         self.run(call, |_| 0, work, answer, |_, _| ());
     }
 
     /// Like [`FuseAdapter::serve`], for requests that move content: `moved` returns the number of bytes.
-    pub(super) fn serve_moving<Reply, Work, Running, Value>(
+    pub(super) fn serve_moving<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
-        call: Call<Reply>,
+        call: Call<'_, Reply>,
         moved: fn(&Value) -> u64,
-        work: Work,
+        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         answer: impl FnOnce(Reply, Value) + Send + 'static,
-    ) where
-        Reply: Refuse,
-        Work: FnOnce(Arc<Filesystem<C>>) -> Running,
-        Running: Future<Output = Result<Value, FsError>> + Send + 'static,
-        Value: Send + 'static,
-    {
+    ) {
         self.run(call, moved, work, answer, |_, _| ());
     }
 
     /// Like [`FuseAdapter::serve`], for requests that open something: if the caller was interrupted, `close` closes it
     /// again, because the kernel does not know it then.
-    pub(super) fn serve_opening<Reply, Work, Running, Value>(
+    pub(super) fn serve_opening<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
-        call: Call<Reply>,
-        work: Work,
+        call: Call<'_, Reply>,
+        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         answer: impl FnOnce(Reply, Value) + Send + 'static,
         close: fn(Arc<Filesystem<C>>, Value),
-    ) where
-        Reply: Refuse,
-        Work: FnOnce(Arc<Filesystem<C>>) -> Running,
-        Running: Future<Output = Result<Value, FsError>> + Send + 'static,
-        Value: Send + 'static,
-    {
+    ) {
         self.run(call, |_| 0, work, answer, close);
     }
 
-    fn run<Reply, Work, Running, Value>(
+    fn run<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
-        (verb, thread, reply): Call<Reply>,
+        (verb, request, reply): Call<'_, Reply>,
         moved: fn(&Value) -> u64,
-        work: Work,
+        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         answer: impl FnOnce(Reply, Value) + Send + 'static,
         close: fn(Arc<Filesystem<C>>, Value),
-    ) where
-        Reply: Refuse,
-        Work: FnOnce(Arc<Filesystem<C>>) -> Running,
-        Running: Future<Output = Result<Value, FsError>> + Send + 'static,
-        Value: Send + 'static,
-    {
+    ) {
         let began = Instant::now();
         let running = work(Arc::clone(&self.filesystem));
         let (filesystem, callers) = (Arc::clone(&self.filesystem), Arc::clone(&self.callers));
         let statistics = Arc::clone(&self.statistics);
         let caller = Caller {
-            thread,
+            request: request.request_id().0,
+            thread: request.pid(),
             interrupted_by: interrupted_by(verb),
         };
         run(&self.runtime, async move {
@@ -281,7 +265,7 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Like [`FuseAdapter::serve`], for a write of `data`, which first waits for space in memory.
     pub(super) fn serve_write<Work, Writing>(
         &self,
-        (thread, reply): (u32, ReplyWrite),
+        (request, reply): (&Request, ReplyWrite),
         data: &[u8],
         work: Work,
     ) where
@@ -290,7 +274,7 @@ impl<C: Cluster> FuseAdapter<C> {
     {
         let payload = self.payloads.take(data);
         self.serve_moving(
-            (Verb::Write, thread, reply),
+            (Verb::Write, request, reply),
             |written: &u32| u64::from(*written),
             move |fs| payload.pass_to(move |data| work(fs, data)),
             |reply, written: u32| reply.written(written),
@@ -312,36 +296,17 @@ fn interrupted_by(verb: Verb) -> InterruptedBy {
         | Verb::GetXattr
         | Verb::ListXattrs => InterruptedBy::TerminationRequests,
         Verb::GetLock | Verb::SetLock => InterruptedBy::AnySignal,
-        Verb::SetAttributes
-        | Verb::Mknod
-        | Verb::Mkdir
-        | Verb::Symlink
-        | Verb::Unlink
-        | Verb::Rmdir
-        | Verb::Rename
-        | Verb::Link
-        | Verb::Create
-        | Verb::Read
-        | Verb::Write
-        | Verb::Flush
-        | Verb::Fsync
-        | Verb::Release
-        | Verb::ReleaseDirectory
-        | Verb::FsyncDirectory
-        | Verb::SetXattr
-        | Verb::RemoveXattr
-        | Verb::Allocate
-        | Verb::CopyRange => InterruptedBy::FatalSignals,
+        Verb::Flush => InterruptedBy::FatalSignalsOrExit,
+        _ => InterruptedBy::FatalSignals,
     }
 }
 
-/// Returns the file that `request` creates with this mode and umask.
-pub(super) fn new_file((mode, umask): (u32, u32), request: &Request) -> NewFile {
+pub(super) fn new_file(mode: u32, umask: u32, owner: Owner) -> NewFile {
     NewFile {
         mode: convert::permissions(mode),
         umask: convert::permissions(umask),
-        uid: request.uid(),
-        gid: request.gid(),
+        uid: owner.uid,
+        gid: owner.gid,
     }
 }
 
@@ -351,11 +316,6 @@ pub(super) fn close<C: Cluster>(filesystem: Arc<Filesystem<C>>, opened: Opened) 
         // It was opened a moment ago, so the handle exists.
         let _ = filesystem.release(opened.handle).await;
     });
-}
-
-/// Closes a directory that the kernel does not know to be open.
-pub(super) fn close_directory<C: Cluster>(filesystem: Arc<Filesystem<C>>, handle: Handle) {
-    let _ = filesystem.release_directory(handle);
 }
 
 /// Copies a name, so that it outlives its request.

@@ -1,11 +1,11 @@
 //! Conversions between the kernel's types and those of the filesystem. Pure.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use fuser::{FileAttr, FileType, INodeNo, RenameFlags, TimeOrNow, WriteFlags};
 use quorumfs_proto::command::{AttributeChanges, NewKind, Privileges, RenameMode, SetTime, XattrMode};
-use quorumfs_proto::{Attributes, FileKind, FsError, Timestamp, XattrName};
+use quorumfs_proto::{Attributes, FileKind, FsError, XattrName};
 
 use quorumfs_fs::{Allocation, DirectoryItem, WritePosition};
 
@@ -108,28 +108,10 @@ pub fn permissions(mode: u32) -> u16 {
     (mode & 0o7777) as u16
 }
 
-/// Reverses fuser's conversion of a time before 1970: the kernel sends whole seconds rounded down and nanoseconds
-/// counted forward from there; fuser subtracts both from the epoch.
-pub fn timestamp_from_fuser(time: SystemTime) -> Timestamp {
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => Timestamp {
-            seconds: i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
-            nanoseconds: after.subsec_nanos(),
-        },
-        Err(before) => {
-            let before = before.duration();
-            Timestamp {
-                seconds: 0i64.saturating_sub_unsigned(before.as_secs()),
-                nanoseconds: before.subsec_nanos(),
-            }
-        }
-    }
-}
-
 fn set_time(time: TimeOrNow) -> SetTime {
     match time {
         TimeOrNow::Now => SetTime::Now,
-        TimeOrNow::SpecificTime(time) => SetTime::At(timestamp_from_fuser(time)),
+        TimeOrNow::SpecificTime(time) => SetTime::At(time.into()),
     }
 }
 
@@ -150,16 +132,16 @@ pub struct SetAttrFields {
     pub mtime: Option<TimeOrNow>,
 }
 
-/// Returns the changes that a SETATTR of `caller_uid` makes.
+/// Converts a SETATTR request.
 ///
-/// With FUSE_HANDLE_KILLPRIV_V2 the mount must drop privileges: a request without any field asks for just that, chown
-/// always does, truncation does unless root truncates (fuser hides the kernel's own flag for the last).
-pub fn attribute_changes(fields: SetAttrFields, caller_uid: u32) -> AttributeChanges {
+/// With FUSE_HANDLE_KILLPRIV_V2 the mount is responsible for clearing setuid and setgid. It does so when the kernel sets
+/// `kill_suid_gid`, on every chown, and on a request without any fields, which the kernel sends for only that purpose.
+pub fn attribute_changes(fields: SetAttrFields, kill_suid_gid: bool) -> AttributeChanges {
     let chown = fields.uid.is_some() || fields.gid.is_some();
     let truncate = fields.size.is_some();
     let nothing =
         !chown && !truncate && fields.mode.is_none() && fields.atime.is_none() && fields.mtime.is_none();
-    let drop = nothing || chown || (truncate && privileges_of(caller_uid) == Privileges::Drop);
+    let drop = nothing || chown || kill_suid_gid;
     AttributeChanges {
         mode: fields.mode.map(permissions),
         uid: fields.uid,
@@ -168,14 +150,6 @@ pub fn attribute_changes(fields: SetAttrFields, caller_uid: u32) -> AttributeCha
         atime: fields.atime.map(set_time),
         mtime: fields.mtime.map(set_time),
         privileges: drop.then_some(Privileges::Drop),
-    }
-}
-
-/// Returns what happens to a file's privileges when a program of this user truncates it.
-pub fn privileges_of(caller_uid: u32) -> Privileges {
-    match caller_uid {
-        0 => Privileges::Keep,
-        _ => Privileges::Drop,
     }
 }
 
@@ -222,21 +196,13 @@ pub fn rename_mode(flags: RenameFlags) -> Result<RenameMode, FsError> {
 /// [`FsError::NotSupported`] for modes that the kernel does not send.
 pub fn allocation(mode: i32) -> Result<Allocation, FsError> {
     let extends = mode & libc::FALLOC_FL_KEEP_SIZE == 0;
-    match mode & !libc::FALLOC_FL_KEEP_SIZE {
-        0 => Ok(Allocation {
-            clears: false,
-            extends,
-        }),
-        libc::FALLOC_FL_PUNCH_HOLE if !extends => Ok(Allocation {
-            clears: true,
-            extends,
-        }),
-        libc::FALLOC_FL_ZERO_RANGE => Ok(Allocation {
-            clears: true,
-            extends,
-        }),
-        _ => Err(FsError::NotSupported),
-    }
+    let clears = match mode & !libc::FALLOC_FL_KEEP_SIZE {
+        0 => false,
+        libc::FALLOC_FL_PUNCH_HOLE if !extends => true,
+        libc::FALLOC_FL_ZERO_RANGE => true,
+        _ => return Err(FsError::NotSupported),
+    };
+    Ok(Allocation { clears, extends })
 }
 
 /// Converts setxattr(2)'s flags.
@@ -299,16 +265,7 @@ pub fn joined_xattr_names(names: &[XattrName]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
-
-    /// Decodes a kernel's timespec as fuser 0.18 does.
-    fn as_fuser_decodes(seconds: i64, nanoseconds: u32) -> SystemTime {
-        if seconds >= 0 {
-            UNIX_EPOCH + Duration::new(seconds as u64, nanoseconds)
-        } else {
-            UNIX_EPOCH - Duration::new(seconds.unsigned_abs(), nanoseconds)
-        }
-    }
+    use quorumfs_proto::Timestamp;
 
     #[test]
     fn moments_before_1970_arrive_as_they_were_sent() {
@@ -322,13 +279,13 @@ mod tests {
             (-1_000_000_000, 123),
         ] {
             let sent = Timestamp { seconds, nanoseconds };
-            assert_eq!(timestamp_from_fuser(as_fuser_decodes(seconds, nanoseconds)), sent);
+            assert_eq!(set_time(TimeOrNow::SpecificTime(sent.into())), SetTime::At(sent));
         }
     }
 
     #[test]
     fn privileges_are_dropped_when_the_kernel_would() {
-        let changed = |fields, uid| attribute_changes(fields, uid).privileges;
+        let changed = |fields, kill| attribute_changes(fields, kill).privileges;
         let truncate = SetAttrFields {
             size: Some(0),
             ..SetAttrFields::default()
@@ -342,16 +299,16 @@ mod tests {
             ..SetAttrFields::default()
         };
         assert_eq!(
-            changed(SetAttrFields::default(), 0),
+            changed(SetAttrFields::default(), false),
             Some(Privileges::Drop),
             "the kill request"
         );
-        assert_eq!(changed(truncate, 0), None);
-        assert_eq!(changed(truncate, 1000), Some(Privileges::Drop));
-        assert_eq!(changed(chown, 0), Some(Privileges::Drop));
-        assert_eq!(changed(chmod, 1000), None);
+        assert_eq!(changed(truncate, false), None);
+        assert_eq!(changed(truncate, true), Some(Privileges::Drop));
+        assert_eq!(changed(chown, false), Some(Privileges::Drop));
+        assert_eq!(changed(chmod, false), None);
         assert_eq!(
-            attribute_changes(chmod, 0).mode,
+            attribute_changes(chmod, false).mode,
             Some(0o4755),
             "the kind is not part of the mode"
         );

@@ -1,19 +1,21 @@
 //! Requests about the content of files: decoding that takes more than a line.
 
 use std::ffi::OsStr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fuser::{
-    FileHandle, INodeNo, ReplyCreate, ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite, Request, WriteFlags,
+    FileHandle, INodeNo, ReplyAttr, ReplyCreate, ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite, Request,
+    WriteFlags,
 };
-use quorumfs_fs::{Cluster, Filesystem, Opened, Order, Sought};
-use quorumfs_proto::command::FileRange;
+use quorumfs_fs::{Cluster, NewFile, OpenFlags, Opened, Order, Sought};
+use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges};
 use quorumfs_proto::{Attributes, FsError, Name};
 
-use super::adapter::{FuseAdapter, close, name_bytes, new_file};
-use super::groups::Unprivileged;
+use super::adapter::{FuseAdapter, close, name_bytes};
+use super::credentials::Credentials;
 use super::places::EntryLocation;
-use super::replies::{GENERATION, answer_ok, open_flags};
+use super::replies::{GENERATION, answer_changed, answer_ok, open_flags};
 use super::{convert, write_call};
 use crate::statistics::Verb;
 
@@ -24,6 +26,12 @@ const COPY_BYTES_MAX: u64 = 1 << 30;
 const FMODE_EXEC: i32 = 0x20;
 
 impl<C: Cluster> FuseAdapter<C> {
+    /// Converts the flags of open(2), and adds O_NOATIME if the mount options ask for it.
+    fn effective_flags(&self, flags: i32) -> OpenFlags {
+        let noatime = self.noatime.load(Ordering::Relaxed);
+        (flags | if noatime { libc::O_NOATIME } else { 0 }).into()
+    }
+
     /// Opens a file with these flags of open(2).
     pub(super) fn open_file(&self, request: &Request, inode: INodeNo, flags: i32, reply: ReplyOpen) {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
@@ -31,9 +39,10 @@ impl<C: Cluster> FuseAdapter<C> {
         let place = place.and_then(|(parent, name)| {
             Some((self.cluster_inode(parent).ok()?, Name::new(name.into_vec()).ok()?))
         });
+        let effective = self.effective_flags(flags);
         let (caller, inode) = (request.pid(), self.cluster_inode(inode));
         self.serve_opening(
-            (Verb::Open, caller, reply),
+            (Verb::Open, request, reply),
             move |fs| async move {
                 if flags & FMODE_EXEC != 0 {
                     Box::pin(fs.require_executable(inode?)).await?;
@@ -41,7 +50,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 if let Some((parent, name)) = place {
                     fs.note_name(inode?, parent, name);
                 }
-                fs.open_for(caller, inode?, flags.into()).await
+                fs.open_for(caller, inode?, effective).await
             },
             |reply, opened: Opened| reply.opened(FileHandle(opened.handle), open_flags(&opened)),
             close,
@@ -54,7 +63,7 @@ impl<C: Cluster> FuseAdapter<C> {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        permissions: (u32, u32),
+        new: NewFile,
         flags: i32,
         reply: ReplyCreate,
     ) {
@@ -63,11 +72,11 @@ impl<C: Cluster> FuseAdapter<C> {
             EntryLocation::In(parent, name.clone()),
             self.cluster_inode(parent),
         );
-        let (caller, new) = (request.pid(), new_file(permissions, request));
+        let (caller, flags) = (request.pid(), self.effective_flags(flags));
         let view = self.view.clone();
         self.serve_opening(
-            (Verb::Create, caller, reply),
-            move |fs| async move { fs.create_for(caller, parent?, &name, new, flags.into()).await },
+            (Verb::Create, request, reply),
+            move |fs| async move { fs.create_for(caller, parent?, &name, new, flags).await },
             move |reply, (attributes, opened): (Attributes, Opened)| {
                 let answering = view.caches.answer();
                 let (attr, _, _) = view.entry(&answering, &attributes, place);
@@ -76,6 +85,56 @@ impl<C: Cluster> FuseAdapter<C> {
                 reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened));
             },
             |fs, (_, opened)| close(fs, opened),
+        );
+    }
+
+    /// Serves open(2) with O_TMPFILE.
+    pub(super) fn create_unnamed(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        new: NewFile,
+        flags: i32,
+        reply: ReplyCreate,
+    ) {
+        let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(flags));
+        let view = self.view.clone();
+        self.serve_opening(
+            (Verb::Create, request, reply),
+            move |fs| async move { fs.tmpfile(parent?, new, flags).await },
+            move |reply, (attributes, opened): (Attributes, Opened)| {
+                let (mut attr, handle) = (view.attr(&attributes), FileHandle(opened.handle));
+                // The kernel subtracts one link from this reply (`d_tmpfile`).
+                attr.nlink = 1;
+                reply.created(&Duration::ZERO, &attr, GENERATION, handle, open_flags(&opened));
+            },
+            |fs, (_, opened)| close(fs, opened),
+        );
+    }
+
+    /// Serves chmod(2), chown(2), truncate(2) and utimensat(2).
+    pub(super) fn change_attributes(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: Option<FileHandle>,
+        changes: AttributeChanges,
+        reply: ReplyAttr,
+    ) {
+        let (caller, inode) = (Credentials::of(request), self.cluster_inode(inode));
+        let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
+        self.serve(
+            (Verb::SetAttributes, request, reply),
+            move |fs| async move {
+                let (inode, handle) = (inode?, handle.map(u64::from));
+                let changed = fs.set_attributes(inode, handle, changes).await?;
+                if !may_clear_setgid {
+                    return Ok(changed);
+                }
+                fs.changed_by(inode, |gid| caller.is_in(gid)).await?;
+                fs.attributes(inode, handle).await
+            },
+            answer_changed(self.view.clone()),
         );
     }
 
@@ -90,18 +149,18 @@ impl<C: Cluster> FuseAdapter<C> {
     ) {
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             // Pages of a shared mapping; the process that changed them is unknown.
-            return self.serve_write((request.pid(), reply), data, move |fs, data| async move {
+            return self.serve_write((request, reply), data, move |fs, data| async move {
                 fs.write_back(handle.0, offset, data).await
             });
         }
-        let (order, thread) = (Order(request.unique().0), request.pid());
+        let (order, thread) = (Order(request.request_id().0), request.pid());
         let (position, privileges) = convert::write_terms(offset, flags.0, write_flags);
-        let program = Unprivileged::of(request);
-        self.serve_write((thread, reply), data, move |fs, data| async move {
+        let caller = Credentials::of(request);
+        self.serve_write((request, reply), data, move |fs, data| async move {
             let position = write_call::with_rest(position, thread, data.len()).await;
             let written = fs.write(handle.0, position, data, privileges, order).await?;
             fs.sync_after_write(handle.0, position, flags.0.into()).await?;
-            content_changed(&fs, handle, program).await?;
+            fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await?;
             Ok(written)
         });
     }
@@ -115,7 +174,7 @@ impl<C: Cluster> FuseAdapter<C> {
         reply: ReplyLseek,
     ) {
         self.serve(
-            (Verb::Seek, request.pid(), reply),
+            (Verb::Seek, request, reply),
             move |fs| async move {
                 let sought = match whence {
                     libc::SEEK_DATA => Sought::Data,
@@ -140,13 +199,14 @@ impl<C: Cluster> FuseAdapter<C> {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (privileges, program) = (convert::privileges_of(request.uid()), Unprivileged::of(request));
+        let caller = Credentials::of(request);
+        let privileges = privileges_of(caller);
         self.serve(
-            (Verb::Allocate, request.pid(), reply),
+            (Verb::Allocate, request, reply),
             move |fs| async move {
                 let how = convert::allocation(mode)?;
                 fs.allocate(handle.0, range, how, privileges).await?;
-                content_changed(&fs, handle, program).await
+                fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await
             },
             answer_ok,
         );
@@ -160,9 +220,10 @@ impl<C: Cluster> FuseAdapter<C> {
         (to, to_offset): (FileHandle, u64),
         reply: ReplyWrite,
     ) {
-        let (privileges, program) = (convert::privileges_of(request.uid()), Unprivileged::of(request));
+        let caller = Credentials::of(request);
+        let privileges = privileges_of(caller);
         self.serve_moving(
-            (Verb::CopyRange, request.pid(), reply),
+            (Verb::CopyRange, request, reply),
             |copied| *copied,
             move |fs| async move {
                 let length = range.length.min(COPY_BYTES_MAX);
@@ -171,7 +232,7 @@ impl<C: Cluster> FuseAdapter<C> {
                     .copy_range((from.0, range), (to.0, to_offset), privileges)
                     .await?;
                 fs.sync_after_copy(to.0).await?;
-                content_changed(&fs, to, program).await?;
+                fs.written_by(to.0, |gid| caller.keeps_setgid(gid)).await?;
                 Ok(copied)
             },
             |reply, copied: u64| reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
@@ -179,14 +240,11 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 }
 
-/// Takes set-group-id from a file whose content `program` has changed, if it is not in the group.
-async fn content_changed<C: Cluster>(
-    fs: &Filesystem<C>,
-    handle: FileHandle,
-    program: Option<Unprivileged>,
-) -> Result<(), FsError> {
-    match program {
-        Some(program) => fs.written_by(handle.0, |gid| program.is_in(gid)).await,
-        None => Ok(()),
+/// Decides whether setuid and setgid survive FALLOCATE or COPY_FILE_RANGE, for which the kernel sends no `kill_suid_gid` flag.
+fn privileges_of(caller: Credentials) -> Privileges {
+    if caller.is_root() {
+        Privileges::Keep
+    } else {
+        Privileges::Drop
     }
 }

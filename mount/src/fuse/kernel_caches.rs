@@ -143,9 +143,10 @@ impl KernelCaches {
         };
         let forgotten = quorumfs_runtime::blocking(move || {
             for (parent, name, is_directory) in names {
-                match is_directory {
-                    true => kernel.expire_name(parent, &name),
-                    false => kernel.forget_name(parent, &name),
+                if is_directory {
+                    kernel.expire_name(parent, &name)
+                } else {
+                    kernel.forget_name(parent, &name)
                 }
             }
         });

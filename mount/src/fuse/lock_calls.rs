@@ -1,74 +1,58 @@
-//! Locks: the requests of fcntl(2) and flock(2) in the terms of the filesystem.
-//!
-//! The kernel sends both alike, with a flag that fuser does not pass on. But the caller waits in its system call, which can
-//! be seen.
+//! Serves the lock requests of fcntl(2) and flock(2), and the closes that release locks.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use fuser::{Errno, FileHandle, LockOwner as KernelOwner, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, LockOwner as KernelOwner, ReplyEmpty, ReplyLock, Request};
 use quorumfs_fs::{Cluster, WantedLock};
 use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
 
-use super::adapter::{FuseAdapter, Refuse};
+use super::adapter::FuseAdapter;
+use super::lock_owners::LockOwners;
 use super::replies::answer_ok;
-use super::system_call::{self, SystemCall};
 use crate::statistics::Verb;
 
 /// The end of a lock up to the end of the file (`OFFSET_MAX` of the kernel).
 const FILE_END: u64 = i64::MAX as u64;
 
-/// Time for a caller to begin to wait: it is answered sooner only on a busy machine.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-const CALL_PAUSE: Duration = Duration::from_millis(1);
-/// Attempts without a pause.
-const QUICK_READS_MAX: u32 = 10;
-
-/// The number of flock(2) for 32-bit programs on x86-64. For others it is of a call that locks no file.
-#[cfg(target_arch = "x86_64")]
-const OTHER_FLOCK: Option<i64> = Some(143);
-#[cfg(not(target_arch = "x86_64"))]
-const OTHER_FLOCK: Option<i64> = None;
-
-/// The system call that locks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LockCall {
-    /// flock(2).
-    Flock,
-    /// fcntl(2) with `F_OFD_SETLK` and the like.
-    OpenFile,
-    /// fcntl(2) with `F_SETLK` and the like.
-    Process,
-}
-
-impl LockCall {
-    fn of(call: &SystemCall) -> LockCall {
-        let open_file =
-            [libc::F_OFD_GETLK, libc::F_OFD_SETLK, libc::F_OFD_SETLKW].map(|command| command as u64);
-        let command = call.arguments.get(1);
-        if call.number == libc::SYS_flock || Some(call.number) == OTHER_FLOCK {
-            LockCall::Flock
-        } else if command.is_some_and(|command| open_file.contains(command)) {
-            LockCall::OpenFile
-        } else {
-            LockCall::Process
-        }
-    }
-}
-
 /// The arguments of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LockArguments {
-    pub(super) handle: FileHandle,
-    pub(super) owner: KernelOwner,
+    handle: FileHandle,
+    /// `None` for flock(2), where the handle identifies the owner.
+    owner: Option<KernelOwner>,
     /// The first and the last byte.
-    pub(super) range: (u64, u64),
+    range: (u64, u64),
     /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
-    pub(super) kind: i32,
-    pub(super) process: u32,
+    kind: i32,
+    process: u32,
 }
 
 impl LockArguments {
+    pub(super) fn fcntl(
+        handle: FileHandle,
+        owner: KernelOwner,
+        range: (u64, u64),
+        kind: i32,
+        process: u32,
+    ) -> Self {
+        LockArguments {
+            owner: Some(owner),
+            range,
+            ..Self::flock(handle, kind, process)
+        }
+    }
+
+    pub(super) fn flock(handle: FileHandle, kind: i32, process: u32) -> Self {
+        LockArguments {
+            handle,
+            owner: None,
+            range: (0, FILE_END),
+            kind,
+            process,
+        }
+    }
+
     fn range(&self) -> Result<LockRange, FsError> {
         let (first, last) = self.range;
         let last = if last >= FILE_END { u64::MAX } else { last };
@@ -91,29 +75,21 @@ impl LockArguments {
         }))
     }
 
-    /// Returns the owner, for a request of the waiting `thread`.
-    async fn owner(&self, thread: u32) -> LockOwner {
-        match lock_call(thread).await {
-            // The file of a handle is opened once, so the handle stands for it.
-            LockCall::Flock => LockOwner::Flock(self.handle.0),
-            LockCall::OpenFile => LockOwner::OpenFile(self.handle.0),
-            LockCall::Process => process(self.owner),
+    async fn owner(&self, owners: &LockOwners, thread: u32) -> LockOwner {
+        match self.owner {
+            Some(owner) => owners.identify(thread, self.handle.0, owner.0).await,
+            None => LockOwner::Flock(self.handle.0),
         }
     }
 }
 
-/// Returns the owner of the locks of a process.
-fn process(owner: KernelOwner) -> LockOwner {
-    LockOwner::Process(owner.0)
-}
-
 impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn set_lock(&self, request: &Request, lock: LockArguments, waits: bool, reply: ReplyEmpty) {
-        let thread = request.pid();
+        let (thread, owners) = (request.pid(), Arc::clone(&self.lock_owners));
         self.serve(
-            (Verb::SetLock, thread, reply),
+            (Verb::SetLock, request, reply),
             move |fs| async move {
-                let owner = lock.owner(thread).await;
+                let owner = lock.owner(&owners, thread).await;
                 match lock.wanted(owner)? {
                     Some(wanted) => fs.lock(lock.handle.0, wanted, waits).await,
                     None => fs.unlock(lock.handle.0, owner, lock.range()?).await,
@@ -131,24 +107,42 @@ impl<C: Cluster> FuseAdapter<C> {
         owner: KernelOwner,
         reply: ReplyEmpty,
     ) {
+        self.lock_owners.closed(handle.0, owner.0);
+        let owner = LockOwner::Process(owner.0);
         self.serve(
-            (Verb::Flush, request.pid(), reply),
+            (Verb::Flush, request, reply),
             move |fs| async move {
                 let flushed = fs.flush(handle.0).await;
-                let unlocked = fs.unlock(handle.0, process(owner), LockRange::WHOLE).await;
+                let unlocked = fs.unlock(handle.0, owner, LockRange::WHOLE).await;
                 flushed.and(unlocked)
             },
             answer_ok,
         );
     }
 
-    pub(super) fn get_lock(&self, request: &Request, lock: LockArguments, reply: ReplyLock) {
-        let thread = request.pid();
-        let (session, asked) = (self.session(), lock.range);
+    /// Serves the release of a handle, after its last descriptor was closed.
+    pub(super) fn release_file(&self, request: &Request, handle: FileHandle, reply: ReplyEmpty) {
+        let owners = self.lock_owners.released(handle.0);
         self.serve(
-            (Verb::GetLock, thread, reply),
+            (Verb::Release, request, reply),
             move |fs| async move {
-                let wanted = lock.wanted(lock.owner(thread).await)?;
+                for owner in owners {
+                    // A failed unlock is retried in the background.
+                    let _ = fs.unlock(handle.0, owner, LockRange::WHOLE).await;
+                }
+                fs.release(handle.0).await
+            },
+            answer_ok,
+        );
+    }
+
+    pub(super) fn get_lock(&self, request: &Request, lock: LockArguments, reply: ReplyLock) {
+        let (thread, owners) = (request.pid(), Arc::clone(&self.lock_owners));
+        let (session, asked) = (self.filesystem.cluster().session(), lock.range);
+        self.serve(
+            (Verb::GetLock, request, reply),
+            move |fs| async move {
+                let wanted = lock.wanted(lock.owner(&owners, thread).await)?;
                 let wanted = wanted.ok_or(FsError::InvalidArgument)?;
                 fs.find_lock(lock.handle.0, wanted).await
             },
@@ -170,47 +164,5 @@ impl<C: Cluster> FuseAdapter<C> {
                 None => reply.locked(asked.0, asked.1, libc::F_UNLCK, 0),
             },
         );
-    }
-}
-
-impl Refuse for ReplyLock {
-    fn refuse(self, errno: Errno) {
-        self.error(errno);
-    }
-}
-
-/// Returns the call in which `thread` waits. If that cannot be seen, it is the most frequent one.
-async fn lock_call(thread: u32) -> LockCall {
-    let began = Instant::now();
-    let mut reads = 0;
-    loop {
-        // Read in place: it waits for nothing that waits for an answer.
-        match system_call::of_thread(thread) {
-            Ok(Some(call)) => return LockCall::of(&call),
-            // It has sent its request, and is about to wait: mostly it needs only this core for that.
-            Ok(None) if reads < QUICK_READS_MAX => std::thread::yield_now(),
-            Ok(None) if began.elapsed() < CALL_TIMEOUT => tokio::time::sleep(CALL_PAUSE).await,
-            _ => return LockCall::Process,
-        }
-        reads += 1;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn calls_are_told_apart() {
-        let call = |number, command| {
-            LockCall::of(&SystemCall {
-                number,
-                arguments: vec![3, command as u64, 0x7ffe],
-            })
-        };
-        assert_eq!(call(libc::SYS_flock, libc::LOCK_EX), LockCall::Flock);
-        assert_eq!(call(libc::SYS_fcntl, libc::F_SETLK), LockCall::Process);
-        assert_eq!(call(libc::SYS_fcntl, libc::F_OFD_SETLKW), LockCall::OpenFile);
-        assert_eq!(call(-1, 0), LockCall::Process);
     }
 }

@@ -2,17 +2,17 @@
 
 use std::ffi::OsStr;
 
-use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
-use quorumfs_fs::Cluster;
+use fuser::{INodeNo, RenameFlags, ReplyEmpty, ReplyEntry, Request};
+use quorumfs_fs::{Cluster, NewFile};
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{FsError, Name};
 
-use super::adapter::{FuseAdapter, name_bytes};
+use super::adapter::{Call, FuseAdapter, name_bytes};
 use super::convert;
-use super::groups::Unprivileged;
+use super::credentials::Credentials;
 use super::places::EntryLocation;
-use super::replies::{answer_entry, answer_made, answer_ok};
+use super::replies::{answer_entry, answer_made, answer_moved, answer_ok};
 use crate::statistics::Verb;
 
 impl<C: Cluster> FuseAdapter<C> {
@@ -26,19 +26,16 @@ impl<C: Cluster> FuseAdapter<C> {
         let enters_snapshot = parent.is_ok_and(|parent| parent.snapshot() == Some(SnapshotId::LIST))
             && name != "."
             && name != "..";
-        let (uid, visitor) = (
-            request.uid(),
-            Unprivileged::of(request).filter(|_| enters_snapshot),
-        );
+        let visitor = Credentials::of(request);
         self.serve(
-            (Verb::Lookup, caller, reply),
+            (Verb::Lookup, request, reply),
             move |fs| async move {
                 let found = match list {
                     Some(list) => fs.attributes(list, None).await?,
                     None => fs.lookup_for(caller, parent?, &name).await?,
                 };
-                if let Some(visitor) = visitor.filter(|visitor| !visitor.may_search_everywhere()) {
-                    Box::pin(fs.require_reachable(&found, uid, |gid| visitor.is_in(gid))).await?;
+                if enters_snapshot && !visitor.is_root() && !visitor.may_search_everywhere() {
+                    Box::pin(fs.require_reachable(&found, visitor.uid(), |gid| visitor.is_in(gid))).await?;
                 }
                 Ok(found)
             },
@@ -49,18 +46,17 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Serves mknod, mkdir and symlink.
     pub(super) fn make(
         &self,
-        request: &Request,
-        (parent, name): (INodeNo, &OsStr),
+        call: Call<'_, ReplyEntry>,
+        parent: INodeNo,
+        name: &OsStr,
         kind: Result<NewKind, FsError>,
-        (mode, umask): (u32, u32),
-        (verb, reply): (Verb, ReplyEntry),
+        new: NewFile,
     ) {
         let name = name_bytes(name);
         let place = EntryLocation::In(parent, name.clone());
         let parent = self.cluster_inode(parent);
-        let (uid, gid) = (request.uid(), request.gid());
         self.serve(
-            (verb, request.pid(), reply),
+            call,
             move |fs| async move {
                 if fs.manages_snapshots_in(parent?) && kind == Ok(NewKind::Directory) {
                     fs.change_snapshots(SnapshotAction::Create(
@@ -72,14 +68,58 @@ impl<C: Cluster> FuseAdapter<C> {
                 }
                 let inode = NewInode {
                     kind: kind?,
-                    mode: convert::permissions(mode),
-                    uid,
-                    gid,
+                    mode: new.mode,
+                    uid: new.uid,
+                    gid: new.gid,
                 };
-                fs.make_node(parent?, &name, inode, convert::permissions(umask))
-                    .await
+                fs.make_node(parent?, &name, inode, new.umask).await
             },
             answer_made(self.view.clone(), place),
+        );
+    }
+
+    /// Serves link.
+    pub(super) fn add_name(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        parent: INodeNo,
+        name: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        let name = name_bytes(name);
+        let place = EntryLocation::In(parent, name.clone());
+        let (inode, parent) = (self.cluster_inode(inode), self.cluster_inode(parent));
+        self.serve(
+            (Verb::Link, request, reply),
+            move |fs| async move { fs.link(inode?, parent?, &name).await },
+            answer_made(self.view.clone(), place),
+        );
+    }
+
+    /// Serves rename.
+    pub(super) fn move_name(
+        &self,
+        request: &Request,
+        (from_parent, from_name): (INodeNo, &OsStr),
+        (to_parent, to_name): (INodeNo, &OsStr),
+        flags: RenameFlags,
+        reply: ReplyEmpty,
+    ) {
+        let (from_name, to_name) = (name_bytes(from_name), name_bytes(to_name));
+        let (from, to) = ((from_parent, from_name.clone()), (to_parent, to_name.clone()));
+        let answer = answer_moved(self.view.clone(), from, to, flags);
+        self.view.caches.may_move(from_parent, &from_name);
+        self.view.caches.may_move(to_parent, &to_name);
+        let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));
+        self.serve(
+            (Verb::Rename, request, reply),
+            move |fs| async move {
+                let mode = convert::rename_mode(flags)?;
+                fs.rename(from_parent?, &from_name, to_parent?, &to_name, mode)
+                    .await
+            },
+            answer,
         );
     }
 
@@ -93,14 +133,13 @@ impl<C: Cluster> FuseAdapter<C> {
     ) {
         let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
         self.serve(
-            (Verb::Rmdir, request.pid(), reply),
+            (Verb::Rmdir, request, reply),
             move |fs| async move {
-                match fs.manages_snapshots_in(parent?) {
-                    true => fs
-                        .change_snapshots(SnapshotAction::Delete(Name::new(name)?))
-                        .await
-                        .map(drop),
-                    false => fs.remove_directory(parent?, &name).await,
+                if fs.manages_snapshots_in(parent?) {
+                    let delete = SnapshotAction::Delete(Name::new(name)?);
+                    fs.change_snapshots(delete).await.map(drop)
+                } else {
+                    fs.remove_directory(parent?, &name).await
                 }
             },
             answer_ok,

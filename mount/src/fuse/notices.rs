@@ -1,126 +1,101 @@
-//! Notifications and questions to the kernel that are not answers to its requests.
+//! Notifications to the kernel, which invalidate its cached attributes, names and pages.
 //!
-//! - Whether it knows an inode: it is told that the inode's attributes are invalid, which does no harm, and returns an
-//!   error if it has no such inode. fuser's own notifier hides that error, so the messages are written here.
-//! - That a name is no longer valid.
-//! - That pages of a file are invalid, and where the file ends. The kernel waits for the lock of these pages, and so
-//!   for reads in progress: this must never be called by a thread that serves requests.
+//! Page notifications wait for the page locks, and therefore for reads in progress. A thread that serves requests must never
+//! send them.
+//!
+//! Two messages bypass fuser's [`Notifier`]: it lacks FUSE_NOTIFY_PRUNE, and it hides the ENOENT that [`Notices::may_know`] needs.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt as _;
 
-use fuser::INodeNo;
+use fuser::{INodeNo, Notifier};
 use quorumfs_proto::InodeNumber;
 
 use super::inode_map::InodeMap;
 use super::readers;
 use quorumfs_fs::{PageCache, Reader};
 
-/// FUSE_NOTIFY_INVAL_INODE, FUSE_NOTIFY_INVAL_ENTRY and FUSE_NOTIFY_STORE of linux/fuse.h.
-const NOTIFY_INVAL_INODE: i32 = 2;
-const NOTIFY_INVAL_ENTRY: i32 = 3;
-const NOTIFY_STORE: i32 = 4;
-/// FUSE_NOTIFY_PRUNE, since Linux 6.18.
-const NOTIFY_PRUNE: i32 = 9;
-/// FUSE_EXPIRE_ONLY, a flag of FUSE_NOTIFY_INVAL_ENTRY.
-const EXPIRE_ONLY: u32 = 1;
-/// `fuse_out_header`.
+/// Notification codes from linux/fuse.h. Pruning needs Linux 6.18.
+const NOTIFY_INVAL_INODE: u32 = 2;
+const NOTIFY_PRUNE: u32 = 9;
+/// Size of `fuse_out_header`.
 const HEADER_BYTES: usize = 16;
-/// Invalidates only attributes, no pages.
+/// The offset that invalidates attributes but no pages.
 const ATTRIBUTES_ONLY: i64 = -1;
-/// Invalidates up to the end of the file.
+/// The length that invalidates up to the end of the file.
 const TO_THE_END: i64 = 0;
 
-/// A writer of messages to the kernel, besides fuser's.
+/// Sends notifications on one FUSE connection.
 pub(super) struct Notices {
-    device: File,
-    inodes: InodeMap,
+    pub(super) notifier: Notifier,
+    pub(super) device: File,
+    pub(super) inodes: InodeMap,
 }
 
 impl Notices {
-    /// Makes a writer of messages to `device`.
-    ///
-    /// # Errors
-    /// If no file descriptor is available.
-    pub(super) fn new(device: BorrowedFd<'_>, inodes: InodeMap) -> io::Result<Notices> {
-        let device = File::from(device.as_fd().try_clone_to_owned()?);
-        Ok(Notices { device, inodes })
-    }
-
-    /// Whether the kernel may know `inode`; also true if it cannot be asked. Waits while the kernel is dropping the
-    /// inode.
+    /// Whether the kernel may have `inode` in memory. The probe is a harmless invalidation of its attributes, which fails with
+    /// ENOENT for an unknown inode. Blocks while the kernel is evicting the inode.
     pub(super) fn may_know(&self, inode: INodeNo) -> bool {
-        !is_unknown(self.send(&invalidation(inode, ATTRIBUTES_ONLY, TO_THE_END)))
+        let body = [inode.0 as i64, ATTRIBUTES_ONLY, TO_THE_END].map(i64::to_ne_bytes);
+        let sent = self.send(NOTIFY_INVAL_INODE, body.as_flattened());
+        !sent.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Makes the kernel ask for the attributes of `inode` again. Waits for nothing that waits for this mount.
+    /// Invalidates the attributes of `inode`. Never waits for a request to this mount.
     pub(super) fn forget_attributes(&self, inode: INodeNo) {
-        // An error means that the kernel does not know the inode.
-        let _ = self.send(&invalidation(inode, ATTRIBUTES_ONLY, TO_THE_END));
+        // This fails only after the connection has ended.
+        let _ = self.notifier.inval_inode(inode, ATTRIBUTES_ONLY, TO_THE_END);
     }
 
-    /// Makes the kernel look up `name` in `parent` again; if no program uses it, the kernel forgets it. Waits for
-    /// changes of that directory that are in progress.
+    /// Invalidates `name` in `parent`; the kernel drops the entry unless it is in use. Waits for changes in progress in `parent`.
     pub(super) fn forget_name(&self, parent: INodeNo, name: &[u8]) {
-        self.invalidate_name(parent, name, 0);
-    }
-
-    /// Like [`Notices::forget_name`] for a name of a directory, but the kernel keeps it until the next look-up: programs that are
-    /// in the directory have a path as long, and what is mounted there stays. Before Linux 6.2 the kernel forgets it.
-    pub(super) fn expire_name(&self, parent: INodeNo, name: &[u8]) {
-        self.invalidate_name(parent, name, EXPIRE_ONLY);
-    }
-
-    /// Makes the kernel drop the names of `inode` that no program uses and that have no cached names below them. Returns false
-    /// if the kernel is too old for that.
-    pub(super) fn prune(&self, inode: INodeNo) -> bool {
-        // `fuse_notify_prune_out` has the number of inodes, padding and a spare field.
-        let mut body = [1u32, 0, 0, 0].map(u32::to_ne_bytes).concat();
-        body.extend(inode.0.to_ne_bytes());
-        self.send(&message(NOTIFY_PRUNE, &body)).is_ok()
-    }
-
-    fn invalidate_name(&self, parent: INodeNo, name: &[u8], flags: u32) {
-        if name.is_empty() {
-            return;
-        }
-        let mut body = Vec::with_capacity(17 + name.len());
-        body.extend(parent.0.to_ne_bytes());
-        body.extend([name.len() as u32, flags].map(u32::to_ne_bytes).concat());
-        body.extend(name);
-        body.push(0);
-        // An error means that the kernel does not know the name; otherwise the name is kept as if it were in use.
-        if let Err(error) = self.send(&message(NOTIFY_INVAL_ENTRY, &body)) {
+        if !name.is_empty()
+            && let Err(error) = self.notifier.inval_entry(parent, OsStr::from_bytes(name))
+        {
             tracing::debug!(%parent, %error, "the kernel did not invalidate a name");
         }
     }
 
-    fn send(&self, message: &[u8]) -> io::Result<usize> {
-        (&self.device).write(message)
+    /// Like [`Notices::forget_name`], but the kernel keeps the entry until the next lookup. Until then, processes inside a directory
+    /// still have a path, and mounts below it stay attached. Falls back to invalidation on kernels that lack this feature.
+    pub(super) fn expire_name(&self, parent: INodeNo, name: &[u8]) {
+        let expired = self.notifier.expire_entry(parent, OsStr::from_bytes(name));
+        if expired.is_err() {
+            self.forget_name(parent, name);
+        }
     }
 
-    fn notify(&self, what: &'static str, inode: InodeNumber, message: &[u8]) {
-        match self.send(message) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%inode, %error, "the kernel refused the notification that {what}");
-            }
-            _ => {}
+    /// Makes the kernel drop the unused names of `inode` that have no cached children. Returns false if the kernel is too old.
+    pub(super) fn prune(&self, inode: INodeNo) -> bool {
+        // `fuse_notify_prune_out` has the number of inodes, padding and a spare field.
+        let mut body = [1u32, 0, 0, 0].map(u32::to_ne_bytes).concat();
+        body.extend(inode.0.to_ne_bytes());
+        self.send(NOTIFY_PRUNE, &body).is_ok()
+    }
+
+    fn send(&self, code: u32, body: &[u8]) -> io::Result<usize> {
+        // The header ends with a 64-bit request id, which is 0 in a notification.
+        let header = [(HEADER_BYTES + body.len()) as u32, code, 0, 0].map(u32::to_ne_bytes);
+        (&self.device).write(&[header.as_flattened(), body].concat())
+    }
+
+    fn drop_pages(&self, inode: InodeNumber, from: u64, length: i64) {
+        let (number, from) = (self.inodes.to_kernel(inode), from.try_into().unwrap_or(i64::MAX));
+        if let Err(error) = self.notifier.inval_inode(number, from, length) {
+            tracing::warn!(%inode, %error, "the kernel refused to invalidate cached pages");
         }
     }
 }
 
 impl PageCache for Notices {
     fn drop_from(&self, inode: InodeNumber, from: u64) {
-        let from = i64::try_from(from).unwrap_or(i64::MAX);
-        let message = invalidation(self.inodes.to_kernel(inode), from, TO_THE_END);
-        self.notify("pages are invalid", inode, &message);
+        self.drop_pages(inode, from, TO_THE_END);
     }
 
     fn drop_page_at(&self, inode: InodeNumber, at: u64) {
-        let at = i64::try_from(at).unwrap_or(i64::MAX);
-        let message = invalidation(self.inodes.to_kernel(inode), at, 1);
-        self.notify("a page is invalid", inode, &message);
+        self.drop_pages(inode, at, 1);
     }
 
     fn wait_for_readers(&self, readers: &[Reader]) {
@@ -128,33 +103,8 @@ impl PageCache for Notices {
     }
 
     fn store_last_byte(&self, inode: InodeNumber, at: u64, byte: u8) {
-        let mut body = Vec::with_capacity(25);
-        body.extend(self.inodes.to_kernel(inode).0.to_ne_bytes());
-        body.extend(at.to_ne_bytes());
-        // One byte, and padding.
-        body.extend([1u32, 0].map(u32::to_ne_bytes).concat());
-        body.push(byte);
-        self.notify("a file has become longer", inode, &message(NOTIFY_STORE, &body));
+        if let Err(error) = self.notifier.store(self.inodes.to_kernel(inode), at, &[byte]) {
+            tracing::warn!(%inode, %error, "the kernel refused the notification that a file has grown");
+        }
     }
-}
-
-fn is_unknown(sent: io::Result<usize>) -> bool {
-    matches!(sent, Err(error) if error.raw_os_error() == Some(libc::ENOENT))
-}
-
-/// Encodes `fuse_notify_inval_inode_out`.
-fn invalidation(inode: INodeNo, from: i64, length: i64) -> Vec<u8> {
-    let body = [inode.0.to_ne_bytes(), from.to_ne_bytes(), length.to_ne_bytes()].concat();
-    message(NOTIFY_INVAL_INODE, &body)
-}
-
-fn message(code: i32, body: &[u8]) -> Vec<u8> {
-    let length = HEADER_BYTES + body.len();
-    let mut message = Vec::with_capacity(length);
-    message.extend((length as u32).to_ne_bytes());
-    message.extend(code.to_ne_bytes());
-    // The header has the number of the request that is answered: 0 for none.
-    message.extend(0u64.to_ne_bytes());
-    message.extend(body);
-    message
 }

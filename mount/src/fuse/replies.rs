@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use fuser::{
     FileAttr, FileType, FopenFlags, Generation, INodeNo, RenameFlags, ReplyAttr, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyStatx, ReplyXattr, StatxAttr,
 };
-use quorumfs_proto::Attributes;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
+use quorumfs_proto::{Attributes, Timestamp};
 
 use super::convert::{self, XattrFit};
 use super::dentries::Dentries;
@@ -63,14 +63,16 @@ impl View {
             self.dentries.record(*parent, name, attr.ino);
         }
         if attr.kind == FileType::Directory {
-            attr.ino = match attributes.inode.is_past() {
-                true => self.entrances.number(attributes.inode, &place),
-                false => self.places.number(attr.ino, place),
+            attr.ino = if attributes.inode.is_past() {
+                self.entrances.number(attributes.inode, &place)
+            } else {
+                self.places.number(attr.ino, place)
             };
         }
-        let keep_attributes = match is_tagged(attr.ino) || entrance_of(attr.ino).is_some() {
-            true => Duration::ZERO,
-            false => answering.keep_attributes(attributes),
+        let keep_attributes = if is_tagged(attr.ino) || entrance_of(attr.ino).is_some() {
+            Duration::ZERO
+        } else {
+            answering.keep_attributes(attributes)
         };
         (attr, keep_attributes, keep_name)
     }
@@ -140,6 +142,16 @@ pub fn answer_attr(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
         let answering = view.caches.answer();
         let keep = answering.keep_attributes(&attributes);
         reply.attr(&keep, &view.attr(&attributes));
+    }
+}
+
+/// Replies to STATX, which adds the birth time. The root directory of an old cluster has none.
+pub fn answer_statx(view: View) -> impl FnOnce(ReplyStatx, Attributes) {
+    move |reply, attributes| {
+        let answering = view.caches.answer();
+        let mut statx = StatxAttr::from(view.attr(&attributes));
+        statx.btime = (attributes.birth_time != Timestamp::default()).then_some(statx.attr.crtime);
+        reply.statx(&answering.keep_attributes(&attributes), &statx);
     }
 }
 

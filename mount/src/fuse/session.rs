@@ -1,7 +1,7 @@
 //! fuser's session: what is agreed with the kernel, and the threads that read its requests.
 
 use std::io;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use fuser::{Config, InitFlags, KernelConfig, Session, SessionACL};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
@@ -21,12 +21,12 @@ const THREADS_MAX: usize = 8;
 /// # Errors
 /// If INIT fails or no thread can be started; the mount is not served then.
 pub fn serve_kernel<C: Cluster>(
-    edge: FuseAdapter<C>,
+    mut adapter: FuseAdapter<C>,
     device: OwnedFd,
     access: Access,
 ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
     let acl = match access {
-        Access::Everyone => SessionACL::All,
+        Access::Everyone | Access::Idmapped => SessionACL::All,
         Access::Owner => SessionACL::Owner,
     };
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
@@ -34,8 +34,15 @@ pub fn serve_kernel<C: Cluster>(
     config.acl = acl;
     config.n_threads = Some(cores.clamp(2, THREADS_MAX));
     config.clone_fd = true;
-    edge.attach_notices(Notices::new(device.as_fd(), edge.view.inodes)?);
-    let session = Session::from_fd(edge, device, acl, config)?;
+    adapter.access = access;
+    let (filesystem, view) = (adapter.filesystem.clone(), adapter.view.clone());
+    let session = Session::from_fd(adapter, device.try_clone()?, acl, config)?;
+    let notices = Notices {
+        notifier: session.notifier(),
+        device: device.into(),
+        inodes: view.inodes,
+    };
+    FuseAdapter::attach_notices(&filesystem, view, notices);
     let (sender, ended) = oneshot::channel();
     std::thread::Builder::new()
         .name("fuse".to_owned())
@@ -54,7 +61,7 @@ const BACKGROUND_REQUESTS_MAX: u16 = 128;
 ///
 /// # Errors
 /// If fuser refuses the bounds.
-pub(super) fn negotiate(config: &mut KernelConfig) -> io::Result<()> {
+pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<()> {
     // Without FUSE_ATOMIC_O_TRUNC the kernel empties a file after the open, and only if no program runs from it.
     let wanted = InitFlags::FUSE_PARALLEL_DIROPS
         | InitFlags::FUSE_DO_READDIRPLUS
@@ -71,6 +78,9 @@ pub(super) fn negotiate(config: &mut KernelConfig) -> io::Result<()> {
     if let Err(missing) = config.add_capabilities(wanted) {
         tracing::info!(?missing, "the kernel's FUSE is old");
         let _ = config.add_capabilities(wanted & !missing);
+    }
+    if access == Access::Idmapped && config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP).is_err() {
+        return Err(io::Error::other("allow_idmap needs Linux 6.12 or later"));
     }
     let background = config.set_max_background(BACKGROUND_REQUESTS_MAX);
     // A write has at most one chunk, and an append up to this size is atomic.

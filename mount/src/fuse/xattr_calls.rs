@@ -10,7 +10,7 @@ use quorumfs_proto::{AclKind, FsError};
 
 use super::adapter::FuseAdapter;
 use super::convert;
-use super::groups::Unprivileged;
+use super::credentials::Credentials;
 use super::replies::{answer_ok, answer_xattr};
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
@@ -18,10 +18,8 @@ use crate::unmount::LEAVING;
 
 /// Checks that the caller may limit what others use.
 fn require_root(request: &Request) -> Result<(), FsError> {
-    match request.uid() {
-        0 => Ok(()),
-        _ => Err(FsError::NotPermitted),
-    }
+    let is_root = Credentials::of(request).is_root();
+    is_root.then_some(()).ok_or(FsError::NotPermitted)
 }
 
 impl<C: Cluster> FuseAdapter<C> {
@@ -34,7 +32,7 @@ impl<C: Cluster> FuseAdapter<C> {
         flags: i32,
         reply: ReplyEmpty,
     ) {
-        let (call, inode) = ((Verb::SetXattr, request.pid(), reply), self.cluster_inode(inode));
+        let (call, inode) = ((Verb::SetXattr, request, reply), self.cluster_inode(inode));
         if name == quota_text::ATTRIBUTE {
             let limits = require_root(request).and_then(|()| {
                 quota_text::parse(value).map_err(|reason| {
@@ -52,16 +50,16 @@ impl<C: Cluster> FuseAdapter<C> {
             convert::xattr_name(name.as_bytes()),
             Bytes::copy_from_slice(value),
         );
-        let program = Unprivileged::of(request);
+        let caller = Credentials::of(request);
         self.serve(
             call,
             move |fs| async move {
                 let (inode, name, mode) = (inode?, name?, convert::xattr_mode(flags)?);
                 fs.set_xattr(inode, name.as_bytes(), value, mode).await?;
-                match program.filter(|_| AclKind::of(&name) == Some(AclKind::Access)) {
-                    Some(program) => fs.changed_by(inode, |gid| program.is_in(gid)).await,
-                    None => Ok(()),
+                if AclKind::of(&name) == Some(AclKind::Access) && !caller.is_root() {
+                    fs.changed_by(inode, |gid| caller.is_in(gid)).await?;
                 }
+                Ok(())
             },
             answer_ok,
         );
@@ -80,7 +78,7 @@ impl<C: Cluster> FuseAdapter<C> {
             return self.answer_statistics(space_bytes, reply);
         }
         let is_leaving = inode == INodeNo::ROOT && name.as_bytes() == LEAVING.to_bytes();
-        let (call, inode) = ((Verb::GetXattr, request.pid(), reply), self.cluster_inode(inode));
+        let (call, inode) = ((Verb::GetXattr, request, reply), self.cluster_inode(inode));
         if is_leaving {
             return self.serve(
                 call,
@@ -114,10 +112,7 @@ impl<C: Cluster> FuseAdapter<C> {
         name: &OsStr,
         reply: ReplyEmpty,
     ) {
-        let (call, inode) = (
-            (Verb::RemoveXattr, request.pid(), reply),
-            self.cluster_inode(inode),
-        );
+        let (call, inode) = ((Verb::RemoveXattr, request, reply), self.cluster_inode(inode));
         if name == quota_text::ATTRIBUTE {
             let permitted = require_root(request);
             return self.serve(

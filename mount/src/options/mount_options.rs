@@ -15,6 +15,8 @@ use quorumfs_proto::{Durability, Name};
 pub enum Access {
     /// All users, subject to the permissions of files.
     Everyone,
+    /// All users, and also through idmapped mounts. This is opt-in, because requests then no longer identify their caller.
+    Idmapped,
     /// Only the user who mounts.
     Owner,
 }
@@ -206,14 +208,10 @@ impl MountWords {
                 let size = size.ok_or_else(|| bad(text, "a size, as `500M`, `20G` or `1T`"))?;
                 self.cache_bytes = Some(size.0);
             }
-            "allow_other" => {
-                plain()?;
-                self.access = Some(Access::Everyone);
-            }
-            "noallow_other" => {
-                plain()?;
-                self.access = Some(Access::Owner);
-            }
+            "allow_other" if self.access == Some(Access::Idmapped) => plain()?,
+            "allow_other" => self.access = plain().and(Ok(Some(Access::Everyone)))?,
+            "allow_idmap" => self.access = plain().and(Ok(Some(Access::Idmapped)))?,
+            "noallow_other" => self.access = plain().and(Ok(Some(Access::Owner)))?,
             "snapdir" => {
                 let text = needed("NAME")?;
                 let name = Name::new(text.as_bytes().to_vec());

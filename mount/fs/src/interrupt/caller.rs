@@ -21,9 +21,6 @@ const NON_TERMINATING: SignalSet = set(&[
     libc::SIGTTOU,
 ]);
 
-/// Signals that stop a program unless it handles them.
-const STOPPING: SignalSet = set(&[libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU]);
-
 /// Signals with which a person or a service manager requests termination. A handler for one of them should run soon.
 /// Other signals have other uses (timers, children, profilers, reloads).
 const TERMINATION_REQUESTS: SignalSet = set(&[libc::SIGINT, libc::SIGQUIT, libc::SIGTERM]);
@@ -46,8 +43,6 @@ const fn set(signals: &[i32]) -> SignalSet {
 pub(super) enum SignalState {
     /// It continues to wait.
     None,
-    /// A signal is pending that the program handles, or that stops it, when the call returns.
-    Handled,
     /// A termination request is pending, and the program handles it when the call returns.
     TerminationRequested,
     /// A pending signal terminates it, or it is being killed.
@@ -96,17 +91,10 @@ fn parse_status(status: &str) -> Option<SignalState> {
     let open = !signals("SigBlk")? & !signals("SigIgn")?;
     let delivered = pending & open;
     let handled = signals("SigCgt")?;
-    // The kernel gives a signal for the whole process to its first thread, if that can take it.
-    let own = match value("Tgid") == value("Pid") {
-        true => delivered,
-        false => signals("SigPnd")? & open,
-    };
     Some(if delivered & !handled & !NON_TERMINATING != 0 {
         SignalState::Fatal
     } else if delivered & handled & TERMINATION_REQUESTS != 0 {
         SignalState::TerminationRequested
-    } else if own & (handled | STOPPING) != 0 {
-        SignalState::Handled
     } else {
         SignalState::None
     })
@@ -179,7 +167,7 @@ mod tests {
             let expected = match signal {
                 libc::SIGKILL => SignalState::Fatal,
                 signal if requests.contains(&signal) => SignalState::TerminationRequested,
-                _ => SignalState::Handled,
+                _ => SignalState::None,
             };
             assert_eq!(handled, Some(expected), "handled {signal}");
         }
@@ -192,16 +180,7 @@ mod tests {
             assert_eq!(default, Some(SignalState::None), "default {signal}");
         }
         let stops = status(0, [set(&[libc::SIGTSTP]), NONE, NONE, NONE, NONE]);
-        assert_eq!(stops, Some(SignalState::Handled), "by stopping");
-        // A thread other than the first sees signals that another one may take.
-        let usr1 = set(&[libc::SIGUSR1]);
-        let lines = |thread| {
-            format!(
-                "Tgid:\t7\nPid:\t{thread}\nTracerPid:\t0\nSigPnd:\t0\nShdPnd:\t{usr1:x}\nSigBlk:\t0\nSigIgn:\t0\nSigCgt:\t{usr1:x}\n"
-            )
-        };
-        assert_eq!(parse_status(&lines(7)), Some(SignalState::Handled));
-        assert_eq!(parse_status(&lines(8)), Some(SignalState::None));
+        assert_eq!(stops, Some(SignalState::None), "stopping is not fatal");
         assert_eq!(parse_status("Name:\tkthread\n"), None);
     }
 

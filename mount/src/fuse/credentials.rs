@@ -1,0 +1,87 @@
+//! The identity of the process behind a request, for the checks that the kernel leaves to the mount: clearing the setgid bit,
+//! entering a snapshot and changing a quota.
+//!
+//! FUSE requests carry neither supplementary groups nor capabilities, so these are read from `/proc` when a check needs them.
+//! With `allow_idmap`, requests carry no user or group either, and the ids in `/proc` cannot be compared with those of files
+//! because the mapping is unknown. Every caller except root then counts as an anonymous user without groups.
+
+use std::fs;
+
+use fuser::Request;
+
+/// The caller of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Credentials {
+    thread: u32,
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+impl Credentials {
+    pub fn of(request: &Request) -> Credentials {
+        Credentials {
+            thread: request.pid(),
+            uid: request.uid(),
+            gid: request.gid(),
+        }
+    }
+
+    /// Returns the user id. An anonymous caller gets -1, which owns no file.
+    pub fn uid(self) -> u32 {
+        self.uid.unwrap_or(u32::MAX)
+    }
+
+    pub fn is_root(self) -> bool {
+        // The fourth id is the one that applies to file access.
+        self.uid.or_else(|| ids_in(&self.status(), "Uid:").nth(3)) == Some(0)
+    }
+
+    /// Whether the caller is a member of group `gid`. Unknown membership counts as false.
+    pub fn is_in(self, gid: u32) -> bool {
+        self.gid
+            .is_some_and(|own| own == gid || ids_in(&self.status(), "Groups:").any(|group| group == gid))
+    }
+
+    /// Whether a file of group `gid` keeps its setgid bit when the caller modifies it.
+    pub fn keeps_setgid(self, gid: u32) -> bool {
+        self.is_root() || self.is_in(gid)
+    }
+
+    /// Whether it has CAP_DAC_OVERRIDE or CAP_DAC_READ_SEARCH, as backup programs do. Capabilities in another user namespace do not
+    /// count, because every user can get those.
+    pub fn may_search_everywhere(self) -> bool {
+        const OVERRIDING: u64 = 1 << 1 | 1 << 2;
+        let status = self.status();
+        let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+        let effective = effective.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
+        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
+        effective.is_some_and(|set| set & OVERRIDING != 0)
+            && namespace(&self.thread.to_string()) == namespace("self")
+    }
+
+    fn status(self) -> String {
+        fs::read_to_string(format!("/proc/{}/status", self.thread)).unwrap_or_default()
+    }
+}
+
+/// Returns the ids in one field of `/proc/PID/status`.
+fn ids_in<'a>(status: &'a str, field: &'a str) -> impl Iterator<Item = u32> {
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
+    line.unwrap_or_default()
+        .split_whitespace()
+        .filter_map(|id| id.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_groups_of_a_program_are_found() {
+        let status = "Name:\tsh\nGid:\t5\t5\t5\t5\nGroups:\t7 100 \nNStgid:\t8\n";
+        assert_eq!(ids_in(status, "Groups:").collect::<Vec<_>>(), [7, 100]);
+        assert_eq!(ids_in("Groups:\t\n", "Groups:").count(), 0);
+        let own = fs::read_to_string("/proc/self/status").unwrap();
+        assert!(own.contains("\nGroups:"), "{own}");
+    }
+}
