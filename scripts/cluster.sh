@@ -21,6 +21,11 @@ settings=$state/cluster.env
 
 fail() { echo "cluster.sh: $*" >&2; exit 1; }
 usage() { sed -n '2,12s/^# \{0,1\}//p' "scripts/cluster.sh" >&2; exit 2; }
+is_root() { [ "$EUID" = 0 ]; }
+# The settings are sourced, so they must not come from another user.
+require_own_state() {
+  [ ! -e "$state" ] || [ -O "$state" ] || fail "$state belongs to another user; run this as that user, or set QUORUMFS_STATE"
+}
 grpc() { echo "127.0.0.1:$((grpc_port + $1 - 1))"; }
 http() { echo "127.0.0.1:$((http_port + $1 - 1))"; }
 slots() { seq 1 "$nodes"; }
@@ -40,7 +45,7 @@ node_number() { [[ ${1:-} =~ ^[1-9]$ ]] && [ "$1" -le "$nodes" ] || fail "give t
 # Installs the package $2 if the command $1 is missing.
 need() {
   command -v "$1" >/dev/null && return
-  command -v apt-get >/dev/null || fail "the command $1 is missing and apt-get too; install $1"
+  { is_root && command -v apt-get >/dev/null; } || fail "the command $1 is missing; install the package $2"
   echo "installing $2 …"; { apt-get update -qq && apt-get install -y -qq "$2"; } >/dev/null
 }
 
@@ -64,6 +69,8 @@ wait_writable() {
 
 # Builds the three programs as scripts/test.sh does, which then finds them: nearly as fast as a release, in half the time.
 build() {
+  command -v cargo >/dev/null || fail "cargo is missing; install it from https://rustup.rs"
+  need cc gcc
   echo "building the programs (the first time some five minutes) …"
   local programs=(--bin quorumfs-node --bin quorumfs-mount --bin quorumfs)
   if [ -t 2 ]; then cargo build "${programs[@]}"; return; fi # Cargo shows how far it is.
@@ -80,10 +87,10 @@ up() {
     case $1 in --data) given_data=$2 ;; --mount) given_mount=$2 ;; --nodes) given_nodes=$2 ;; *) usage ;; esac
     shift 2
   done
-  [ "$(id -u)" = 0 ] || fail "mounting needs root: sudo scripts/cluster.sh up"
-  command -v cargo >/dev/null || fail "cargo is missing: https://rustup.rs"
-  need curl curl; need cc gcc; need pgrep procps
-  [ -e /dev/fuse ] || modprobe fuse || fail "/dev/fuse is missing and the kernel has no module for it"
+  need curl curl; need pgrep procps
+  [ -e /dev/fuse ] || modprobe fuse || fail "/dev/fuse is missing; load the module with: sudo modprobe fuse"
+  [ -w /dev/fuse ] || fail "this user has no access to /dev/fuse; grant it with: sudo chmod 666 /dev/fuse"
+  is_root || need fusermount3 fuse3
   if [ ! -f "$settings" ]; then
     nodes=${given_nodes:-3}
     [[ $nodes =~ ^[1357]$ ]] || fail "--nodes takes 1, 3, 5 or 7, not $nodes"
@@ -101,7 +108,7 @@ up() {
   fi
   for n in $(slots); do pid_of "$n" >/dev/null || start_node "$n"; done
   wait_writable
-  { mounted && [ -n "$(mount_pids)" ]; } || "$bin/quorumfs-mount" "$(members)" "$mount" --log-file "$data/mount.log"
+  { mounted && [ -n "$(mount_pids)" ]; } || "$bin/quorumfs-mount" "$(members)" "$mount" -o claim-root --log-file "$data/mount.log"
   cat <<END
 The cluster of $nodes nodes is mounted at $mount
 
@@ -133,11 +140,13 @@ down() {
   load
   if mounted; then
     # Without a quorum umount waits for one; while the mount's process is stopped, umount cannot even be killed.
-    umount "$mount" & local umount_pid=$!
+    local unmount=(umount) lazy=-l
+    is_root || { unmount=(fusermount3 -u); lazy=-z; }
+    "${unmount[@]}" "$mount" & local umount_pid=$!
     for _ in $(seq 200); do mounted && kill -0 "$umount_pid" 2>/dev/null || break; sleep 0.1; done
     if mounted; then
       kill -9 "$umount_pid" 2>/dev/null || true
-      echo "$mount is in use or cannot be flushed; it is detached" >&2; umount -l "$mount"
+      echo "$mount is in use or cannot be flushed; it is detached" >&2; "${unmount[@]}" "$lazy" "$mount"
     fi
   fi
   for _ in $(seq 50); do [ -z "$(mount_pids)" ] && break; sleep 0.1; done
@@ -154,6 +163,8 @@ down() {
   [ -n "$keep" ] && echo "stopped; the data is still in $data" || echo "stopped and removed"
 }
 
+# Anyone may query the status of a cluster that root started.
+if [ "${1:-}" != status ] || [ "$(stat -c %u "$state" 2>/dev/null)" != 0 ]; then require_own_state; fi
 case ${1:-} in
   up) shift; up "$@" ;;
   status) status ;;

@@ -26,7 +26,9 @@
 pub mod daemon;
 pub mod errno;
 pub mod fuse;
+mod fusermount;
 pub mod guard;
+mod mount_table;
 pub mod mountpoint;
 pub mod options;
 pub mod quota_text;

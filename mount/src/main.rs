@@ -12,9 +12,9 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use quorumfs_mount::daemon::{self, Readiness, Report, Side};
 use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
-use quorumfs_mount::options::{Effect, MountRequest, ProcessMode, Usage, Verbosity};
+use quorumfs_mount::options::{MountRequest, Usage};
 use quorumfs_mount::serve::{ServeError, serve};
-use quorumfs_mount::unmount::UnmountRequest;
+use quorumfs_mount::unmount::{UnmountRequest, remount};
 use quorumfs_runtime::tls::Certificates;
 use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
@@ -36,7 +36,11 @@ fn main() -> ExitCode {
     if let Some(request) = UnmountRequest::from_arguments(&arguments) {
         return unmount(&request.unwrap_or_else(|error| error.exit()));
     }
-    bound_arenas();
+    // SAFETY: mallopt only sets a parameter of the allocator. It runs before other threads exist, and overrides `MALLOC_ARENA_MAX`.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX);
+    }
     let request = match MountRequest::from_arguments(arguments) {
         Ok(request) => request,
         Err(Usage::Information(text)) => {
@@ -53,34 +57,17 @@ fn main() -> ExitCode {
 }
 
 fn unmount(request: &UnmountRequest) -> ExitCode {
-    let entered = match &request.namespace {
-        Some(namespace) => enter_mount_namespace(namespace).map_err(|error| format!("{error:#}")),
-        None => Ok(()),
-    };
+    let entered = request.namespace.as_deref().map_or(Ok(()), enter_mount_namespace);
     match entered.and_then(|()| request.run()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(text) => fail(EXIT_MOUNT_FAILED, &text),
+        Err(error) => fail(EXIT_MOUNT_FAILED, &format!("{error:#}")),
     }
 }
 
-/// Limits free memory to few arenas. Must be called before other threads exist. Overrides `MALLOC_ARENA_MAX`.
-#[cfg(target_env = "gnu")]
-fn bound_arenas() {
-    // SAFETY: mallopt sets a number of the allocator, under its lock. If it refuses, the number is unchanged.
-    unsafe { libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX) };
-}
-
-#[cfg(not(target_env = "gnu"))]
-fn bound_arenas() {}
-
 fn fail(code: u8, text: &str) -> ExitCode {
     let program = std::env::args_os().next().unwrap_or_default();
-    let program = Path::new(&program)
-        .file_name()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .into_owned();
-    eprintln!("{program}: {text}");
+    let program = Path::new(&program).file_name().unwrap_or_default();
+    eprintln!("{}: {text}", program.display());
     ExitCode::from(code)
 }
 
@@ -90,7 +77,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         _ => error.downcast_ref::<MountPointError>(),
     };
     match mount_point {
-        Some(MountPointError::NotPermitted(_)) => EXIT_USAGE,
+        Some(MountPointError::NotPermitted(..)) => EXIT_USAGE,
         _ => EXIT_MOUNT_FAILED,
     }
 }
@@ -99,36 +86,41 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     if let Some(namespace) = &request.namespace {
         enter_mount_namespace(namespace)?;
     }
-    let tls = request.tls.as_ref().map(Certificates::read).transpose()?;
-    let log = request.log_file.as_deref().map(open_log).transpose()?;
-    let mount_point = MountPoint::find(&request.directory, request.stacking)?;
-    if request.effect == Effect::Rehearse {
+    if request.options.remount {
+        if request.options.has_fixed_options() {
+            eprintln!(
+                "quorumfs-mount: a remount changes only generic flags such as ro; other options keep their values"
+            );
+        }
+        if !request.dry_run {
+            remount(&request.directory, request.options.flags)?;
+        }
         return Ok(ExitCode::SUCCESS);
     }
-    let (mount_point, cleared) = mount_point.clear(request.stacking)?;
-    let mut readiness = match request.process_mode {
-        ProcessMode::Foreground => {
-            start_logging(request, log);
-            Readiness::unobserved()
-        }
-        ProcessMode::Background => {
-            match daemon::into_background(log).context("cannot go into the background")? {
-                Side::Parent(waiting) => {
-                    return Ok(
-                        match waiting
-                            .wait(|reason| eprintln!("quorumfs-mount: waiting for the cluster: {reason}"))
-                            .context("cannot wait for the mount process")?
-                        {
-                            Report::Failed { exit_code, message } => fail(exit_code, &message),
-                            Report::Ready | Report::Waiting { .. } => ExitCode::SUCCESS,
-                        },
-                    );
-                }
-                Side::Child(readiness) => {
-                    // Standard error is the log file now, if there is one.
-                    start_logging(request, None);
-                    readiness
-                }
+    let tls = request.tls.as_ref().map(Certificates::read).transpose()?;
+    let log = request.options.log_file.as_deref().map(open_log).transpose()?;
+    let mount_point = MountPoint::find(&request.directory, request.options.stacking)?;
+    if request.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (mount_point, cleared) = mount_point.clear(request.options.stacking)?;
+    let mut readiness = if request.foreground {
+        start_logging(request, log);
+        Readiness::unobserved()
+    } else {
+        match daemon::into_background(log).context("cannot start the background process")? {
+            Side::Parent(waiting) => {
+                let report =
+                    waiting.wait(|reason| eprintln!("quorumfs-mount: waiting for the cluster: {reason}"));
+                return Ok(match report.context("cannot wait for the mount process")? {
+                    Report::Failed { exit_code, message } => fail(exit_code, &message),
+                    Report::Ready | Report::Waiting { .. } => ExitCode::SUCCESS,
+                });
+            }
+            Side::Child(readiness) => {
+                // Standard error is the log file now, if there is one.
+                start_logging(request, None);
+                readiness
             }
         }
     };
@@ -149,14 +141,15 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
 }
 
 fn start_logging(request: &MountRequest, file: Option<File>) {
-    let default = match request.verbosity {
-        Verbosity::Normal => "info",
-        Verbosity::Verbose => "info,quorumfs_mount=debug,quorumfs_client=debug",
+    let default = if request.verbose {
+        "info,quorumfs_mount=debug,quorumfs_client=debug"
+    } else {
+        "info"
     };
     let filter = EnvFilter::try_from_env(LOG_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     // In the background nobody reads standard error. syslog(3) leads to the journal, and works without one.
-    let is_unheard = request.process_mode == ProcessMode::Background && request.log_file.is_none();
+    let is_unheard = !request.foreground && request.options.log_file.is_none();
     let system = is_unheard.then(|| Syslog::new(c"quorumfs-mount", Options::LOG_PID, Facility::Daemon));
     match (file, system.flatten()) {
         (None, Some(system)) => builder.with_ansi(false).without_time().with_writer(system).init(),

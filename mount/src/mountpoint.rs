@@ -5,13 +5,15 @@
 //!
 //! This module does not know FUSE requests, clusters or the threads that serve.
 
-use std::ffi::{CString, OsString};
+use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -19,11 +21,14 @@ use nix::mount::{MntFlags, MsFlags};
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
+use tokio::io::{Interest, unix::AsyncFd};
 
-use crate::options::{Access, Stacking};
+use crate::fusermount;
+use crate::mount_table::{self, Mount, topmost};
+use crate::options::{Access, KERNEL_FLAGS, Stacking};
 
 /// The filesystem type that the kernel and `findmnt` show.
-const FILESYSTEM_TYPE: &str = "fuse.quorumfs";
+pub(crate) const FILESYSTEM_TYPE: &str = "fuse.quorumfs";
 
 /// Most time for a mount to answer whether it is alive. A dead one answers at once; one that waits for its cluster is
 /// alive.
@@ -58,11 +63,13 @@ pub enum MountPointError {
     /// The kernel reports that it is busy.
     #[error("mount point {0} is busy")]
     InUse(PathBuf),
-    /// The caller is not root.
-    #[error("mounting on {0} needs root (CAP_SYS_ADMIN)")]
-    NotPermitted(PathBuf),
+    /// The caller is not root, and `fusermount3` failed.
+    #[error("cannot mount on {0} without root: {1}")]
+    NotPermitted(PathBuf, io::Error),
     /// FUSE is not available.
-    #[error("cannot open /dev/fuse (is the kernel's fuse module loaded?): {0}")]
+    #[error(
+        "cannot open /dev/fuse: {0}; the fuse module must be loaded, and this user needs read and write access"
+    )]
     NoFuse(io::Error),
     /// Another mount covers it, so that it cannot be reached.
     #[error("{0} is covered by another mount")]
@@ -130,9 +137,8 @@ impl MountPoint {
             }
             // Only the topmost can be asked; those beneath a dead one are examined again in `clear`.
             let is_dead = dead > 0
-                || probe(&path)
-                    .map_err(|error| MountPointError::kernel("examine the mount on", &path, error))?
-                    == Life::Dead;
+                || is_abandoned(&path)
+                    .map_err(|error| MountPointError::kernel("examine the mount on", &path, error))?;
             if is_dead {
                 dead += 1;
                 continue;
@@ -168,12 +174,13 @@ impl MountPoint {
         let mut cleared = 0;
         // Each round removes one mount, and `find` counted them.
         while current.dead > 0 {
-            nix::mount::umount2(&current.path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(
-                |errno| match errno {
-                    Errno::EPERM => MountPointError::NotPermitted(current.path.clone()),
-                    errno => MountPointError::kernel("unmount the dead mount on", &current.path, errno),
-                },
-            )?;
+            unmount(&current.path, MntFlags::MNT_DETACH).map_err(|error| {
+                if nix::unistd::geteuid().is_root() {
+                    MountPointError::kernel("unmount the dead mount on", &current.path, error)
+                } else {
+                    MountPointError::NotPermitted(current.path.clone(), error)
+                }
+            })?;
             cleared += 1;
             current = MountPoint::find(&current.path.clone(), stacking)?;
         }
@@ -195,37 +202,35 @@ impl MountPoint {
             .write(true)
             .open("/dev/fuse")
             .map_err(MountPointError::NoFuse)?;
-        let data = format!(
-            "fd={},rootmode={:o},user_id={},group_id={},default_permissions{}",
-            device.as_raw_fd(),
-            libc::S_IFDIR,
-            nix::unistd::geteuid(),
-            nix::unistd::getegid(),
-            match access {
-                Access::Everyone | Access::Idmapped => ",allow_other",
-                Access::Owner => "",
+        let options = match access {
+            Access::Everyone | Access::Idmapped => "default_permissions,allow_other",
+            Access::Owner => "default_permissions",
+        };
+        let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
+        let (fd, mode, path) = (device.as_raw_fd(), libc::S_IFDIR, self.path.clone());
+        let data = format!("fd={fd},rootmode={mode:o},user_id={uid},group_id={gid},{options}");
+        let device = match nix::mount::mount(Some(source), &path, Some(FILESYSTEM_TYPE), flags, Some(&*data))
+        {
+            Ok(()) => device.into(),
+            Err(Errno::EPERM) => {
+                // `relatime` is the kernel's default, and older versions of fusermount3 reject the option.
+                let flags = flags - MsFlags::MS_RELATIME;
+                let set = KERNEL_FLAGS.iter().filter(|(.., flag)| flags.contains(*flag));
+                let options: Vec<_> = set.map(|(name, ..)| *name).chain([options]).collect();
+                fusermount::mount(&path, source, &options.join(","))
+                    .map_err(|error| MountPointError::NotPermitted(path, error))?
             }
-        );
-        nix::mount::mount(
-            Some(source),
-            &self.path,
-            Some(FILESYSTEM_TYPE),
-            flags,
-            Some(data.as_str()),
-        )
-        .map_err(|errno| match errno {
-            Errno::EPERM => MountPointError::NotPermitted(self.path.clone()),
-            Errno::EBUSY => MountPointError::InUse(self.path.clone()),
-            Errno::ENOTDIR => MountPointError::NotDirectory(self.path.clone()),
-            errno => MountPointError::kernel("mount on", &self.path, errno),
-        })?;
+            Err(Errno::EBUSY) => return Err(MountPointError::InUse(path)),
+            Err(Errno::ENOTDIR) => return Err(MountPointError::NotDirectory(path)),
+            Err(errno) => return Err(MountPointError::kernel("mount on", &path, errno)),
+        };
         let device_number = topmost(&mounts()?, &self.path).map(|mount| mount.device.clone());
         let mounted = Mounted {
             path: self.path.clone(),
             // The mount may already be gone again: `unmount` will find that too.
             device_number: device_number.unwrap_or_default(),
         };
-        Ok((mounted, device.into()))
+        Ok((mounted, device))
     }
 }
 
@@ -255,9 +260,21 @@ pub enum Urgency {
 }
 
 impl Mounted {
-    /// Returns the path of the mount point.
-    pub fn path(&self) -> &Path {
-        &self.path
+    /// Keeps `noatime` true while this mount is `ro` or `noatime`. FUSE does not report remounts, so this watches the mount table.
+    pub async fn follow_remounts(self, noatime: Arc<AtomicBool>) -> io::Result<()> {
+        let table = AsyncFd::with_interest(File::open(mount_table::PATH)?, Interest::PRIORITY)?;
+        loop {
+            let mounts = quorumfs_runtime::blocking(mount_table::read)
+                .await
+                .map_err(io::Error::other)??;
+            if let Some(own) = mounts.iter().find(|mount| mount.device == self.device_number) {
+                noatime.store(
+                    own.option("ro").or(own.option("noatime")).is_some(),
+                    Ordering::Relaxed,
+                );
+            }
+            table.ready(Interest::PRIORITY).await?.clear_ready();
+        }
     }
 
     /// Returns the number by which the kernel knows the FUSE connection.
@@ -292,16 +309,24 @@ impl Mounted {
             _ => return Ok(Unmounting::Done),
         }
         let flags = match urgency {
-            Urgency::Polite => MntFlags::UMOUNT_NOFOLLOW,
-            Urgency::Detach => MntFlags::UMOUNT_NOFOLLOW | MntFlags::MNT_DETACH,
+            Urgency::Polite => MntFlags::empty(),
+            Urgency::Detach => MntFlags::MNT_DETACH,
         };
-        match unmount_apart(&self.path, flags) {
+        match unmount(&self.path, flags) {
             Ok(()) => Ok(Unmounting::Done),
             // It was unmounted by another process.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(Unmounting::Done),
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(Unmounting::Busy),
             Err(error) => Err(MountPointError::kernel("unmount", &self.path, error)),
         }
+    }
+}
+
+/// Unmounts `path`, through `fusermount3` if this process lacks the privilege.
+fn unmount(path: &Path, flags: MntFlags) -> io::Result<()> {
+    match unmount_apart(path, flags | MntFlags::UMOUNT_NOFOLLOW) {
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::unmount(path, flags),
+        result => result,
     }
 }
 
@@ -350,16 +375,10 @@ fn outcome_of(status: WaitStatus) -> io::Result<()> {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Life {
-    Alive,
-    Dead,
-}
-
 /// Asks the mount on `path` a question that no cache answers. A mount that does not reply in time is alive: its process
 /// waits for a cluster, or was stopped. A separate process asks: one that waits for the answer of a stopped process
 /// cannot end, and this one must.
-fn probe(path: &Path) -> io::Result<Life> {
+fn is_abandoned(path: &Path) -> io::Result<bool> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut answer = MaybeUninit::<libc::statfs>::uninit();
     // SAFETY: statfs is a plain system call and touches no memory but `path` and `answer`.
@@ -371,12 +390,9 @@ fn probe(path: &Path) -> io::Result<Life> {
             Ok(WaitStatus::StillAlive) => {
                 // It ends when the mount's process answers or has ended; it is not waited for.
                 nix::sys::signal::kill(child, Signal::SIGKILL)?;
-                return Ok(Life::Alive);
+                return Ok(false);
             }
-            Ok(status) => match outcome_of(status) {
-                Err(error) if is_dead(&error) => return Ok(Life::Dead),
-                _ => return Ok(Life::Alive),
-            },
+            Ok(status) => return Ok(outcome_of(status).is_err_and(|error| is_dead(&error))),
             Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -388,106 +404,13 @@ fn is_dead(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct Mount {
-    device: String,
-    path: PathBuf,
-    kind: String,
-    source: String,
-}
-
 fn mounts() -> Result<Vec<Mount>, MountPointError> {
-    let file = Path::new("/proc/self/mountinfo");
-    let text = std::fs::read(file).map_err(|error| MountPointError::kernel("read", file, error))?;
-    Ok(parse_mounts(&text))
-}
-
-/// Returns the visible mount at `path`: the kernel lists upper mounts later.
-fn topmost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
-    mounts.iter().rev().find(|mount| mount.path == path)
-}
-
-/// Parses mountinfo (proc_pid_mountinfo(5)): `id parent major:minor root path options tags… - type source super`.
-fn parse_mounts(text: &[u8]) -> Vec<Mount> {
-    let parse = |line: &[u8]| {
-        let mut fields = line.split(|&byte| byte == b' ');
-        let device = String::from_utf8(fields.nth(2)?.to_vec()).ok()?;
-        let path = PathBuf::from(OsString::from_vec(unescape(fields.nth(1)?)));
-        let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
-        let kind = String::from_utf8_lossy(rest.next()?).into_owned();
-        let source = String::from_utf8_lossy(&unescape(rest.next()?)).into_owned();
-        Some(Mount {
-            device,
-            path,
-            kind,
-            source,
-        })
-    };
-    text.split(|&byte| byte == b'\n').filter_map(parse).collect()
-}
-
-/// Decodes blanks and backslashes, which the kernel writes as three octal digits.
-fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((&byte, after)) = rest.split_first() {
-        let octal = |digit: u8| (b'0'..=b'7').contains(&digit).then(|| u32::from(digit - b'0'));
-        if let (b'\\', [a, b, c, after_digits @ ..]) = (byte, after)
-            && let (Some(a), Some(b), Some(c)) = (octal(*a), octal(*b), octal(*c))
-            && let Ok(value) = u8::try_from(a * 64 + b * 8 + c)
-        {
-            plain.push(value);
-            rest = after_digits;
-        } else {
-            plain.push(byte);
-            rest = after;
-        }
-    }
-    plain
+    mount_table::read().map_err(|error| MountPointError::kernel("read", Path::new(mount_table::PATH), error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const MOUNTINFO: &[u8] = b"\
-22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/root rw
-40 22 0:57 / /mnt/a\\040b rw,nosuid shared:5 master:1 - fuse.quorumfs h:1,h:2:/x rw,user_id=0
-41 40 0:58 / /mnt/a\\040b rw - fuse.quorumfs other rw
-42 22 0:59 / /mnt/c\\134d rw - tmpfs tmpfs rw
-";
-
-    #[test]
-    fn mountinfo_is_read() {
-        let mounts = parse_mounts(MOUNTINFO);
-        assert_eq!(mounts.len(), 4);
-        assert_eq!(
-            mounts[1],
-            Mount {
-                device: "0:57".into(),
-                path: "/mnt/a b".into(),
-                kind: "fuse.quorumfs".into(),
-                source: "h:1,h:2:/x".into(),
-            }
-        );
-        assert_eq!(mounts[3].path, Path::new("/mnt/c\\d"));
-        assert_eq!(topmost(&mounts, Path::new("/mnt/a b")).unwrap().device, "0:58");
-        assert_eq!(topmost(&mounts, Path::new("/mnt")), None);
-    }
-
-    #[test]
-    fn this_machine_has_a_root() {
-        let mounts = mounts().unwrap();
-        assert!(topmost(&mounts, Path::new("/")).is_some());
-    }
-
-    #[test]
-    fn odd_escapes_stay_as_they_are() {
-        assert_eq!(unescape(b"a\\04"), b"a\\04");
-        assert_eq!(unescape(b"\\777"), b"\\777", "more than a byte");
-        assert_eq!(unescape(b"\\"), b"\\");
-        assert_eq!(unescape(b"\\011x"), b"\tx");
-    }
 
     #[test]
     fn a_mount_point_that_is_no_directory_is_refused() {

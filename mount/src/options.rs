@@ -16,11 +16,11 @@ use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 mod mount_options;
 mod spec;
 
-pub use mount_options::{Access, MountWords, OptionError, Stacking, Unknown};
+pub use mount_options::{Access, KERNEL_FLAGS, MountWords, OptionError, Stacking, Unknown};
 pub use spec::{Spec, SpecError};
 
 /// Most bytes of a cache on a local disk, unless the user says otherwise.
-const CACHE_BYTES_MAX: u64 = 10_000_000_000;
+pub const CACHE_BYTES_MAX: u64 = 10_000_000_000;
 /// Longest time until the cluster answers, unless an option says another one.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -33,74 +33,20 @@ pub struct MountRequest {
     pub directory: PathBuf,
     /// The source that `df` shows.
     pub source: String,
-    /// Flags for mount(2).
-    pub flags: MsFlags,
-    /// The users who may use it; `None` means all if root mounts, else only the owner.
-    pub access: Option<Access>,
-    /// When calls are durable.
-    pub durability: Option<quorumfs_proto::Durability>,
-    /// Longest time that a call waits for a quorum; `None` means without limit.
-    pub call_timeout: Option<Duration>,
+    /// The options of `-o`, and the flags that stand for them.
+    pub options: MountWords,
     /// Longest time until the cluster answers.
     pub mount_timeout: Duration,
     /// Files for TLS, if it is used.
     pub tls: Option<TlsFiles>,
-    /// How long the kernel may keep names and attributes without asking.
-    pub kernel_cache: Duration,
-    /// The name under which each directory shows its snapshots; `None` hides them.
-    pub snapshots_name: Option<quorumfs_proto::Name>,
-    /// Whether snapshots can be made and deleted on a mount of a subdirectory.
-    pub manages_snapshots: bool,
-    /// Where content is kept on a local disk.
-    pub disk_cache: Option<DiskCacheOptions>,
-    /// What to do if a QuorumFS mount exists there.
-    pub stacking: Stacking,
     /// Whether the process stays in the foreground.
-    pub process_mode: ProcessMode,
-    /// The log file.
-    pub log_file: Option<PathBuf>,
-    /// The amount of logging.
-    pub verbosity: Verbosity,
-    /// Whether anything is mounted.
-    pub effect: Effect,
+    pub foreground: bool,
+    /// Whether debug messages are logged.
+    pub verbose: bool,
+    /// Whether to check the request without mounting (`mount -f`).
+    pub dry_run: bool,
     /// The mount namespace, if it is not the present one.
     pub namespace: Option<PathBuf>,
-}
-
-/// A cache of content on a local disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiskCacheOptions {
-    /// Its folder.
-    pub folder: PathBuf,
-    /// Most bytes in it.
-    pub bytes_max: u64,
-}
-
-/// Where the mount process runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProcessMode {
-    /// In the terminal, until it is unmounted.
-    Foreground,
-    /// In the background; the command returns when the mount is ready.
-    Background,
-}
-
-/// The amount of logging.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verbosity {
-    /// Messages for administrators.
-    Normal,
-    /// Messages for developers.
-    Verbose,
-}
-
-/// Whether anything is mounted (`mount -f`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// The mount is made.
-    Mount,
-    /// Everything is checked, but nothing is mounted.
-    Rehearse,
 }
 
 /// Why nothing is mounted: the user requested help, or the arguments are invalid.
@@ -117,9 +63,9 @@ pub enum Usage {
 impl MountRequest {
     /// Returns what the options `sync` and `dirsync` ask for.
     pub fn synchronous(&self) -> Synchronous {
-        if self.flags.contains(MsFlags::MS_SYNCHRONOUS) {
+        if self.options.flags.contains(MsFlags::MS_SYNCHRONOUS) {
             Synchronous::Everything
-        } else if self.flags.contains(MsFlags::MS_DIRSYNC) {
+        } else if self.options.flags.contains(MsFlags::MS_DIRSYNC) {
             Synchronous::Directories
         } else {
             Synchronous::Nothing
@@ -239,12 +185,8 @@ impl PlainArguments {
         words.tls_key = self.tls_key.or(words.tls_key);
         words.log_file = self.log_file.or(words.log_file);
         let mut request = request_of(&self.spec, self.directory, words)?;
-        if self.foreground {
-            request.process_mode = ProcessMode::Foreground;
-        }
-        if self.verbose {
-            request.verbosity = Verbosity::Verbose;
-        }
+        request.foreground = self.foreground;
+        request.verbose = self.verbose;
         Ok(request)
     }
 }
@@ -261,68 +203,48 @@ impl HelperArguments {
             words.read(list, unknown)?;
         }
         let mut request = request_of(&self.spec, self.directory, words)?;
-        if self.fake {
-            request.effect = Effect::Rehearse;
-        }
-        if self.verbose {
-            request.verbosity = Verbosity::Verbose;
-        }
+        request.dry_run = self.fake;
+        request.verbose = self.verbose;
         request.namespace = self.namespace;
         Ok(request)
     }
 }
 
 fn request_of(spec: &str, directory: PathBuf, words: MountWords) -> Result<MountRequest, Usage> {
-    let parsed: Spec = spec
-        .parse()
-        .map_err(|error: SpecError| Usage::Invalid(error.to_string()))?;
-    let tls = tls_files(words.tls_ca, words.tls_cert, words.tls_key)?;
-    let disk_cache = match (words.cache_directory, words.cache_bytes) {
-        (Some(folder), bytes_max) => Some(DiskCacheOptions {
-            folder,
-            bytes_max: bytes_max.unwrap_or(CACHE_BYTES_MAX),
-        }),
-        (None, Some(_)) => return Err(Usage::Invalid("cache-size needs cache-dir".to_owned())),
-        (None, None) => None,
+    // The source of a remount is not used, and may be an arbitrary `fsname`.
+    let parsed = if words.remount {
+        Ok(Spec::default())
+    } else {
+        spec.parse()
     };
+    if words.cache_bytes.is_some() && words.cache_directory.is_none() {
+        return Err(Usage::Invalid("cache-size needs cache-dir".to_owned()));
+    }
     Ok(MountRequest {
-        source: words.source.unwrap_or_else(|| spec.to_owned()),
-        spec: parsed,
+        source: words.source.clone().unwrap_or_else(|| spec.to_owned()),
+        spec: parsed.map_err(|error| Usage::Invalid(error.to_string()))?,
         directory,
-        flags: words.flags,
-        access: words.access,
-        durability: words.durability,
-        call_timeout: words.call_timeout,
         mount_timeout: words
             .mount_timeout
             .or(words.call_timeout)
             .unwrap_or(MOUNT_TIMEOUT),
-        tls,
-        kernel_cache: words.kernel_cache,
-        snapshots_name: words.snapshots_name,
-        manages_snapshots: words.manages_snapshots,
-        disk_cache,
-        stacking: words.stacking,
-        process_mode: ProcessMode::Background,
-        log_file: words.log_file,
-        verbosity: Verbosity::Normal,
-        effect: Effect::Mount,
+        tls: tls_files(&words)?,
+        options: words,
+        foreground: false,
+        verbose: false,
+        dry_run: false,
         namespace: None,
     })
 }
 
-fn tls_files(
-    authority: Option<PathBuf>,
-    certificate: Option<PathBuf>,
-    key: Option<PathBuf>,
-) -> Result<Option<TlsFiles>, Usage> {
-    let identity = match (certificate, key) {
+fn tls_files(words: &MountWords) -> Result<Option<TlsFiles>, Usage> {
+    let identity = match (words.tls_cert.clone(), words.tls_key.clone()) {
         (Some(certificate), Some(key)) => Some(IdentityFiles { certificate, key }),
         (None, None) => None,
         (Some(_), None) => return Err(Usage::Invalid("tls-cert needs tls-key".to_owned())),
         (None, Some(_)) => return Err(Usage::Invalid("tls-key needs tls-cert".to_owned())),
     };
-    match (authority, identity) {
+    match (words.tls_ca.clone(), identity) {
         (Some(authority), identity) => Ok(Some(TlsFiles { authority, identity })),
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Usage::Invalid(
@@ -379,22 +301,22 @@ mod tests {
         assert_eq!(request.spec.subdirectory.len(), 1);
         assert_eq!(request.directory, Path::new("/mnt"));
         assert_eq!(request.source, "a:1,b:2:/x");
-        assert_eq!(request.flags, MsFlags::MS_RDONLY | MsFlags::MS_NODEV);
-        assert_eq!(request.call_timeout, Some(Duration::from_secs(5)));
-        assert_eq!(request.process_mode, ProcessMode::Foreground);
-        assert_eq!(request.log_file.as_deref(), Some(Path::new("/var/log/q")));
-        assert_eq!(request.verbosity, Verbosity::Verbose);
-        assert_eq!(request.effect, Effect::Mount);
+        assert_eq!(request.options.flags, MsFlags::MS_RDONLY | MsFlags::MS_NODEV);
+        assert_eq!(request.options.call_timeout, Some(Duration::from_secs(5)));
+        assert!(request.foreground);
+        assert_eq!(request.options.log_file.as_deref(), Some(Path::new("/var/log/q")));
+        assert!(request.verbose);
+        assert!(!request.dry_run);
     }
 
     #[test]
     fn missing_options_have_defaults() {
         let request = parse("quorumfs-mount a:1 /mnt").unwrap();
-        assert_eq!(request.process_mode, ProcessMode::Background);
-        assert_eq!(request.call_timeout, None, "calls wait (P6)");
-        assert_eq!(request.durability, None);
-        assert_eq!(request.kernel_cache, Duration::ZERO);
-        assert_eq!(request.flags, MsFlags::empty());
+        assert!(!request.foreground);
+        assert_eq!(request.options.call_timeout, None, "calls wait (P6)");
+        assert_eq!(request.options.durability, None);
+        assert_eq!(request.options.kernel_cache, Duration::ZERO);
+        assert_eq!(request.options.flags, MsFlags::empty());
         assert_eq!(request.tls, None);
     }
 
@@ -410,18 +332,15 @@ mod tests {
     fn the_helper_form() {
         let request =
             parse("/sbin/mount.quorumfs a:1 /mnt -n -v -o rw,_netdev,nofail,nosuid -t quorumfs").unwrap();
-        assert_eq!(request.flags, MsFlags::MS_NOSUID);
-        assert_eq!(request.process_mode, ProcessMode::Background);
-        assert_eq!(request.verbosity, Verbosity::Verbose);
-        assert_eq!(
-            parse("mount.quorumfs a:1 /mnt -f").unwrap().effect,
-            Effect::Rehearse
-        );
+        assert_eq!(request.options.flags, MsFlags::MS_NOSUID);
+        assert!(!request.foreground);
+        assert!(request.verbose);
+        assert!(parse("mount.quorumfs a:1 /mnt -f").unwrap().dry_run);
         assert!(parse("mount.quorumfs a:1 /mnt -s -o hitherto").is_ok());
         assert!(mistake("mount.quorumfs a:1 /mnt -o hitherto").contains("unknown mount option `hitherto`"));
         let packed = parse("mount.quorumfs a:1 /mnt -sfnv -o ro").unwrap();
-        assert_eq!(packed.effect, Effect::Rehearse);
-        assert_eq!(packed.flags, MsFlags::MS_RDONLY);
+        assert!(packed.dry_run);
+        assert_eq!(packed.options.flags, MsFlags::MS_RDONLY);
     }
 
     #[test]

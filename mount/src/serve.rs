@@ -10,13 +10,16 @@
 
 use std::future::Future;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use nix::mount::MsFlags;
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
+use quorumfs_proto::command::AttributeChanges;
+use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
@@ -28,7 +31,7 @@ use crate::daemon::{Readiness, Report};
 use crate::fuse::{FuseAdapter, serve_kernel};
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
-use crate::options::{Access, DiskCacheOptions, MountRequest};
+use crate::options::{Access, CACHE_BYTES_MAX, MountRequest};
 use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions, Synchronous, spawn_commit};
 
 /// Longest time that a stopping mount serves its users: service managers kill after 90 s, and flushed data is safe.
@@ -82,6 +85,9 @@ pub enum ServeError {
         /// The cause of the failure.
         error: FsError,
     },
+    /// The option `claim-root` could not be applied.
+    #[error("cannot take ownership of the root directory: {0}")]
+    ClaimRoot(FsError),
     /// Mounting or unmounting failed.
     #[error(transparent)]
     MountPoint(#[from] MountPointError),
@@ -313,9 +319,9 @@ impl<C: Cluster> Service<C> {
     }
 }
 
-fn open_disk_cache(options: &DiskCacheOptions) -> Result<DiskCache, ServeError> {
-    DiskCache::open(&options.folder, options.bytes_max).map_err(|error| ServeError::DiskCache {
-        folder: options.folder.clone(),
+fn open_disk_cache(folder: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
+    DiskCache::open(folder, bytes_max.unwrap_or(CACHE_BYTES_MAX)).map_err(|error| ServeError::DiskCache {
+        folder: folder.to_owned(),
         error: match error.kind() {
             io::ErrorKind::WouldBlock => io::Error::new(error.kind(), "another mount uses it"),
             _ => error,
@@ -333,14 +339,14 @@ async fn start(
     if let Some(tls) = &tls {
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
     }
-    let disk_cache = match &request.disk_cache {
-        Some(options) => Some(Arc::new(open_disk_cache(options)?)),
+    let disk_cache = match &request.options.cache_directory {
+        Some(path) => Some(Arc::new(open_disk_cache(path, request.options.cache_bytes)?)),
         None => None,
     };
     let client = Client::connect(ClientOptions {
         addresses: request.spec.addresses.clone(),
         description: description(mount_point),
-        call_timeout: request.call_timeout,
+        call_timeout: request.options.call_timeout,
         connect_timeout: request.mount_timeout,
         waits: Some(waits),
         tls,
@@ -357,10 +363,13 @@ async fn start(
         filesystem_options(request, root, durability),
         &tasks,
     );
+    if request.options.claims_root {
+        claim_root(&filesystem).await.map_err(ServeError::ClaimRoot)?;
+    }
     let edge = FuseAdapter::new(
         Arc::clone(&filesystem),
         root,
-        request.kernel_cache,
+        request.options.kernel_cache,
         tasks,
         tokio::runtime::Handle::current(),
     );
@@ -373,12 +382,23 @@ async fn start(
             filesystem.map_or(0, |fs| fs.dirty_bytes()),
         )
     });
-    let access = request.access.unwrap_or(if nix::unistd::geteuid().is_root() {
-        Access::Everyone
-    } else {
-        Access::Owner
-    });
-    let (mounted, device) = mount_point.mount(&request.source, request.flags, access)?;
+    let access = request
+        .options
+        .access
+        .unwrap_or(if nix::unistd::geteuid().is_root() {
+            Access::Everyone
+        } else {
+            Access::Owner
+        });
+    let noatime = Arc::clone(&edge.noatime);
+    noatime.store(
+        request
+            .options
+            .flags
+            .intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
+        Ordering::Relaxed,
+    );
+    let (mounted, device) = mount_point.mount(&request.source, request.options.flags, access)?;
     // From here on accesses to the directory wait for this process, so nothing may block in between.
     let ended = match serve_kernel(edge, device, access) {
         Ok(ended) => ended,
@@ -390,6 +410,10 @@ async fn start(
             return Err(ServeError::system("serve the mount")(error));
         }
     };
+    let following = mounted.clone().follow_remounts(noatime);
+    quorumfs_runtime::spawn(following.inspect_err(|error| {
+        tracing::warn!(%error, "cannot watch the mount table; a remount will not affect access times");
+    }));
     if let Err(error) = mounted.raise_read_ahead() {
         tracing::info!(%error, "the kernel keeps its default read-ahead");
     }
@@ -407,6 +431,26 @@ async fn start(
         guard,
     };
     Ok((client, service))
+}
+
+/// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a new filesystem.
+/// This grants nothing new: the cluster trusts every mount to check permissions itself.
+async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
+    let handle = fs.open_directory(InodeNumber::ROOT).await?;
+    let entries = fs.read_directory(handle, 0, EntryDetail::Name, 4096).await?;
+    fs.release_directory(handle)?;
+    let is_empty = entries
+        .iter()
+        .all(|entry| entry.name == "." || entry.name == "..");
+    if is_empty && fs.attributes(InodeNumber::ROOT, None).await?.uid == 0 {
+        let changes = AttributeChanges {
+            uid: Some(nix::unistd::geteuid().into()),
+            gid: Some(nix::unistd::getegid().into()),
+            ..AttributeChanges::default()
+        };
+        fs.set_attributes(InodeNumber::ROOT, None, changes).await?;
+    }
+    Ok(())
 }
 
 /// Returns a description of this mount, for people who examine the cluster.
@@ -439,7 +483,7 @@ async fn resolve_root(client: &Client, path: &[Name]) -> Result<InodeNumber, Ser
 
 /// Returns the durability of the mount and logs it. `sync` and `dirsync` override `durability=fsync`.
 async fn choose_durability(client: &Client, request: &MountRequest) -> Durability {
-    let (durability, reason) = match (request.synchronous(), request.durability) {
+    let (durability, reason) = match (request.synchronous(), request.options.durability) {
         (Synchronous::Everything, _) => (
             Durability::Close,
             ", sync: every change and write is durable on return",
@@ -461,14 +505,15 @@ async fn choose_durability(client: &Client, request: &MountRequest) -> Durabilit
 
 fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Durability) -> FsOptions {
     FsOptions {
-        call_timeout: request.call_timeout,
+        call_timeout: request.options.call_timeout,
         durability,
         synchronous: request.synchronous(),
-        read_only: request.flags.contains(MsFlags::MS_RDONLY),
-        access_times: !request.flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
+        // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options instead.
+        read_only: false,
+        access_times: true,
         root,
-        snapshots_name: request.snapshots_name.clone(),
-        manages_snapshots: request.manages_snapshots,
+        snapshots_name: request.options.snapshots_name.clone(),
+        manages_snapshots: request.options.manages_snapshots,
         ..FsOptions::default()
     }
 }
@@ -494,96 +539,4 @@ async fn until<T>(deadline: Instant, work: impl Future<Output = Result<T, FsErro
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::fs::{self, File};
-    use std::io::Write;
-
-    use crate::fuse::tests::{TestMount, mount};
-    use quorumfs_memory::{Connection, MemoryCluster};
-
-    fn service(mount: &mut TestMount) -> Service<Connection> {
-        Service {
-            filesystem: Arc::clone(&mount.filesystem),
-            mounted: mount.mounted.clone(),
-            ended: mount.ended.take().unwrap(),
-            guard: None,
-        }
-    }
-
-    /// Runs the service of `mount` with `stops` requests to stop.
-    fn stop(mount: &mut TestMount, stops: usize, timeout: Duration) -> Result<(), FsError> {
-        let service = service(mount);
-        mount.runtime.block_on(async {
-            let (sender, mut requests) = mpsc::channel(2);
-            for _ in 0..stops {
-                sender.send(()).await.unwrap();
-            }
-            service.run(&mut requests, timeout).await
-        })
-    }
-
-    #[test]
-    fn ro_and_noatime_reach_the_filesystem() {
-        for (word, read_only, access_times) in [
-            ("rw", false, true),
-            ("noatime", false, false),
-            ("ro", true, false),
-        ] {
-            let arguments = ["quorumfs-mount", "a:1", "/mnt", "-o", word].map(std::ffi::OsString::from);
-            let request = MountRequest::from_arguments(arguments).unwrap();
-            let options = filesystem_options(&request, InodeNumber::ROOT, Durability::Close);
-            assert_eq!(
-                (options.read_only, options.access_times),
-                (read_only, access_times),
-                "{word}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_stop_request_unmounts() {
-        let mut mount = mount(&MemoryCluster::new(), 1);
-        fs::write(mount.path("file"), "x").unwrap();
-        assert_eq!(stop(&mut mount, 1, STOP_TIMEOUT), Ok(()));
-        assert!(!mount.path("file").exists(), "it is still mounted");
-    }
-
-    #[test]
-    fn it_ends_when_another_process_unmounts() {
-        let mut mount = mount(&MemoryCluster::new(), 1);
-        assert_eq!(mount.mounted.unmount(Urgency::Polite).unwrap(), Unmounting::Done);
-        assert_eq!(stop(&mut mount, 0, STOP_TIMEOUT), Ok(()));
-    }
-
-    #[test]
-    fn a_busy_mount_continues_until_the_timeout_or_a_second_signal() {
-        let cluster = MemoryCluster::new();
-        for (stops, timeout) in [(1, Duration::from_millis(300)), (2, STOP_TIMEOUT)] {
-            let mut mount = mount(&cluster, stops as u64);
-            let mut open = File::create(mount.path("file")).unwrap();
-            open.write_all(b"unsynced").unwrap();
-            let begin = Instant::now();
-            assert_eq!(stop(&mut mount, stops, timeout), Ok(()));
-            assert!(begin.elapsed() < STOP_TIMEOUT / 2, "{:?}", begin.elapsed());
-            assert!(!mount.path("file").exists(), "it is still mounted");
-            let again = self::mount(&cluster, 9);
-            assert_eq!(fs::read(again.path("file")).unwrap(), b"unsynced");
-            again.unmount();
-        }
-    }
-
-    #[test]
-    fn a_failed_flush_is_reported() {
-        let cluster = MemoryCluster::new();
-        let mut mount = mount(&cluster, 1);
-        let mut open = File::create(mount.path("file")).unwrap();
-        *cluster.put_fault.lock() = Some(FsError::NoSpace);
-        open.write_all(&vec![1; 100_000]).unwrap();
-        assert_eq!(
-            stop(&mut mount, 1, Duration::from_millis(300)),
-            Err(FsError::NoSpace)
-        );
-        assert!(!mount.path("file").exists(), "it is still mounted");
-    }
-}
+mod tests;

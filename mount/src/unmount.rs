@@ -7,20 +7,29 @@ use std::ffi::{CStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Parser;
 use nix::errno::Errno;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+
+use crate::mount_table::{self, topmost};
+use crate::mountpoint::FILESYSTEM_TYPE;
 
 /// The beginning of the name under which the program is called.
 const PREFIX: &[u8] = b"umount.";
 
 /// Who reads this attribute of the root of a mount, announces its unmount: programs that end before it leave nothing behind.
 pub(crate) const LEAVING: &CStr = c"user.quorumfs.leaving";
+
+/// Reading this attribute of a mount's root commits everything, including the data of open files.
+pub(crate) const SYNC: &CStr = c"user.quorumfs.sync";
 
 /// After this time somebody should know what is waited for.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
@@ -62,48 +71,102 @@ impl UnmountRequest {
         is_helper.then(|| UnmountRequest::try_parse_from(arguments))
     }
 
-    /// Commits what programs wrote, and unmounts.
-    ///
-    /// # Errors
-    /// In words. The directory is still mounted then.
-    pub fn run(&self) -> Result<(), String> {
-        let place = self.directory.display();
+    /// Commits pending changes and unmounts. After an error the directory is still mounted.
+    pub fn run(&self) -> anyhow::Result<()> {
+        let path = self.directory.display();
         if !self.force && !self.lazy {
-            let commit = || -> io::Result<()> {
-                let root = File::open(&self.directory)?;
-                // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
-                let read =
-                    unsafe { libc::fgetxattr(root.as_raw_fd(), LEAVING.as_ptr(), std::ptr::null_mut(), 0) };
-                match Errno::result(read) {
-                    // The process of an earlier version does not know the attribute, and tells of failures in the sync.
-                    Err(errno @ (Errno::EIO | Errno::ENOSPC)) => Err(errno.into()),
-                    _ => root.sync_all(),
-                }
-            };
-            let (_committing, committed) = mpsc::channel::<()>();
-            std::thread::spawn(move || {
-                if committed.recv_timeout(NOTICE_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
-                    eprintln!(
-                        "umount: waiting until all that programs wrote is at the cluster; `umount -f` does not wait, and may lose it"
-                    );
-                }
-            });
-            commit().map_err(|error| {
-                format!(
-                    "{place} is still mounted, because not all that programs wrote has reached its place: {error}. \
-                     The log of the mount names the files, and says which are in /{RECOVERY_DIRECTORY}. Call umount again; if the \
-                     disks are full, free some space first"
-                )
-            })?;
+            commit(&self.directory, LEAVING).with_context(|| format!("{path} is still mounted"))?;
         }
         let mut flags = MntFlags::UMOUNT_NOFOLLOW;
         flags.set(MntFlags::MNT_DETACH, self.lazy);
         flags.set(MntFlags::MNT_FORCE, self.force);
-        umount2(&self.directory, flags).map_err(|errno| match errno {
-            Errno::EBUSY => format!("{place} is in use: `fuser -vm {place}` shows by whom"),
-            errno => format!("cannot unmount {place}: {}", errno.desc()),
+        let unmounted = match nix::mount::umount2(&self.directory, flags) {
+            Err(Errno::EPERM) => crate::fusermount::unmount(&self.directory, flags),
+            result => result.map_err(io::Error::from),
+        };
+        unmounted.map_err(|error| match error.raw_os_error() {
+            Some(libc::EBUSY) => anyhow!("{path} is in use; `fuser -vm {path}` lists the processes"),
+            _ => anyhow!("cannot unmount {path}: {error}"),
         })
     }
+}
+
+/// Replaces the flags of the mount on `directory`. Commits everything before the mount becomes read-only.
+pub fn remount(directory: &Path, flags: MsFlags) -> anyhow::Result<()> {
+    let path = directory.display();
+    let directory = directory
+        .canonicalize()
+        .with_context(|| format!("cannot resolve {path}"))?;
+    let is_ours = topmost(&mount_table::read()?, &directory).is_some_and(|top| top.kind == FILESYSTEM_TYPE);
+    ensure!(is_ours, "cannot remount {path}: it is not a QuorumFS mount point");
+    let read_only = flags.contains(MsFlags::MS_RDONLY);
+    if read_only {
+        commit(&directory, SYNC).with_context(|| format!("{path} was not remounted"))?;
+    }
+    let unchanged = None::<&str>;
+    match nix::mount::mount(
+        unchanged,
+        &directory,
+        unchanged,
+        flags | MsFlags::MS_REMOUNT,
+        unchanged,
+    ) {
+        // Applications may have written more between the first commit and the remount.
+        Ok(()) if read_only => commit(&directory, SYNC).with_context(|| format!("{path} is now read-only")),
+        Ok(()) => Ok(()),
+        Err(Errno::EBUSY) => bail!(
+            "{path} has files that are open for writing or deleted but in use; `fuser -vm {path}` lists the processes"
+        ),
+        Err(Errno::EPERM) => bail!("only root can remount {path}; unmount it and mount it again instead"),
+        Err(errno) => bail!("cannot remount {path}: {}", errno.desc()),
+    }
+}
+
+/// Makes the mount process commit, by reading `attribute`, and waits for the result.
+fn commit(directory: &Path, attribute: &CStr) -> anyhow::Result<()> {
+    let (_committing, committed) = mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        if committed.recv_timeout(NOTICE_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
+            eprintln!(
+                "waiting for the cluster to commit pending writes; `umount -f` does not wait, but may lose them"
+            );
+        }
+    });
+    let committed = match File::open(directory) {
+        Ok(root) => {
+            // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
+            let read =
+                unsafe { libc::fgetxattr(root.as_raw_fd(), attribute.as_ptr(), std::ptr::null_mut(), 0) };
+            match Errno::result(read) {
+                Err(errno @ (Errno::EIO | Errno::ENOSPC | Errno::EDQUOT)) => Err(errno.into()),
+                // An older mount process does not know the attribute, and reports failures through fsync instead.
+                _ => root.sync_all(),
+            }
+        }
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            if sync_as_owner(directory) != Some(true) {
+                eprintln!("cannot confirm that pending writes are committed; check the mount's log");
+            }
+            Ok(())
+        }
+        Err(error) => Err(error),
+    };
+    committed.map_err(|error| anyhow!(
+            "some writes could not be committed: {error}. The mount's log lists the files, and says which of them were saved in \
+             /{RECOVERY_DIRECTORY}. Run the command again; if the disks are full, free some space first"
+))
+}
+
+/// Syncs a user's private mount, which even root cannot open, as that user. Returns whether the sync succeeded, if it could start.
+fn sync_as_owner(directory: &Path) -> Option<bool> {
+    let mounts = mount_table::read().ok()?;
+    let id = |name| topmost(&mounts, directory)?.option(name)?.parse().ok();
+    let mut sync = Command::new("sync");
+    sync.arg(directory)
+        .env_clear()
+        .uid(id("user_id")?)
+        .gid(id("group_id")?);
+    Some(sync.output().ok()?.status.success())
 }
 
 #[cfg(test)]

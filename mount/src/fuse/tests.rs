@@ -7,6 +7,7 @@ mod interrupt;
 mod linux;
 mod locks;
 mod names;
+mod newer_calls;
 mod posix;
 mod privileges;
 mod programs;
@@ -85,13 +86,22 @@ impl Mounting for Arc<MemoryCluster> {
 fn mount_with(cluster: &Arc<MemoryCluster>, session: u64, flags: MsFlags, root: InodeNumber) -> TestMount {
     let options = FsOptions {
         root,
-        read_only: flags.contains(MsFlags::MS_RDONLY),
         ..FsOptions::default()
     };
     mount_as(cluster, session, flags, options)
 }
 
 fn mount_as(cluster: &Arc<MemoryCluster>, session: u64, flags: MsFlags, options: FsOptions) -> TestMount {
+    mount_for(cluster, session, flags, options, Access::Everyone)
+}
+
+fn mount_for(
+    cluster: &Arc<MemoryCluster>,
+    session: u64,
+    flags: MsFlags,
+    options: FsOptions,
+    access: Access,
+) -> TestMount {
     let directory = tempfile::tempdir().unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -109,8 +119,8 @@ fn mount_as(cluster: &Arc<MemoryCluster>, session: u64, flags: MsFlags, options:
         runtime.handle().clone(),
     );
     let point = MountPoint::find(directory.path(), Stacking::Refuse).unwrap();
-    let (mounted, device) = point.mount("test", flags, Access::Everyone).unwrap();
-    let ended = serve_kernel(edge, device, Access::Everyone).unwrap();
+    let (mounted, device) = point.mount("test", flags, access).unwrap();
+    let ended = serve_kernel(edge, device, access).unwrap();
     mounted.raise_read_ahead().unwrap();
     let (watchdog, called_off) = mpsc::channel();
     let path = directory.path().to_owned();

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use fuser::{INodeNo, ReplyEmpty, ReplyXattr, Request};
-use quorumfs_fs::Cluster;
+use quorumfs_fs::{Cluster, spawn_commit};
 use quorumfs_proto::{AclKind, FsError};
 
 use super::adapter::FuseAdapter;
@@ -14,7 +14,7 @@ use super::credentials::Credentials;
 use super::replies::{answer_ok, answer_xattr};
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
-use crate::unmount::LEAVING;
+use crate::unmount::{LEAVING, SYNC};
 
 /// Checks that the caller may limit what others use.
 fn require_root(request: &Request) -> Result<(), FsError> {
@@ -77,29 +77,24 @@ impl<C: Cluster> FuseAdapter<C> {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
             return self.answer_statistics(space_bytes, reply);
         }
-        let is_leaving = inode == INodeNo::ROOT && name.as_bytes() == LEAVING.to_bytes();
-        let (call, inode) = ((Verb::GetXattr, request, reply), self.cluster_inode(inode));
-        if is_leaving {
-            return self.serve(
-                call,
-                |fs| async move { fs.prepare_to_leave().await.map(|()| Bytes::new()) },
-                answer_xattr(space_bytes),
-            );
-        }
-        if name == quota_text::ATTRIBUTE {
-            return self.serve(
-                call,
-                move |fs| async move {
-                    let quota = fs.quota(inode?).await?;
-                    Ok(Bytes::from(quota_text::format(&quota)))
-                },
-                answer_xattr(space_bytes),
-            );
-        }
-        let name = convert::xattr_name(name.as_bytes());
+        let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
+        let (inode, checked_name) = (self.cluster_inode(inode), convert::xattr_name(name));
         self.serve(
-            call,
-            move |fs| async move { fs.get_xattr(inode?, name?.as_bytes()).await },
+            (Verb::GetXattr, request, reply),
+            move |fs| async move {
+                let (inode, name) = (inode?, checked_name?);
+                match name.as_bytes() {
+                    name if is_root && name == LEAVING.to_bytes() => fs.prepare_to_leave().await?,
+                    name if is_root && name == SYNC.to_bytes() => {
+                        spawn_commit(async move { fs.flush_all().await }).await?
+                    }
+                    name if name == quota_text::ATTRIBUTE.as_bytes() => {
+                        return Ok(quota_text::format(&fs.quota(inode).await?).into());
+                    }
+                    name => return fs.get_xattr(inode, name).await,
+                }
+                Ok(Bytes::new())
+            },
             answer_xattr(space_bytes),
         );
     }

@@ -73,6 +73,10 @@ pub struct MountWords {
     pub snapshots_name: Option<Name>,
     /// `manage-snapshots`: root can make and delete snapshots on a mount of a subdirectory too.
     pub manages_snapshots: bool,
+    /// `claim-root`: gives the empty root directory of a new filesystem to the mounting user.
+    pub claims_root: bool,
+    /// `remount`
+    pub remount: bool,
     /// `stack`
     pub stacking: Stacking,
 }
@@ -95,6 +99,8 @@ impl Default for MountWords {
             cache_bytes: None,
             snapshots_name: Some(Name::of_snapshots()),
             manages_snapshots: false,
+            claims_root: false,
+            remount: false,
             stacking: Stacking::Refuse,
         }
     }
@@ -128,15 +134,20 @@ pub enum OptionError {
 }
 
 impl MountWords {
+    /// Whether any option is set that a remount cannot change.
+    pub fn has_fixed_options(&self) -> bool {
+        *self
+            != MountWords {
+                flags: self.flags,
+                access: self.access,
+                remount: self.remount,
+                ..MountWords::default()
+            }
+    }
+
     /// Adds the options of one comma-separated list.
     pub fn read(&mut self, list: &str, unknown: Unknown) -> Result<(), OptionError> {
-        // First: with it mount(8) passes on all that the kernel shows of the mount, also what nobody can set.
-        if list.split(',').any(|word| word == "remount") {
-            return Err(OptionError::NotSupported(
-                "remount".to_owned(),
-                "unmount, then mount again",
-            ));
-        }
+        self.remount |= list.split(',').any(|word| word == "remount");
         for word in list.split(',').filter(|word| !word.is_empty()) {
             match (self.read_word(word), unknown) {
                 (Err(OptionError::Unknown(_)), Unknown::Tolerate) => {}
@@ -154,11 +165,11 @@ impl MountWords {
         if is_for_others(key) {
             return Ok(());
         }
-        if let Some((flags, switch)) = kernel_flag(key) {
+        if let Some((flags, is_set)) = kernel_flag(key) {
             if value.is_some() && key != "user" {
                 return Err(OptionError::UnexpectedValue(key.to_owned()));
             }
-            self.flags.set(flags, switch == Switch::On);
+            self.flags.set(flags, is_set);
             return Ok(());
         }
         self.read_own(key, value)
@@ -218,18 +229,13 @@ impl MountWords {
                 self.snapshots_name =
                     Some(name.map_err(|_| bad(text, "a file name without a slash, such as `.history`"))?);
             }
-            "nosnapdir" => {
-                plain()?;
-                self.snapshots_name = None;
-            }
-            "manage-snapshots" | "manage_snapshots" => {
-                plain()?;
-                self.manages_snapshots = true;
-            }
-            "stack" => {
-                plain()?;
-                self.stacking = Stacking::Cover;
-            }
+            "nosnapdir" => self.snapshots_name = plain().and(Ok(None))?,
+            "manage-snapshots" | "manage_snapshots" => self.manages_snapshots = plain().and(Ok(true))?,
+            "claim-root" | "claim_root" => self.claims_root = plain().and(Ok(true))?,
+            "stack" => self.stacking = plain().and(Ok(Stacking::Cover))?,
+            "remount" => plain()?,
+            // On a remount, mount(8) passes on every option that the kernel shows, including those that cannot be set.
+            "user_id" | "group_id" if self.remount => {}
             "fsname" => {
                 self.source = match needed("NAME")? {
                     "" => return Err(bad("", "a name")),
@@ -257,63 +263,40 @@ impl MountWords {
 
 /// Whether the option is for mount(8), fstab or the init system.
 fn is_for_others(key: &str) -> bool {
-    matches!(
-        key,
-        "_netdev"
-            | "nofail"
-            | "auto"
-            | "noauto"
-            | "defaults"
-            | "nouser"
-            | "nousers"
-            | "silent"
-            | "loud"
-            | "comment"
-    ) || key.starts_with("x-")
+    matches!(key, "_netdev" | "nofail" | "auto" | "noauto" | "defaults")
+        || matches!(key, "nouser" | "nousers" | "silent" | "loud" | "comment")
+        || key.starts_with("x-")
         || key.starts_with("X-")
 }
 
-#[derive(PartialEq)]
-enum Switch {
-    On,
-    Off,
-}
-
-/// Returns the flags of mount(2) that an option sets or clears.
-fn kernel_flag(key: &str) -> Option<(MsFlags, Switch)> {
-    use Switch::{Off, On};
-    // As in mount(8): programs must not gain privileges from mounts that users make.
-    let harmless = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+/// The flags of mount(2), each with the option that sets it and the option that clears it.
+pub const KERNEL_FLAGS: [(&str, &str, MsFlags); 12] = [
+    ("ro", "rw", MsFlags::MS_RDONLY),
+    ("nosuid", "suid", MsFlags::MS_NOSUID),
+    ("nodev", "dev", MsFlags::MS_NODEV),
+    ("noexec", "exec", MsFlags::MS_NOEXEC),
+    ("sync", "async", MsFlags::MS_SYNCHRONOUS),
+    ("dirsync", "nodirsync", MsFlags::MS_DIRSYNC),
+    ("noatime", "atime", MsFlags::MS_NOATIME),
+    ("nodiratime", "diratime", MsFlags::MS_NODIRATIME),
+    ("relatime", "norelatime", MsFlags::MS_RELATIME),
+    ("strictatime", "nostrictatime", MsFlags::MS_STRICTATIME),
+    ("lazytime", "nolazytime", MsFlags::MS_LAZYTIME),
     // nix does not define MS_NOSYMFOLLOW.
-    let no_links = MsFlags::from_bits_retain(256);
-    Some(match key {
-        "ro" => (MsFlags::MS_RDONLY, On),
-        "rw" => (MsFlags::MS_RDONLY, Off),
-        "nosuid" => (MsFlags::MS_NOSUID, On),
-        "suid" => (MsFlags::MS_NOSUID, Off),
-        "nodev" => (MsFlags::MS_NODEV, On),
-        "dev" => (MsFlags::MS_NODEV, Off),
-        "noexec" => (MsFlags::MS_NOEXEC, On),
-        "exec" => (MsFlags::MS_NOEXEC, Off),
-        "user" | "users" => (harmless | MsFlags::MS_NOEXEC, On),
-        "owner" | "group" => (harmless, On),
-        "sync" => (MsFlags::MS_SYNCHRONOUS, On),
-        "async" => (MsFlags::MS_SYNCHRONOUS, Off),
-        "dirsync" => (MsFlags::MS_DIRSYNC, On),
-        "noatime" => (MsFlags::MS_NOATIME, On),
-        "atime" => (MsFlags::MS_NOATIME, Off),
-        "nodiratime" => (MsFlags::MS_NODIRATIME, On),
-        "diratime" => (MsFlags::MS_NODIRATIME, Off),
-        "relatime" => (MsFlags::MS_RELATIME, On),
-        "norelatime" => (MsFlags::MS_RELATIME, Off),
-        "strictatime" => (MsFlags::MS_STRICTATIME, On),
-        "nostrictatime" => (MsFlags::MS_STRICTATIME, Off),
-        "lazytime" => (MsFlags::MS_LAZYTIME, On),
-        "nolazytime" => (MsFlags::MS_LAZYTIME, Off),
-        "nosymfollow" => (no_links, On),
-        "symfollow" => (no_links, Off),
-        _ => return None,
-    })
+    ("nosymfollow", "symfollow", MsFlags::from_bits_retain(256)),
+];
+
+/// Returns the flags of mount(2) that an option affects, and whether it sets them.
+fn kernel_flag(key: &str) -> Option<(MsFlags, bool)> {
+    // As in mount(8), users must not gain privileges through their own mounts.
+    let harmless = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    match key {
+        "user" | "users" => Some((harmless | MsFlags::MS_NOEXEC, true)),
+        "owner" | "group" => Some((harmless, true)),
+        _ => KERNEL_FLAGS
+            .into_iter()
+            .find_map(|(on, off, flag)| (key == on || key == off).then_some((flag, key == on))),
+    }
 }
 
 #[cfg(test)]
@@ -374,7 +357,8 @@ mod tests {
             ("durability=never", "expected `close` or `fsync`"),
             ("tls-ca=", "`tls-ca=`: expected a file"),
             ("cache_ms=1s", "`cache_ms=1s`: expected"),
-            ("remount,ro", "`remount` is not supported"),
+            ("bind,ro", "`bind` is not supported"),
+            ("user_id=0", "unknown mount option `user_id`"),
             ("subtype=other", "unknown mount option `subtype`"),
         ] {
             let error = read(list).unwrap_err().to_string();

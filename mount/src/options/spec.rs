@@ -6,7 +6,7 @@
 use quorumfs_proto::Name;
 
 /// A parsed spec.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Spec {
     /// `HOST:PORT` of nodes, at least one.
     pub addresses: Vec<String>,

@@ -3,9 +3,9 @@
 //! It reads the settings file of the node, and asks the machine; it needs no cluster.
 
 mod certificate;
+mod fuse;
 mod service_user;
 
-use std::fs::OpenOptions;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
 use std::path::Path;
@@ -16,6 +16,7 @@ use bytesize::ByteSize;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, NFS_SUPER_MAGIC, SMB_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use serde::Serialize;
 
+use self::CheckResult::{Good, Notice, Problem};
 use crate::ATTENTION;
 use crate::output::say;
 use crate::settings::Settings;
@@ -67,7 +68,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
         Ok(Some(settings)) => {
             node(&mut found, &settings);
             if let Some(refusal) = refusal_of_node(file) {
-                found.note(CheckResult::Problem, "settings", refusal);
+                found.note(Problem, "settings", refusal);
             }
             let files = [&settings.tls_ca, &settings.tls_cert, &settings.tls_key]
                 .into_iter()
@@ -75,12 +76,12 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
             for text in
                 service_user::unreadable(settings.data.as_deref(), files.map(AsRef::as_ref).chain([file]))
             {
-                found.note(CheckResult::Problem, "permissions", text);
+                found.note(Problem, "permissions", text);
             }
         }
-        Err(error) => found.note(CheckResult::Problem, "settings", format!("{error:#}")),
+        Err(error) => found.note(Problem, "settings", format!("{error:#}")),
         Ok(None) => found.note(
-            CheckResult::Notice,
+            Notice,
             "settings",
             format!(
                 "there is no {}; only the machine is checked (--config FILE names another one)",
@@ -89,28 +90,30 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
         ),
     }
     clock(&mut found);
-    fuse(&mut found);
+    match fuse::check() {
+        Ok(text) => found.note(Good, "FUSE", text),
+        Err(error) => found.note(
+            Notice,
+            "FUSE",
+            format!("this user cannot mount: {error}. A node does not need FUSE"),
+        ),
+    }
     let Examination(findings) = found;
     if json {
         say!("{}", serde_json::to_string(&findings)?);
     } else {
-        for Finding {
-            verdict,
-            subject,
-            text,
-        } in &findings
-        {
-            let verdict = match verdict {
-                CheckResult::Good => "ok",
-                CheckResult::Notice => "notice",
-                CheckResult::Problem => "PROBLEM",
+        for finding in &findings {
+            let verdict = match finding.verdict {
+                Good => "ok",
+                Notice => "notice",
+                Problem => "PROBLEM",
             };
-            say!("{verdict:<8} {subject}: {text}");
+            say!("{verdict:<8} {}: {}", finding.subject, finding.text);
         }
     }
     let worst = findings.iter().map(|finding| finding.verdict).max();
     Ok(match worst {
-        Some(CheckResult::Problem) => ExitCode::from(ATTENTION),
+        Some(Problem) => ExitCode::from(ATTENTION),
         _ => ExitCode::SUCCESS,
     })
 }
@@ -141,7 +144,7 @@ fn node(found: &mut Examination, settings: &Settings) {
         match address {
             Some(address) => port(found, what, address),
             None => found.note(
-                CheckResult::Problem,
+                Problem,
                 what,
                 "the settings do not say this node's address; set slot, members and http",
             ),
@@ -153,9 +156,9 @@ fn node(found: &mut Examination, settings: &Settings) {
             .and_then(|addresses| addresses.first().copied());
         let Some(address) = address else { continue };
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-            Ok(_) => found.note(CheckResult::Good, member, "answers"),
+            Ok(_) => found.note(Good, member, "answers"),
             Err(error) => found.note(
-                CheckResult::Notice,
+                Notice,
                 member,
                 format!("cannot be reached: {error}; if its node runs, a firewall closes the port"),
             ),
@@ -163,11 +166,7 @@ fn node(found: &mut Examination, settings: &Settings) {
     }
     match &settings.data {
         Some(data) => disk(found, data),
-        None => found.note(
-            CheckResult::Problem,
-            "data",
-            "the settings name no folder; set data",
-        ),
+        None => found.note(Problem, "data", "the settings name no folder; set data"),
     }
     match (&settings.tls_ca, &settings.tls_cert, &settings.tls_key) {
         (Some(authority), Some(certificate), Some(key)) => {
@@ -176,12 +175,12 @@ fn node(found: &mut Examination, settings: &Settings) {
             found.note(verdict, "TLS", text);
         }
         (None, None, None) => found.note(
-            CheckResult::Notice,
+            Notice,
             "TLS",
             "not set: the node serves this machine only; `quorumfs tls` makes certificates",
         ),
         _ => found.note(
-            CheckResult::Problem,
+            Problem,
             "TLS",
             "tls-ca, tls-cert and tls-key go together; set all three",
         ),
@@ -198,7 +197,7 @@ fn names(found: &mut Examination, settings: &Settings) {
         match resolved(member) {
             Ok(addresses) => elsewhere |= addresses.iter().any(|address| !address.ip().is_loopback()),
             Err(error) => found.note(
-                CheckResult::Problem,
+                Problem,
                 member,
                 format!("{error}; its name must be in DNS or in /etc/hosts"),
             ),
@@ -213,22 +212,22 @@ fn names(found: &mut Examination, settings: &Settings) {
              give it the machine's address in /etc/hosts",
             here[0].ip()
         );
-        found.note(CheckResult::Problem, own, text);
+        found.note(Problem, own, text);
     }
 }
 
 fn port(found: &mut Examination, what: &str, address: &str) {
     match TcpListener::bind(address) {
-        Ok(_) => found.note(CheckResult::Good, what, format!("{address} is free")),
+        Ok(_) => found.note(Good, what, format!("{address} is free")),
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
-            found.note(CheckResult::Notice, what, format!("{address} is in use; by a node that runs already?"));
+            found.note(Notice, what, format!("{address} is in use; by a node that runs already?"));
         }
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => found.note(
-            CheckResult::Problem,
+            Problem,
             what,
             format!("{address} is no address of this machine; is the slot right? (or set listen-grpc and listen-http)"),
         ),
-        Err(error) => found.note(CheckResult::Problem, what, format!("{address}: {error}")),
+        Err(error) => found.note(Problem, what, format!("{address}: {error}")),
     }
 }
 
@@ -241,15 +240,12 @@ fn disk(found: &mut Examination, data: &Path) {
     let filesystem = match statfs(there) {
         Ok(filesystem) => filesystem,
         Err(errno) => {
-            return found.note(
-                CheckResult::Problem,
-                "data",
-                format!("{}: {errno}", there.display()),
-            );
+            return found.note(Problem, "data", format!("{}: {errno}", there.display()));
         }
     };
     let free = filesystem.blocks_available() * filesystem.block_size() as u64;
-    let free_text = format!("{} has {} free", data.display(), ByteSize(free).display().iec());
+    let path = data.display();
+    let free_text = format!("{path} has {} free", ByteSize(free).display().iec());
     let kind = filesystem.filesystem_type();
     let remote = [
         NFS_SUPER_MAGIC,
@@ -257,23 +253,18 @@ fn disk(found: &mut Examination, data: &Path) {
         SMB_SUPER_MAGIC,
         FUSE_SUPER_MAGIC,
     ];
-    let (verdict, text) = match free {
-        _ if kind == TMPFS_MAGIC => (
-            CheckResult::Problem,
-            format!(
-                "{} is in memory: all of it is lost with the power; choose a disk",
-                data.display()
-            ),
-        ),
-        _ if remote.contains(&kind) => (
-            CheckResult::Problem,
-            format!(
-                "{} is on a network or FUSE filesystem; choose a local disk",
-                data.display()
-            ),
-        ),
-        free if free < FREE_BYTES_MIN => (CheckResult::Notice, free_text),
-        _ => (CheckResult::Good, free_text),
+    let (verdict, text) = if kind == TMPFS_MAGIC {
+        (
+            Problem,
+            format!("{path} is in memory and will not survive a reboot; choose a disk"),
+        )
+    } else if remote.contains(&kind) {
+        (
+            Problem,
+            format!("{path} is on a network or FUSE filesystem; choose a local disk"),
+        )
+    } else {
+        (if free < FREE_BYTES_MIN { Notice } else { Good }, free_text)
     };
     found.note(verdict, "data", text);
 }
@@ -286,27 +277,12 @@ fn clock(found: &mut Examination) {
     };
     match state {
         libc::TIME_ERROR => found.note(
-            CheckResult::Notice,
+            Notice,
             "clock",
             "not synchronized; files may get wrong times, nothing else depends on it (install chrony)",
         ),
-        -1 => found.note(
-            CheckResult::Notice,
-            "clock",
-            std::io::Error::last_os_error().to_string(),
-        ),
-        _ => found.note(CheckResult::Good, "clock", "synchronized"),
-    }
-}
-
-fn fuse(found: &mut Examination) {
-    match OpenOptions::new().read(true).write(true).open("/dev/fuse") {
-        Ok(_) => found.note(CheckResult::Good, "FUSE", "/dev/fuse can be used"),
-        Err(error) => found.note(
-            CheckResult::Notice,
-            "FUSE",
-            format!("/dev/fuse: {error}; a mount needs it, a node does not (modprobe fuse)"),
-        ),
+        -1 => found.note(Notice, "clock", std::io::Error::last_os_error().to_string()),
+        _ => found.note(Good, "clock", "synchronized"),
     }
 }
 
@@ -332,7 +308,7 @@ mod tests {
         let problem = |subject: &str| {
             found
                 .iter()
-                .any(|finding| finding.verdict == CheckResult::Problem && finding.subject == subject)
+                .any(|finding| finding.verdict == Problem && finding.subject == subject)
         };
         assert!(
             problem("gRPC") && problem("b.invalid:3030") && !problem("HTTP"),

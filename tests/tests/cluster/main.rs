@@ -23,6 +23,7 @@ mod future;
 mod like_local;
 mod metrics;
 mod mount_program;
+mod mounting;
 mod openapi;
 mod p1_durability;
 mod p2_p3_content;

@@ -11,7 +11,7 @@ const END_LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs dd, which writes and waits for fsync as long as `cluster` takes no content, kills it, and checks how long it
 /// took to end.
-fn kill_in_fsync(mount: &TestMount, signal: i32) {
+fn kill_in_fsync(mount: &TestMount, first: Option<i32>, signal: i32) {
     let mut dd = Command::new("dd")
         .args([
             "if=/dev/zero",
@@ -29,6 +29,12 @@ fn kill_in_fsync(mount: &TestMount, signal: i32) {
     {
         assert!(begin.elapsed() < END_LIMIT, "dd does not wait");
         std::thread::sleep(Duration::from_millis(5));
+    }
+    // The kernel reports only the first signal. dd handles SIGUSR1, so the mount must notice the fatal one by itself.
+    if let Some(harmless) = first {
+        check(unsafe { libc::kill(dd.id() as i32, harmless) }).unwrap();
+        std::thread::sleep(Duration::from_secs(1));
+        assert_eq!(dd.try_wait().unwrap(), None, "a handled signal ended the wait");
     }
     check(unsafe { libc::kill(dd.id() as i32, signal) }).unwrap();
     let begin = Instant::now();
@@ -49,10 +55,15 @@ fn kill_in_fsync(mount: &TestMount, signal: i32) {
 fn a_killed_program_ends_and_its_writes_are_kept() {
     let cluster = MemoryCluster::new();
     let mount = mount(&cluster, 1);
-    for signal in [libc::SIGKILL, libc::SIGTERM, libc::SIGQUIT] {
+    for (first, signal) in [
+        (None, libc::SIGKILL),
+        (None, libc::SIGTERM),
+        (None, libc::SIGQUIT),
+        (Some(libc::SIGUSR1), libc::SIGKILL),
+    ] {
         File::create(mount.path("file")).unwrap();
         let gate = mount.runtime.block_on(cluster.put_gate.write());
-        kill_in_fsync(&mount, signal);
+        kill_in_fsync(&mount, first, signal);
         assert!(mount.filesystem.dirty_bytes() > 0, "the write was dropped");
         drop(gate);
         assert_eq!(fs::read(mount.path("file")).unwrap(), vec![0; 256 << 10]);

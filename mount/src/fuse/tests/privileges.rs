@@ -44,3 +44,13 @@ fn who_is_not_in_the_group_takes_set_group_id_away() {
     }
     mount.unmount();
 }
+
+#[test]
+fn truncation_keeps_set_user_id_only_with_the_capability() {
+    let mount = MemoryCluster::new().mount();
+    let script = "touch file; chmod 4755 file; truncate -s 1 file; stat -c %a file
+        setpriv --bounding-set -fsetid --inh-caps -fsetid truncate -s 2 file; stat -c %a file";
+    let modes = quorumfs_tests::shell(&format!("cd {}; {script}", mount.directory().display()));
+    assert_eq!(modes, "4755\n755\n");
+    mount.unmount();
+}

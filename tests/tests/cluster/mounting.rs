@@ -1,0 +1,133 @@
+//! Remounting, and mounting without root, through the real mount(8), umount(8) and fusermount3.
+//!
+//! Each script runs in private mount, PID and network namespaces, with its own fstab, FUSE device node and sample cluster.
+
+use quorumfs_tests::environment::{binary, workspace_directory};
+use quorumfs_tests::shell::FAILS;
+use quorumfs_tests::{Sandbox, shell};
+
+const SETUP: &str = r#"
+# This namespace's copies of other tests' mounts would keep those mounts alive.
+umount -a -l -i -c -t fuse.quorumfs 2>/dev/null || true
+ip link set lo up
+mount -n -t tmpfs -o mode=755 none /run; cd /run
+mkdir bin scripts sbin home
+mount --bind "$1" bin; mount --bind "$2" scripts; mount --bind "$3" home
+mkdir home/m; chown -R 65534:65534 home
+for name in mount.quorumfs mount.fuse.quorumfs umount.fuse.quorumfs; do ln -s /run/bin/quorumfs-mount sbin/$name; done
+mount -t overlay -o lowerdir=/run/sbin:/sbin/ none /sbin/
+mknod -m 666 fuse c 10 229; touch fstab fuse.conf
+mount --bind fuse /dev/fuse; mount --bind fstab /etc/fstab; mount --bind fuse.conf /etc/fuse.conf
+export PATH=/run/bin:/usr/sbin:/usr/bin:/sbin:/bin QUORUMFS_BIN_DIR=/run/bin QUORUMFS_STATE=/run/home/state
+user() { setpriv --reuid 65534 --regid 65534 --clear-groups "$@"; }
+gone() { ! grep -q " $1 " /proc/mounts; }
+await() { for _ in $(seq 600); do if "$@"; then return; fi; sleep 0.1; done; echo "timed out: $*" >&2; exit 1; }
+process() { pgrep -o -f "mount.* $m( |\$)"; }
+m=/run/home/m sample=/run/home/state/mnt nodes=127.0.0.1:3030,localhost:3030
+"#;
+
+fn run_isolated(name: &str, script: &str) {
+    let sandbox = Sandbox::light(name);
+    let file = sandbox.path("script");
+    std::fs::write(&file, [FAILS, SETUP, script].join("\n")).expect("write the script");
+    shell(&format!(
+        "unshare --mount --net --pid --kill-child --mount-proc bash -ex '{}' '{}' '{}' '{}' 2>&1",
+        file.display(),
+        binary("quorumfs-mount").with_file_name("").display(),
+        workspace_directory().join("scripts").display(),
+        sandbox.make_directory("home").display(),
+    ));
+}
+
+#[test]
+fn a_remount_switches_between_read_only_and_writable_and_commits_first() {
+    let script = r#"
+        scripts/cluster.sh up --nodes 1
+        fails 'not a QuorumFS mount' quorumfs-mount -o remount,ro $nodes /run/home
+        mount -t quorumfs -o ro,durability=fsync,fsname=named $nodes $m
+        fails Read-only mkdir $m/directory
+        mount -o remount,rw $m
+        mkdir $m/directory
+        exec 3>$m/open
+        fails 'open for writing' mount -o remount,ro $m
+        exec 3>&-
+        for n in $(seq 50); do echo $n >$m/directory/$n; done
+        pid=$(process)
+        echo last >$m/directory/last
+        mount -o remount,ro $m
+        fails Read-only touch $m
+        kill -9 $pid
+        [ "$(cat $sample/directory/last)" = last ]
+        [ "$(cat $sample/directory/* | wc -l)" = 51 ]
+    "#;
+    run_isolated("remount", script);
+}
+
+#[test]
+fn ro_and_noatime_reach_the_filesystem() {
+    let script = r#"
+        scripts/cluster.sh up --nodes 1
+        atime_after_read() {
+            file=$RANDOM$RANDOM; echo text >$sample/$file; touch -a -d @1000 $sample/$file
+            cat $m/$file >/dev/null; getfattr -n user.quorumfs.sync $m >/dev/null; stat -c %X $sample/$file
+        }
+        keeps() { [ "$(atime_after_read)" = 1000 ]; }
+        updates() { [ "$(atime_after_read)" -gt 1000 ]; }
+        mount -t quorumfs $nodes $m; updates; umount $m
+        mount -t quorumfs -o noatime $nodes $m; keeps; umount $m
+        mount -t quorumfs -o ro $nodes $m; keeps
+        mount -o remount,rw $m; await updates
+        mount -o remount,ro $m; await keeps
+    "#;
+    run_isolated("remount-atime", script);
+}
+
+#[test]
+fn an_ordinary_user_mounts_and_unmounts() {
+    let script = r#"
+        user scripts/cluster.sh up --nodes 1
+        user sh -c "echo hello >$sample/file"
+        fails 'another user' scripts/cluster.sh down
+        echo "$nodes $m quorumfs user,noauto 0 0" >/etc/fstab
+        user mount $m
+        grep "^$nodes $m fuse.quorumfs rw,nosuid,nodev,noexec" /proc/mounts
+        [ "$(user cat $m/file)" = hello ]
+        fails denied cat $m/file
+        fails 'in use' user sh -c "cd $m; umount $m"
+        user umount $m; gone $m
+        # Root can unmount it too, as at shutdown.
+        user mount $m; [ -z "$(umount $m 2>&1)" ]; gone $m
+        stopped() { ! process; }; await stopped
+        # A new mount replaces that of a killed process, and unmounts itself on SIGTERM.
+        user quorumfs-mount $nodes $m; kill -9 $(process); await stopped
+        user quorumfs-mount -o ro $nodes $m
+        fails Read-only user touch $m/file
+        kill $(process); await gone $m
+        fails 'write access' user quorumfs-mount $nodes /run/sbin
+        fails user_allow_other user quorumfs-mount -o allow_other $nodes $m
+        echo user_allow_other >/etc/fuse.conf
+        user quorumfs-mount -o allow_other $nodes $m
+        # A filesystem that is in use cannot be claimed.
+        chown 0 $m; user umount $m
+        user quorumfs-mount -o claim-root $nodes $m
+        [ "$(user stat -c %u $m)" = 0 ]; user umount $m
+        user scripts/cluster.sh down
+        [ ! -e $QUORUMFS_STATE ]
+    "#;
+    run_isolated("unprivileged", script);
+}
+
+#[test]
+fn doctor_says_whether_the_user_can_mount() {
+    let script = r#"
+        doctor="/run/bin/quorumfs doctor --config /run/none"
+        $doctor | grep 'can mount directly'
+        user $doctor | grep 'can mount through fusermount3'
+        user --no-new-privs $doctor | grep 'cannot mount.*CAP_SYS_ADMIN'
+        user env PATH=/run/bin $doctor | grep 'cannot mount.*install the fuse3'
+        chmod 600 /run/fuse
+        user $doctor | grep 'cannot mount.*no access'
+        fails 'no access' user scripts/cluster.sh up
+    "#;
+    run_isolated("doctor-fuse", script);
+}
