@@ -4,15 +4,15 @@
 #   scripts/cluster.sh up [--data DIR] [--mount DIR] [--nodes 1|3|5|7]   build, start, mount; again: start stopped nodes
 #   scripts/cluster.sh status                                            role and state of each node
 #   scripts/cluster.sh kill N | start N                                  kill -9 node N; start it again
-#   scripts/cluster.sh down [--keep]                                     stop and remove everything (--keep: not the data)
+#   scripts/cluster.sh down [--keep]                                     stop and remove everything (--keep: keep the data)
 #
-# QUORUMFS_STATE (default /tmp/quorumfs) is the folder of data, logs and mount point unless options set others;
-# QUORUMFS_GRPC_PORT (3030) and QUORUMFS_HTTP_PORT (8081) are the first node's ports. QUORUMFS_BIN_DIR is a folder with programs
-# that are built already. Inside the mount, call this script by its absolute path: a relative one waits for a quorum.
+# QUORUMFS_STATE (default /tmp/quorumfs) holds the data, logs and mount point unless options override them.
+# QUORUMFS_GRPC_PORT (3030) and QUORUMFS_HTTP_PORT (8081) are the first node's ports. QUORUMFS_BIN_DIR is a directory of prebuilt
+# binaries. Root is not needed. Inside the mount, call this script by its absolute path: a relative one waits for a quorum.
 set -euo pipefail
 called_from=$PWD
-# A shell looks at the present and the previous directory when it starts, and at the present one when it searches for a program. In the
-# mount that would wait for the quorum that `start` is to bring back. Hence line 1, and no `dirname`.
+# A shell accesses $PWD and $OLDPWD when it starts, and $PWD when it searches for a command. Inside the mount, that would wait
+# for the very quorum that `start` is meant to restore. So line 1 unsets both variables, and `dirname` is avoided.
 case $0 in */*) cd "${0%/*}/.." ;; *) cd .. ;; esac
 unset OLDPWD
 bin=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/debug}
@@ -51,7 +51,7 @@ need() {
 
 start_node() {
   pid_of "$1" >/dev/null && { echo "node $1 is already running"; return; }
-  # No time server of the internet is asked for a sample.
+  # A sample cluster does not contact public time servers.
   QUORUMFS_NTP=${QUORUMFS_NTP:-none} setsid "$bin/quorumfs-node" --slot "$1" --members "$(members)" --http "$(http "$1")" --data "$data/node-$1" --open \
     </dev/null >>"$data/node-$1.log" 2>&1 &
   echo $! >"$data/node-$1.pid"
@@ -60,23 +60,23 @@ wait_writable() {
   for _ in $(seq 300); do
     for n in $(slots); do
       [ "$(field "$n" writable)" = true ] && return
-      pid_of "$n" >/dev/null || { tail -n 5 "$data/node-$n.log" >&2; fail "node $n has ended; see its log $data/node-$n.log"; }
+      pid_of "$n" >/dev/null || { tail -n 5 "$data/node-$n.log" >&2; fail "node $n has exited; see its log $data/node-$n.log"; }
     done
     sleep 0.1
   done
   fail "no leader after 30 s; see the logs $data/node-*.log"
 }
 
-# Builds the three programs as scripts/test.sh does, which then finds them: nearly as fast as a release, in half the time.
+# Builds the binaries with the profile of scripts/test.sh, which reuses them. It runs nearly as fast as a release build, and compiles in half the time.
 build() {
   command -v cargo >/dev/null || fail "cargo is missing; install it from https://rustup.rs"
   need cc gcc
-  echo "building the programs (the first time some five minutes) …"
+  echo "building the binaries (about five minutes the first time) …"
   local programs=(--bin quorumfs-node --bin quorumfs-mount --bin quorumfs)
-  if [ -t 2 ]; then cargo build "${programs[@]}"; return; fi # Cargo shows how far it is.
+  if [ -t 2 ]; then cargo build "${programs[@]}"; return; fi # Cargo shows its own progress.
   local crates; crates=$(cargo tree --prefix none --edges normal,build | cut -d' ' -f1,2 | sort -u | wc -l)
   cargo build "${programs[@]}" 2>&1 | awk -v all="$crates" '
-    /^ *Compiling / { if (++built % 50 == 0) { print "  " built " of some " all " crates"; fflush() }; next }
+    /^ *Compiling / { if (++built % 50 == 0) { print "  " built " of about " all " crates"; fflush() }; next }
     !/^ *(Finished|Downloading|Downloaded|Updating|Locking) / { print; fflush() }'
 }
 
@@ -100,7 +100,7 @@ up() {
     grpc_port=${QUORUMFS_GRPC_PORT:-3030} http_port=${QUORUMFS_HTTP_PORT:-8081}
     declare -p data mount made nodes grpc_port http_port | sed 's/^declare/declare -g/' >"$settings"
   elif [ -n "$given_data$given_mount$given_nodes" ]; then
-    fail "a sample cluster is already running; options need scripts/cluster.sh down first"
+    fail "a sample cluster is already running; run scripts/cluster.sh down before changing its options"
   fi
   load
   if [ -z "${QUORUMFS_BIN_DIR:-}" ]; then
@@ -159,7 +159,7 @@ down() {
     [ -n "$keep" ] || rm -rf "${data:?}/node-$n" "$data/node-$n.log"
   done
   rm -f "$settings" "$data/mount.log"
-  rmdir "${made[@]}" 2>/dev/null || true # Folders that are not empty have files of others.
+  rmdir "${made[@]}" 2>/dev/null || true # Keep directories that contain other files.
   [ -n "$keep" ] && echo "stopped; the data is still in $data" || echo "stopped and removed"
 }
 

@@ -1,11 +1,8 @@
-//! Moves the mount process into the background and reports the result to the waiting parent.
+//! Moves the mount process into the background, and reports the result of its startup to the parent.
 //!
-//! [`into_background`] forks before any other thread exists. The parent keeps the terminal and waits for the last report
-//! through a pipe: ready, or an exit code and an error message. So `mount` returns when the directory can be used, and
-//! never reports success too early. Until it has reported, the child dies with its parent (a `^C` ends both);
-//! afterwards they are independent.
-//!
-//! This module does not know mounts.
+//! [`into_background`] forks before any other thread exists. The parent keeps the terminal and waits on a pipe for the final
+//! report, so `mount` returns success only when the directory is usable. Until that report, the child dies with its parent, so
+//! `^C` ends both.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -24,12 +21,12 @@ pub enum Side {
     Child(Readiness),
 }
 
-/// How the start of the mount goes, or how it ended.
+/// The progress or result of the startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
-    /// The cluster has not answered yet.
+    /// The cluster has not responded yet.
     Waiting {
-        /// What each node says, or why it does not answer.
+        /// The response or connection error of each node.
         reason: String,
     },
     /// The mount is ready.
@@ -56,11 +53,11 @@ pub struct Readiness {
     pipe: Option<File>,
 }
 
-/// The file descriptor of the child for its report; all higher ones are closed.
+/// The descriptor on which the child reports. All higher descriptors are closed.
 const REPORT_FD: RawFd = 3;
 
-/// What the first byte of a report says: [`Report::Ready`], or [`Report::Waiting`] with a reason up to a NUL. Others are the
-/// exit code of [`Report::Failed`], with a message up to the end.
+/// The first byte of a report. `WAITING` is followed by a NUL-terminated reason. Any value other than these two is the exit code
+/// of [`Report::Failed`], followed by the message.
 const READY: u8 = 0;
 const WAITING: u8 = u8::MAX;
 
@@ -74,7 +71,7 @@ const EXIT_MOUNT_FAILED: u8 = 32;
 /// If the kernel cannot create a process.
 ///
 /// # Panics
-/// If other threads are running: locks that they hold would stay locked in the child for ever.
+/// If other threads are running: locks that they hold would stay locked in the child forever.
 pub fn into_background(log: Option<File>) -> io::Result<Side> {
     assert_eq!(
         thread_count()?,
@@ -142,10 +139,7 @@ fn thread_count() -> io::Result<usize> {
 }
 
 impl Waiting {
-    /// Waits for the child's last report, or for its end. `tell` gets the reason of each [`Report::Waiting`].
-    ///
-    /// # Errors
-    /// If the pipe cannot be read.
+    /// Waits until the child sends its final report or exits. Calls `tell` with the reason of each [`Report::Waiting`].
     pub fn wait(self, tell: impl Fn(&str)) -> io::Result<Report> {
         let mut pipe = BufReader::new(self.pipe);
         let mut bytes = Vec::new();
@@ -183,12 +177,12 @@ impl Waiting {
 }
 
 impl Readiness {
-    /// Makes the reporter of a process that stays in the foreground: the report goes nowhere.
+    /// Creates a reporter that discards its reports, for a process that stays in the foreground.
     pub fn unobserved() -> Readiness {
         Readiness { pipe: None }
     }
 
-    /// Reports to the parent; nothing after the result. It does not matter if the parent has already ended.
+    /// Sends a report to the parent, if the parent still exists. Reports after the final one are ignored.
     pub fn report(&mut self, report: &Report) {
         let Some(mut pipe) = self.pipe.take() else {
             return;
@@ -196,7 +190,6 @@ impl Readiness {
         let bytes = match report {
             Report::Waiting { reason } => {
                 let reason = reason.replace('\0', " ");
-                // If the parent is gone, the report is not needed.
                 let _ = pipe.write_all(&[&[WAITING], reason.as_bytes(), &[0]].concat());
                 self.pipe = Some(pipe);
                 return;
@@ -212,7 +205,6 @@ impl Readiness {
                 bytes
             }
         };
-        // If the parent is gone, the report is not needed.
         let _ = pipe.write_all(&bytes);
     }
 }

@@ -5,7 +5,7 @@
 use fuser::Errno;
 use quorumfs_proto::FsError;
 
-/// Returns the `errno` that programs see.
+/// Returns the `errno` that applications see.
 pub fn errno(error: FsError) -> Errno {
     match error {
         FsError::NotFound => Errno::ENOENT,
@@ -25,8 +25,8 @@ pub fn errno(error: FsError) -> Errno {
         FsError::Stale => Errno::ESTALE,
         FsError::NotSupported => Errno::EOPNOTSUPP,
         FsError::ReadOnly => Errno::EROFS,
-        // Programs expect EIO; ETIMEDOUT from a file surprises most. The client puts again chunks that are ChunkDead,
-        // so such an error that arrives here could not be repaired.
+        // Most applications do not expect ETIMEDOUT from a file. The client uploads a chunk again after ChunkDead, so that error
+        // arrives here only if the retry failed.
         FsError::Io | FsError::TimedOut | FsError::ChunkDead => Errno::EIO,
         FsError::TooBig => Errno::E2BIG,
         FsError::WouldBlock => Errno::EAGAIN,

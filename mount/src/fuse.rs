@@ -1,15 +1,12 @@
-//! The edge to the kernel: each request is decoded, given to [`quorumfs_fs::Filesystem`], and its answer is encoded.
-//! Nothing else.
+//! The FUSE adapter: decodes each kernel request, calls [`quorumfs_fs::Filesystem`] and encodes the reply.
 //!
-//! - Decoding is cheap and happens on fuser's threads. The work is a future that is polled once on that thread, because
-//!   answers from the caches are ready at once and a change of threads would cost more than the work; work that must
-//!   wait continues on tokio. So a fuser thread never waits for the cluster, and a thousand requests may wait at once;
-//!   the kernel bounds their number.
-//! - Every request is answered exactly once. A panic in a handler answers EIO (fuser's replies do so when they are
-//!   dropped) and does not end a thread.
-//! - The kernel caches names and attributes as long as the leases that cover them last (`kernel_caches`), and a file's
-//!   pages only if it is told at open that they are still valid. It drops them when it is told another size. Look-ups
-//!   are not counted and FORGET does nothing: for inodes without a name the kernel is asked (`inode_use`).
+//! - A request's future is first polled on fuser's thread, because a cache hit costs less than a thread switch. If it must wait,
+//!   it moves to tokio. A fuser thread thus never waits for the cluster, and only the kernel limits concurrent requests.
+//! - Every request gets exactly one reply. A panic drops the reply, which then sends EIO; the thread survives.
+//! - The kernel caches names and attributes only while leases cover them (`kernel_caches`). It keeps a file's pages only if the
+//!   reply to OPEN says that they are still valid, and drops them when it sees a different size.
+//! - FORGET and BATCH_FORGET are ignored. Counting lookups would cost memory forevery cached inode, but only unlinked inodes
+//!   matter, and `inode_use` queries the kernel about those.
 
 mod adapter;
 mod convert;
@@ -66,8 +63,7 @@ use replies::{
 pub use adapter::FuseAdapter;
 pub use session::serve_kernel;
 
-/// Bytes of a listing read at once. fuser does not reveal how much space the kernel offers: as much as the C library,
-/// 32 KiB, or a page with an older kernel.
+/// Size of one batch of directory entries. This matches the C library's buffer; older kernels accept only one page of it.
 const LISTING_BYTES: usize = 32 << 10;
 
 impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
@@ -569,7 +565,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.share_range(request, (handle_in, range), (handle_out, offset_out), reply);
     }
 
-    // The calls below are not supported. After ENOSYS the kernel does without them, and never asks again.
+    // The calls below are not supported. After ENOSYS, the kernel stops sending that kind of request.
 
     fn ioctl(
         &self,

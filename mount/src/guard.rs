@@ -1,12 +1,9 @@
-//! Ends a mount whose process was killed, when that process cannot.
+//! A watchdog process that aborts the FUSE connection when the mount process is killed.
 //!
-//! The kernel ends a FUSE connection when the last descriptor of its device is closed. A killed process may be unable to close
-//! it: its thread that declares pages invalid waits for a program that writes to one of them, and the program waits for an
-//! answer that nobody will give. Neither can be killed, and whatever touches the mount hangs with them. So a second, tiny
-//! process, which holds nothing of the mount, learns of the death of the first and aborts the connection: programs get an
-//! error, as after any other death.
-//!
-//! This module does not know what is mounted, nor where.
+//! The kernel ends a connection when the last descriptor of its device is closed, but a killed process may never get that far.
+//! Its thread that invalidates pages can be waiting for an application that holds a page lock, while that application waits for a
+//! reply that will never come. Neither can be killed, and every other access to the mount hangs too. The guard holds no reference
+//! to the mount. It aborts the connection, so that applications get an error instead.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -19,40 +16,35 @@ use nix::unistd::Pid;
 
 use crate::mountpoint::call_apart;
 
-/// Where the kernel shows its FUSE connections, if a filesystem of the type `fusectl` is mounted there.
+/// The usual mount point of `fusectl`, which lists the FUSE connections.
 const CONNECTIONS: &CStr = c"/sys/fs/fuse/connections";
 
 /// The name that `ps -o comm` shows. At most 15 bytes.
 const PROCESS_NAME: &CStr = c"quorumfs-guard";
 
-/// Tells the guard that the first thread of the other process has ended.
+/// The signal that the guard receives when the main thread of the mount process exits.
 const DEATH: libc::c_int = libc::SIGUSR1;
 
-/// The process that waits for the death of this one.
+/// A handle to the watchdog process.
 #[derive(Debug)]
 pub struct Guard {
     process: Pid,
 }
 
 impl Guard {
-    /// Starts to watch over the connection with this number: the second part of its device number. It is aborted when this process ends
-    /// in any way before [`Guard::end`].
-    ///
-    /// # Errors
-    /// If no process can be made, or if another thread than the first calls this: the kernel reports the end of that thread.
+    /// Starts a guard for `connection`, the minor device number of the mount. The guard aborts the connection if this process
+    /// exits before [`Guard::end`]. Must be called on the main thread, because the kernel reports the exit of the calling thread.
     pub fn start(connection: u32) -> io::Result<Guard> {
         let this = Pid::this();
         if nix::unistd::gettid() != this {
-            return Err(io::Error::other(
-                "only the first thread lives as long as its process",
-            ));
+            return Err(io::Error::other("the guard must start on the main thread"));
         }
         let file = CString::new(format!("{connection}/abort"))?;
         // SAFETY: these are plain system calls, which touch no memory but their own and `file`.
         let process = unsafe {
             call_apart(|| {
-                // Opened now: the kernel gives the number to another mount when this one has ended, and a late guard would
-                // abort that. The open file stays with this connection.
+                // Open the file now, which binds it to this connection. The kernel reuses connection numbers, so opening it later
+                // could abort a different mount.
                 let abort = open_control(&file);
                 wait_for_death(this);
                 libc::write(abort, c"1".as_ptr().cast(), 1);
@@ -62,15 +54,15 @@ impl Guard {
         Ok(Guard { process })
     }
 
-    /// Ends the guard. To be called when the kernel has released the mount.
+    /// Stops the guard. Call this after the kernel has released the mount.
     pub fn end(self) {
-        // It cannot have ended, so its number belongs to no other process.
+        // The guard has not been reaped, so its process id cannot have been reused.
         let _ = nix::sys::signal::kill(self.process, Signal::SIGKILL);
         let _ = waitpid(self.process, None);
     }
 }
 
-/// Returns when the first thread of `parent` has ended. Whatever a terminal or a service manager asks of both processes is left to the other.
+/// Waits until the main thread of `parent` exits. Blocks all other signals, such as those from a terminal or service manager.
 fn wait_for_death(parent: Pid) {
     let mut signals = MaybeUninit::<libc::sigset_t>::uninit();
     let mut signal = 0;
@@ -83,7 +75,7 @@ fn wait_for_death(parent: Pid) {
         libc::prctl(libc::PR_SET_NAME, PROCESS_NAME.as_ptr());
         libc::prctl(libc::PR_SET_PDEATHSIG, DEATH);
         if libc::getppid() != parent.as_raw() {
-            // It died before the line above.
+            // The parent died before the signal was set up.
             return;
         }
         libc::sigemptyset(signals.as_mut_ptr());
@@ -103,7 +95,7 @@ fn open_control(file: &CStr) -> libc::c_int {
         if opened >= 0 {
             return opened;
         }
-        // Containers often lack that filesystem. One that is attached nowhere disturbs nobody.
+        // Containers often do not mount `fusectl`. A detached mount of it is invisible to other processes.
         let context = libc::syscall(libc::SYS_fsopen, c"fusectl".as_ptr(), 0);
         let nothing = ptr::null::<u8>();
         libc::syscall(

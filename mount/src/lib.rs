@@ -1,27 +1,23 @@
-//! The FUSE client of QuorumFS: mounts a cluster as a local directory.
+//! The FUSE client of QuorumFS, which mounts a cluster as a local directory.
 //!
-//! **One write.** A fuser thread reads the kernel's WRITE; [`fuse::FuseAdapter`] decodes it and calls
-//! [`quorumfs_fs::Filesystem::write`], which puts the bytes into the file's [`quorumfs_fs::write_buffer`] and returns:
-//! the program continues. Full chunks are put at once, in the background, by [`quorumfs_client::Client::put_chunk`].
-//! `close` arrives as FLUSH: [`quorumfs_fs::Filesystem::flush`] waits for the puts and sends one command that names all
-//! of them with [`quorumfs_client::Client::mutate`]; when that returns, the bytes are on the disks of f + 1 nodes (P1,
-//! P2).
+//! **A write.** A fuser thread reads the kernel's WRITE request. [`fuse::FuseAdapter`] decodes it and passes it to
+//! [`quorumfs_fs::Filesystem`], whose `write` buffers the data and returns. Full chunks are uploaded in the background by
+//! [`quorumfs_client::Client::put_chunk`]. A commit waits for these uploads, and then sends a command that references the chunks
+//! through [`quorumfs_client::Client::mutate`]. After that, the data is on disk on a majority of the nodes (P1, P2). `fsync`
+//! always waits for the commit. `close` waits for it with `durability=close`. With `durability=fsync`, the default in a new
+//! cluster, `close` may return first and leave the commit to the write-back queue.
 //!
-//! **One read.** OPEN queries the file's attributes and extents from the leader ([`quorumfs_fs::Filesystem::open`]) and
-//! tells the kernel whether its cached pages are still valid. READ goes to [`quorumfs_fs::Filesystem::read`]: the bytes
-//! come from the file's own dirty data, else from the [`quorumfs_fs::caches`], else by
-//! [`quorumfs_client::Client::get_chunk`] from any node that has the chunk, verified (P3); [`quorumfs_fs::readahead`]
-//! fetches the next bytes of a sequential reader.
+//! **A read.** On OPEN, the filesystem gets the file's attributes and extents, from its cache if a lease covers them and
+//! otherwise from the leader, and tells the kernel whether its cached pages are still valid. READ takes the data from the file's
+//! write buffer, from the caches, or through [`quorumfs_client::Client::get_chunk`] from any node that has the chunk, and
+//! verifies it (P3). For sequential readers, the following chunks are fetched in advance.
 //!
-//! Imports only point down this list:
-//!
-//! - `main`, [`options`], [`daemon`]: the command line, and moving into the background.
-//! - [`serve`]: one mount from connecting to unmounting. [`guard`]: its end when this process is killed. [`mountpoint`]: the
-//!   directory that is mounted on.
-//! - [`fuse`], [`errno`]: the kernel's requests. No module below knows FUSE.
-//! - [`statistics`]: the counters of the edge. [`unmount`]: the helper of umount(8).
-//! - `quorumfs_fs`: the POSIX operations in plain async Rust, with their buffers and caches.
-//! - `quorumfs_client`: sessions, calls that take effect once, transfer of chunks.
+//! - [`options`] parses the command line, and [`daemon`] moves the process into the background.
+//! - [`serve`] runs a mount from connecting to unmounting, and [`guard`] cleans up if the process is killed.
+//! - [`mountpoint`] mounts and unmounts. [`unmount`] commits pending changes before an unmount or a remount.
+//! - [`fuse`] and [`errno`] translate the kernel's requests, and [`statistics`] counts them.
+//! - `quorumfs_fs` implements the POSIX operations, buffers and caches, independently of FUSE.
+//! - `quorumfs_client` provides sessions, exactly-once calls and chunk transfer.
 
 pub mod daemon;
 pub mod errno;

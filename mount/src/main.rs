@@ -1,8 +1,7 @@
-//! The program `quorumfs-mount`, which is also the helper `mount.quorumfs` of mount(8) and `umount.fuse.quorumfs` of umount(8).
+//! The `quorumfs-mount` binary, which also serves as the helpers `mount.quorumfs` and `umount.fuse.quorumfs`.
 //!
-//! Errors that do not depend on the cluster are found in the terminal's own process. Then the mount moves into the
-//! background, and the command returns when the mount can be used. The exit codes are those of mount(8): 0 success, 1
-//! wrong usage or no permission, 32 the mount failed.
+//! Checks that do not need the cluster run in the foreground. The process then moves into the background, and the command returns
+//! when the mount is usable. Exit codes follow mount(8): 0 for success, 1 for wrong usage or missing permission, 32 for failure.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -25,9 +24,9 @@ const EXIT_MOUNT_FAILED: u8 = 32;
 /// The environment variable with a log filter, in the syntax of tracing-subscriber.
 const LOG_VARIABLE: &str = "QUORUMFS_LOG";
 
-/// Most arenas of glibc's allocator. Its default is eight for each core, and memory freed in one arena is not used by
-/// others: chunks, which are allocated on one thread and freed on another, would leave much unused memory (measured:
-/// 350 MiB for 200 MiB in use; with two arenas 250 MiB, and faster; jemalloc has 275, mimalloc 290).
+/// Maximum number of glibc malloc arenas. The default is eight per core, and arenas do not share free memory, which is wasteful
+/// for chunks that are allocated on one thread and freed on another. With 200 MiB in use, the process took 350 MiB by default,
+/// 275 with jemalloc, 290 with mimalloc, and 250 with two arenas, which was also faster.
 #[cfg(target_env = "gnu")]
 const ARENAS_MAX: libc::c_int = 2;
 
@@ -125,7 +124,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
         }
     };
     if cleared > 0 {
-        tracing::warn!(cleared, directory = %mount_point.path().display(), "unmounted the mount of a dead mount process");
+        tracing::warn!(cleared, directory = %mount_point.path().display(), "removed a stale mount whose process had died");
     }
     match serve(request, &mount_point, tls, &mut readiness) {
         Ok(()) => Ok(ExitCode::SUCCESS),
@@ -148,7 +147,7 @@ fn start_logging(request: &MountRequest, file: Option<File>) {
     };
     let filter = EnvFilter::try_from_env(LOG_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
-    // In the background nobody reads standard error. syslog(3) leads to the journal, and works without one.
+    // Nobody reads the standard error of a background process. syslog(3) reaches systemd's journal, and also works without it.
     let is_unheard = !request.foreground && request.options.log_file.is_none();
     let system = is_unheard.then(|| Syslog::new(c"quorumfs-mount", Options::LOG_PID, Facility::Daemon));
     match (file, system.flatten()) {

@@ -1,9 +1,7 @@
-//! The directory that is mounted on: examining, mounting, unmounting.
+//! Examines the mount point, mounts on it and unmounts it.
 //!
-//! fuser's own mounting is not used: its test for "still mounted" is inverted, and its unmount fails if the mount is
-//! busy. Existing mounts are read from `/proc/self/mountinfo`, which never accesses a mount and so never hangs on one.
-//!
-//! This module does not know FUSE requests, clusters or the threads that serve.
+//! fuser's own mounting is not used, because stopping a mount needs control over when a busy mount is detached, and must never
+//! block a thread of this process on its own mount.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -30,15 +28,13 @@ use crate::options::{Access, KERNEL_FLAGS, Stacking};
 /// The filesystem type that the kernel and `findmnt` show.
 pub(crate) const FILESYSTEM_TYPE: &str = "fuse.quorumfs";
 
-/// Most time for a mount to answer whether it is alive. A dead one answers at once; one that waits for its cluster is
-/// alive.
+/// Maximum time to wait for a liveness probe. A dead mount fails immediately, so a mount that takes longer is alive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval at which the answer is looked for.
 const PROBE_POLL: Duration = Duration::from_millis(5);
 
-/// Read-ahead of the kernel for sequential readers. Its default, 128 KiB, is a fraction of a chunk; the mount itself
-/// reads ahead further and from several nodes.
+/// The kernel's readahead for sequential readers. The default of 128 KiB is only a fraction of a chunk. The mount itself reads
+/// further ahead, and from several nodes.
 const READ_AHEAD_KIB: u32 = 1024;
 
 /// Why a directory cannot be mounted on or unmounted. Each message includes its cause.
@@ -47,10 +43,10 @@ pub enum MountPointError {
     /// The directory does not exist.
     #[error("mount point {0} does not exist")]
     Missing(PathBuf),
-    /// It is not a directory.
+    /// The path is not a directory.
     #[error("mount point {0} is not a directory")]
     NotDirectory(PathBuf),
-    /// A living QuorumFS is mounted there.
+    /// A running QuorumFS mount is already there.
     #[error(
         "mount point {path} is busy: {source_name} is mounted on it (umount {path} first, or cover it with -o stack)"
     )]
@@ -60,7 +56,7 @@ pub enum MountPointError {
         /// The source of the existing mount.
         source_name: String,
     },
-    /// The kernel reports that it is busy.
+    /// The kernel reports that the mount point is busy.
     #[error("mount point {0} is busy")]
     InUse(PathBuf),
     /// The caller is not root, and `fusermount3` failed.
@@ -71,7 +67,7 @@ pub enum MountPointError {
         "cannot open /dev/fuse: {0}; the fuse module must be loaded, and this user needs read and write access"
     )]
     NoFuse(io::Error),
-    /// Another mount covers it, so that it cannot be reached.
+    /// Another mount hides this one.
     #[error("{0} is covered by another mount")]
     Covered(PathBuf),
     /// Any other error of the kernel.
@@ -100,15 +96,12 @@ impl MountPointError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountPoint {
     path: PathBuf,
-    /// Number of mounts of dead processes on it.
+    /// The number of mounts that dead processes have left on the directory.
     dead: usize,
 }
 
 impl MountPoint {
-    /// Examines `directory` without a change.
-    ///
-    /// # Errors
-    /// If it does not exist, is not a directory, or is already a QuorumFS mount.
+    /// Examines `directory` without changing it. Fails if it is missing, is not a directory, or is already a QuorumFS mount.
     pub fn find(directory: &Path, stacking: Stacking) -> Result<MountPoint, MountPointError> {
         let path = match directory.canonicalize() {
             Ok(path) => path,
@@ -125,17 +118,17 @@ impl MountPoint {
         let mounts = mounts()?;
         let mut dead = 0;
         let mut covers = false;
-        // The topmost first: mounts beneath a living one do not matter.
+        // Start with the topmost mount, because mounts beneath a live one do not matter.
         for mount in mounts.iter().rev().filter(|mount| mount.path == path) {
             if mount.kind != FILESYSTEM_TYPE {
                 break;
             }
-            // A mount that will be covered need not be asked, and might not answer.
+            // A mount that will be covered needs no probe, and might not respond to one.
             if stacking == Stacking::Cover {
                 covers = true;
                 break;
             }
-            // Only the topmost can be asked; those beneath a dead one are examined again in `clear`.
+            // Only the topmost mount can be probed. `clear` examines the ones beneath it again.
             let is_dead = dead > 0
                 || is_abandoned(&path)
                     .map_err(|error| MountPointError::kernel("examine the mount on", &path, error))?;
@@ -165,10 +158,7 @@ impl MountPoint {
         &self.path
     }
 
-    /// Removes mounts that killed processes have left here. Returns their number.
-    ///
-    /// # Errors
-    /// If that is not permitted, or a living mount appears beneath a dead one.
+    /// Removes the mounts that killed processes have left here, and returns their number. Fails if it uncovers a live mount.
     pub fn clear(self, stacking: Stacking) -> Result<(MountPoint, usize), MountPointError> {
         let mut current = self;
         let mut cleared = 0;
@@ -187,10 +177,7 @@ impl MountPoint {
         Ok((current, cleared))
     }
 
-    /// Mounts. The kernel's requests wait in the returned descriptor of `/dev/fuse`, INIT first.
-    ///
-    /// # Errors
-    /// If FUSE is not available, or the caller is not permitted to mount.
+    /// Mounts, through `fusermount3` if this process lacks the privilege. Returns the FUSE device, on which INIT is waiting.
     pub fn mount(
         &self,
         source: &str,
@@ -244,9 +231,9 @@ pub struct Mounted {
 /// The result of an attempt to unmount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unmounting {
-    /// It is no longer mounted: no more requests will come.
+    /// The mount has been removed from the directory tree.
     Done,
-    /// Files are open, or it is a working directory of a process.
+    /// A process has an open file or its working directory in the mount.
     Busy,
 }
 
@@ -255,7 +242,7 @@ pub enum Unmounting {
 pub enum Urgency {
     /// Leave it mounted.
     Polite,
-    /// Remove it from the tree at once; it ends when its last user does.
+    /// Detach it immediately. The connection ends when the mount is no longer in use.
     Detach,
 }
 
@@ -282,20 +269,14 @@ impl Mounted {
         self.device_number.split_once(':')?.1.parse().ok()
     }
 
-    /// Raises the kernel's read-ahead above its default.
-    ///
-    /// # Errors
-    /// If sysfs does not exist or is not writable; the mount works anyway.
+    /// Raises the kernel's readahead. Fails if sysfs is missing or not writable, in which case the mount still works.
     pub fn raise_read_ahead(&self) -> io::Result<()> {
         let file = format!("/sys/class/bdi/{}/read_ahead_kb", self.device_number);
         std::fs::write(file, READ_AHEAD_KIB.to_string())
     }
 
-    /// Unmounts this mount, and no other one on the same directory. Blocks while the kernel writes back dirty pages, so
-    /// requests must be served meanwhile; if they are not, this process can still end (see [`unmount_apart`]).
-    ///
-    /// # Errors
-    /// If the kernel refuses for another reason than that it is busy.
+    /// Unmounts this mount, but never another one on the same directory. Blocks while the kernel writes back dirty pages, so
+    /// requests must be served meanwhile. If they are not, this process can still exit (see [`unmount_apart`]).
     pub fn unmount(&self, urgency: Urgency) -> Result<Unmounting, MountPointError> {
         let mounts = mounts()?;
         match topmost(&mounts, &self.path) {
@@ -330,8 +311,8 @@ fn unmount(path: &Path, flags: MntFlags) -> io::Result<()> {
     }
 }
 
-/// Calls umount2(2) in a separate process. A thread that waits for an answer of its own process cannot be killed while
-/// the process holds `/dev/fuse` open, and its existence would keep that open: the process could never end.
+/// Calls umount2(2) in a child process. A thread that waits for a reply from its own process cannot be killed while `/dev/fuse`
+/// is open, and the thread itself keeps the device open, so the process could never exit.
 fn unmount_apart(path: &Path, flags: MntFlags) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: umount2 is a plain system call and touches no memory but `path`.
@@ -364,20 +345,19 @@ pub(crate) unsafe fn call_apart(call: impl FnOnce() -> libc::c_int) -> io::Resul
     }
 }
 
-/// Converts the exit status of a process of [`call_apart`].
+/// Converts the exit status of a child that [`call_apart`] started.
 fn outcome_of(status: WaitStatus) -> io::Result<()> {
     match status {
         WaitStatus::Exited(_, 0) => Ok(()),
         WaitStatus::Exited(_, errno) => Err(io::Error::from_raw_os_error(errno)),
         other => Err(io::Error::other(format!(
-            "the process of a system call ended unexpectedly ({other:?})"
+            "a helper process ended unexpectedly ({other:?})"
         ))),
     }
 }
 
-/// Asks the mount on `path` a question that no cache answers. A mount that does not reply in time is alive: its process
-/// waits for a cluster, or was stopped. A separate process asks: one that waits for the answer of a stopped process
-/// cannot end, and this one must.
+/// Whether the mount on `path` has lost its process. The probe is statfs(2), which is never cached. A timeout means that the
+/// process exists, but is stopped or waiting for its cluster. The probe runs in a child, because it may block unkillably.
 fn is_abandoned(path: &Path) -> io::Result<bool> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut answer = MaybeUninit::<libc::statfs>::uninit();
@@ -388,7 +368,7 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
         match waitpid(child, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) if begin.elapsed() < PROBE_TIMEOUT => std::thread::sleep(PROBE_POLL),
             Ok(WaitStatus::StillAlive) => {
-                // It ends when the mount's process answers or has ended; it is not waited for.
+                // The child may not exit until the mount process replies or dies, so do not wait for it.
                 nix::sys::signal::kill(child, Signal::SIGKILL)?;
                 return Ok(false);
             }

@@ -1,8 +1,7 @@
-//! The command line.
+//! Parses and validates the command line, without any I/O.
 //!
-//! Two forms, one result: `quorumfs-mount [OPTIONS] SPEC DIR` for people, and `mount.quorumfs SPEC DIR [-sfnv] [-o …]`,
-//! as mount(8) calls its helpers (so that `mount -t quorumfs` and fstab work). Pure: reads no file, asks no kernel; an
-//! accepted command line is consistent.
+//! There are two forms: `quorumfs-mount [OPTIONS] SPEC DIR` for users, and `mount.quorumfs SPEC DIR [-sfnv] [-o …]`, which
+//! mount(8) calls for `mount -t quorumfs` and fstab.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -19,9 +18,9 @@ mod spec;
 pub use mount_options::{Access, KERNEL_FLAGS, MountWords, OptionError, Stacking, Unknown};
 pub use spec::{Spec, SpecError};
 
-/// Most bytes of a cache on a local disk, unless the user says otherwise.
+/// Default size limit of the disk cache.
 pub const CACHE_BYTES_MAX: u64 = 10_000_000_000;
-/// Longest time until the cluster answers, unless an option says another one.
+/// Default for `mount-timeout`.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings of a mount.
@@ -35,7 +34,7 @@ pub struct MountRequest {
     pub source: String,
     /// The options of `-o`, and the flags that stand for them.
     pub options: MountWords,
-    /// Longest time until the cluster answers.
+    /// Maximum time to wait for the cluster while mounting.
     pub mount_timeout: Duration,
     /// Files for TLS, if it is used.
     pub tls: Option<TlsFiles>,
@@ -45,7 +44,7 @@ pub struct MountRequest {
     pub verbose: bool,
     /// Whether to check the request without mounting (`mount -f`).
     pub dry_run: bool,
-    /// The mount namespace, if it is not the present one.
+    /// The mount namespace to enter, if any.
     pub namespace: Option<PathBuf>,
 }
 
@@ -61,7 +60,7 @@ pub enum Usage {
 }
 
 impl MountRequest {
-    /// Returns what the options `sync` and `dirsync` ask for.
+    /// Returns the effect of the options `sync` and `dirsync`.
     pub fn synchronous(&self) -> Synchronous {
         if self.options.flags.contains(MsFlags::MS_SYNCHRONOUS) {
             Synchronous::Everything
@@ -77,34 +76,34 @@ impl MountRequest {
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs-mount", version)]
 struct PlainArguments {
-    /// What to mount: `HOST:PORT[,HOST:PORT…][:/subdir]`
+    /// Nodes to contact and an optional subdirectory: `HOST:PORT[,HOST:PORT…][:/subdir]`
     spec: String,
-    /// The directory to mount it on
+    /// The mount point
     directory: PathBuf,
-    /// Mount options, comma-separated: those of any filesystem (ro, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
-    /// durability=close|fsync, cache_ms=MILLISECONDS, cache-dir=FOLDER, cache-size=SIZE, allow_other,
-    /// noallow_other, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME,
-    /// tls-ca=FILE, tls-cert=FILE, tls-key=FILE, log-file=FILE. With dirsync every change of a
-    /// directory is durable when it returns, with sync also every write; both override durability=fsync
+    /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
+    /// mount-timeout=SECONDS, durability=close|fsync, cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, allow_other,
+    /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME, tls-ca=FILE,
+    /// tls-cert=FILE, tls-key=FILE, log-file=FILE. With dirsync, directory changes are durable when the call returns; with sync,
+    /// writes are too. Both override durability=fsync
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Stay in the foreground and log to standard error
     #[arg(short, long)]
     foreground: bool,
-    /// Append the log to this file (default in the background: the journal)
+    /// Append the log to this file (default in the background: the system log)
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
     /// Mount read-only
     #[arg(long)]
     read_only: bool,
-    /// Fail calls with EIO if no quorum answers for this long (default: wait)
+    /// Fail calls with EIO if no quorum is reachable for this long (default: wait forever)
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<String>,
-    /// When changes are on disk on a quorum: `close`, when close(2), mkdir(2) and the like return; `fsync`, with fsync(2) or
-    /// within a second, in order (default: as `quorumfs durability` says, `fsync` in a new cluster)
+    /// When changes become durable. `close`: before close(2), mkdir(2) and similar calls return. `fsync`: on fsync(2), or in
+    /// order within a second (default: the cluster's setting, see `quorumfs durability`; `fsync` in a new cluster)
     #[arg(long, value_name = "close|fsync")]
     durability: Option<String>,
-    /// Certificate authority that signed the nodes' certificates (PEM); turns TLS on
+    /// Certificate of the CA that signed the nodes' certificates (PEM); enables TLS
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// This mount's own certificate (PEM)
@@ -113,7 +112,7 @@ struct PlainArguments {
     /// The private key of that certificate (PEM)
     #[arg(long, value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Log more
+    /// Log debug messages
     #[arg(short, long)]
     verbose: bool,
 }
@@ -122,23 +121,23 @@ struct PlainArguments {
 #[derive(Debug, Parser)]
 #[command(name = "mount.quorumfs", version)]
 struct HelperArguments {
-    /// What to mount: `HOST:PORT[,HOST:PORT…][:/subdir]`
+    /// Nodes to contact and an optional subdirectory: `HOST:PORT[,HOST:PORT…][:/subdir]`
     spec: String,
-    /// The directory to mount it on
+    /// The mount point
     directory: PathBuf,
     /// Tolerate unknown mount options
     #[arg(short = 's')]
     sloppy: bool,
-    /// Do everything but mount
+    /// Check the arguments without mounting
     #[arg(short = 'f')]
     fake: bool,
-    /// Do not write /etc/mtab (never done)
+    /// Ignored; /etc/mtab is never written
     #[arg(short = 'n')]
     no_mtab: bool,
-    /// Log more
+    /// Log debug messages
     #[arg(short = 'v')]
     verbose: bool,
-    /// Mount options, comma-separated: those of quorumfs-mount(8)
+    /// Comma-separated mount options; see quorumfs-mount(8)
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Mount in this mount namespace
@@ -171,7 +170,7 @@ impl PlainArguments {
         for list in &self.options {
             words.read(list, Unknown::Refuse)?;
         }
-        // A flag means the same as its word in `-o`, and overrides it.
+        // A flag overrides the equivalent option in `-o`.
         if self.read_only {
             words.read("ro", Unknown::Refuse)?;
         }
@@ -248,7 +247,7 @@ fn tls_files(words: &MountWords) -> Result<Option<TlsFiles>, Usage> {
         (Some(authority), identity) => Ok(Some(TlsFiles { authority, identity })),
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Usage::Invalid(
-            "tls-cert needs tls-ca, the authority that signed the nodes' certificates".to_owned(),
+            "tls-cert needs tls-ca, the CA that signed the nodes' certificates".to_owned(),
         )),
     }
 }
@@ -263,7 +262,7 @@ impl From<clap::Error> for Usage {
     fn from(error: clap::Error) -> Usage {
         let text = error.render().to_string();
         if error.use_stderr() {
-            // clap's own first words; the program's name is added where the message is printed.
+            // Drop clap's prefix, because the message is printed with the name of the binary instead.
             Usage::Invalid(
                 text.strip_prefix("error: ")
                     .unwrap_or(&text)

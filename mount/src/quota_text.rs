@@ -1,21 +1,17 @@
-//! The quota of a directory as the value of its extended attribute [`ATTRIBUTE`].
+//! The text format of a directory's quota in the extended attribute [`ATTRIBUTE`].
 //!
-//! It is a list of settings: `bytes=100GiB inodes=1000000`. A limit that is left out, or `none`, is no limit. What is read
-//! has the same limits, and what is used.
+//! The value is a list such as `bytes=100GiB inodes=1000000`. An omitted limit, or `none`, means unlimited. Reading the attribute
+//! returns the limits and the current usage.
 
 use std::str::FromStr as _;
 
 use bytesize::ByteSize;
 use quorumfs_proto::quota::{Quota, QuotaLimits};
 
-/// The extended attribute of a directory with its quota. Only root may change it. It is not listed, so that copies do not
-/// include it.
+/// The extended attribute that holds a directory's quota. Only root may change it. It is not listed, so copying tools skip it.
 pub const ATTRIBUTE: &str = "user.quorumfs.quota";
 
-/// Reads the limits from the value of the attribute.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses the limits in an attribute value. The error is a message for the user.
 pub fn parse(value: &[u8]) -> Result<QuotaLimits, String> {
     let text = std::str::from_utf8(value).map_err(|_| String::from("the quota is not text"))?;
     let mut limits = QuotaLimits::default();
@@ -41,7 +37,7 @@ pub fn parse(value: &[u8]) -> Result<QuotaLimits, String> {
 }
 
 fn invalid(setting: &str) -> String {
-    format!("'{setting}' is no limit of a quota; they are written as in bytes=100GiB inodes=1000000")
+    format!("'{setting}' is not a quota limit; use the form bytes=100GiB inodes=1000000")
 }
 
 /// Returns the value of the attribute.

@@ -1,10 +1,10 @@
-//! One mount from connecting to unmounting.
+//! Runs one mount from connecting to unmounting.
 //!
-//! 1. Connect to the cluster and find the directory that becomes the root; nothing is mounted before both succeed.
-//! 2. Mount, let fuser's threads serve, report that the mount is ready.
-//! 3. When it is unmounted by a user, or a signal (SIGTERM, SIGINT, SIGHUP) asks for it: flush everything and unmount.
-//!    If the mount is busy, detach it and continue to serve its users, for at most [`STOP_TIMEOUT`] or until a second
-//!    signal. After an unmount by a user the process stays until all is committed, or until a signal.
+//! 1. Connect to the cluster and resolve the root directory. Nothing is mounted until both have succeeded.
+//! 2. Mount, start fuser's threads, and report that the mount is ready.
+//! 3. On SIGTERM, SIGINT or SIGHUP, flush everything and unmount. A busy mount is detached, and served for at most
+//!    [`STOP_TIMEOUT`] or until a second signal.
+//! 4. After an external unmount, keep running until everything is committed or a signal arrives.
 //!
 //! Invariant: no thread of this process ever waits for its own mount.
 
@@ -34,25 +34,25 @@ use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgenc
 use crate::options::{Access, CACHE_BYTES_MAX, MountRequest};
 use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions, Synchronous, spawn_commit};
 
-/// Longest time that a stopping mount serves its users: service managers kill after 90 s, and flushed data is safe.
+/// Maximum time that a stopping mount keeps serving. This leaves time to flush before a service manager kills it after 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Most time for the last flush: a few seconds of writing, and a change of leader.
+/// Timeout of the final flush, enough for a few seconds of writing and a leader change.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most time for a last detaching unmount. It only waits for write-back, which ends with this process.
+/// Timeout of the final lazy unmount. It waits only for write-back, which ends with this process anyway.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Most time to wait until the cluster has closed the session. After that it lapses by itself.
+/// Timeout for closing the session. A session that is not closed expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Most inode numbers in the log when bytes of files are lost.
+/// Maximum number of inodes that a log message about lost data lists.
 const NAMED_FILES_MAX: usize = 16;
 
 /// prctl(2)'s flag for a process that serves a filesystem; the libc crate does not define it.
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
-/// Why a mount failed, or did not end well. Each message includes its cause.
+/// Why a mount failed to start or to stop cleanly. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// Threads or signals could not be set up.
@@ -67,9 +67,9 @@ pub enum ServeError {
     #[error("cannot mount: {0}")]
     Connect(ConnectError),
     /// The cache on a local disk cannot be used.
-    #[error("cannot use the cache folder {}: {error}", folder.display())]
+    #[error("cannot use the cache directory {}: {error}", folder.display())]
     DiskCache {
-        /// The folder.
+        /// The cache directory.
         folder: PathBuf,
         /// The cause of the failure.
         error: io::Error,
@@ -77,8 +77,8 @@ pub enum ServeError {
     /// A signal came before the mount was ready.
     #[error("interrupted before the mount was ready")]
     Interrupted,
-    /// The sub-directory cannot be mounted.
-    #[error("cannot mount the sub-directory /{path}: {error}")]
+    /// The subdirectory cannot be mounted.
+    #[error("cannot mount the subdirectory /{path}: {error}")]
     Subdirectory {
         /// The path in the filesystem.
         path: String,
@@ -91,7 +91,7 @@ pub enum ServeError {
     /// Mounting or unmounting failed.
     #[error(transparent)]
     MountPoint(#[from] MountPointError),
-    /// Some data that programs wrote is not at the cluster.
+    /// Some written data was not committed.
     #[error("data written through this mount did not reach the cluster and is lost: {0}")]
     Unflushed(FsError),
 }
@@ -102,10 +102,8 @@ impl ServeError {
     }
 }
 
-/// Mounts as `request` asks on `mount_point`, reports through `readiness`, and returns when the mount has ended.
-///
-/// # Errors
-/// [`ServeError`]; errors after the mount was ready are not reported elsewhere.
+/// Mounts on `mount_point`, reports progress through `readiness`, and returns when the mount has ended. The caller must report
+/// errors, including those that occur after the mount was ready.
 pub fn serve(
     request: &MountRequest,
     mount_point: &MountPoint,
@@ -117,8 +115,8 @@ pub fn serve(
     if unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) } != 0 {
         tracing::debug!(error = %io::Error::last_os_error(), "cannot become an I/O flusher");
     }
-    // A call is a chain of short tasks, and each hand-over between threads costs a context switch; fuser's threads
-    // answer from memory themselves.
+    // Use few workers: a call is a chain of short tasks, and each handover between threads costs a context switch. Cache hits are
+    // served on fuser's threads anyway.
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     let workers = (cores / 2).max(1);
     let runtime = match workers {
@@ -148,19 +146,19 @@ pub fn serve(
         readiness.report(&Report::Ready);
         let flushed = service.run(&mut stop, STOP_TIMEOUT).await;
         if tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await.is_err() {
-            tracing::info!("the session was not closed in time; it lapses by itself");
+            tracing::info!("the session was not closed in time; it will expire");
         }
         tracing::info!(directory = %mount_point.path().display(), "unmounted");
         flushed.map_err(ServeError::Unflushed)
     };
     let result = run_beside_tasks(&runtime, workers, serving)?;
-    // Remaining tasks wait for a cluster that does not answer; they are not awaited.
+    // Any remaining tasks are waiting for an unreachable cluster, so they are abandoned.
     runtime.shutdown_background();
     result
 }
 
-/// Runs `work` on this thread while other threads run the tasks of `runtime`: `work` may block, and tasks must continue
-/// then. A runtime with one worker has no thread of its own, which saves what several threads need to share tasks.
+/// Runs `work`, which may block, on this thread while other threads run the tasks of `runtime`. A single-worker runtime avoids
+/// the cost of work stealing but has no thread of its own, so one is started here.
 fn run_beside_tasks<T>(
     runtime: &tokio::runtime::Runtime,
     workers: usize,
@@ -186,7 +184,7 @@ fn run_beside_tasks<T>(
 
 /// Returns a receiver with one item for each SIGTERM, SIGINT or SIGHUP.
 fn stop_requests() -> Result<mpsc::Receiver<()>, ServeError> {
-    // The first asks to stop, the second to hurry; more have no effect.
+    // The first signal stops the mount, and the second ends the grace period. Further signals have no effect.
     let (sender, requests) = mpsc::channel(2);
     for kind in [
         SignalKind::terminate(),
@@ -243,13 +241,13 @@ impl<C: Cluster> Service<C> {
             );
         }
         match early {
-            // A flush that took too long has been tried again; failed bytes are lost and not tried twice.
+            // A flush that timed out was retried above. Data whose commit failed is lost, and is not retried.
             Ok(()) | Err(FsError::TimedOut) => last,
             Err(error) => Err(error),
         }
     }
 
-    /// Commits what programs have left, however long the cluster takes, or until it is asked to `stop`: umount(2) waits for nothing.
+    /// Commits the remaining changes, because umount(2) does not wait for them. Only a `stop` request ends the wait early.
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let mut committing = spawn_commit(async move {
@@ -262,14 +260,14 @@ impl<C: Cluster> Service<C> {
                 committed = &mut committing => return committed,
                 _ = stop.recv() => return Err(FsError::TimedOut),
                 () = &mut notice => tracing::warn!(
-                    "unmounted, and waiting for the cluster to take what programs wrote; SIGTERM gives it up"
+                    "unmounted, and waiting for the cluster to commit pending writes; SIGTERM abandons them"
                 ),
             }
         }
     }
 
-    /// Flushes and unmounts; continues to serve while the mount is busy, until `deadline` or a second request to stop.
-    /// The mount is not in the tree afterwards in any case. Returns the result of the flush.
+    /// Flushes and unmounts, and returns the result of the flush. A busy mount is served until `deadline` or a second `stop`
+    /// request, and is detached in any case.
     async fn stop(&mut self, stop: &mut mpsc::Receiver<()>, deadline: Instant) -> Result<(), FsError> {
         let mut flushed = Err(FsError::TimedOut);
         let stopping = async {
@@ -288,10 +286,10 @@ impl<C: Cluster> Service<C> {
         };
         let left = tokio::select! {
             () = stopping => return flushed,
-            () = tokio::time::sleep_until(deadline) => "time is up",
+            () = tokio::time::sleep_until(deadline) => "the grace period has ended",
             _ = stop.recv() => "asked to stop again",
         };
-        tracing::warn!("{left}: the remaining users of the mount lose it now");
+        tracing::warn!("{left}: disconnecting the processes that still use the mount");
         self.detach().await;
         flushed
     }
@@ -415,14 +413,14 @@ async fn start(
         tracing::warn!(%error, "cannot watch the mount table; a remount will not affect access times");
     }));
     if let Err(error) = mounted.raise_read_ahead() {
-        tracing::info!(%error, "the kernel keeps its default read-ahead");
+        tracing::info!(%error, "cannot raise the kernel's readahead; using its default");
     }
     let guard = match mounted.connection() {
         Some(connection) => Guard::start(connection),
-        None => Err(io::Error::other("the mount has gone again")),
+        None => Err(io::Error::other("the mount has already been removed")),
     };
     let guard = guard
-        .inspect_err(|error| tracing::warn!(%error, "programs may hang if this process is killed: no guard could be started"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot start the guard process; applications may hang if this process is killed"))
         .ok();
     let service = Service {
         filesystem,
@@ -453,7 +451,7 @@ async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Returns a description of this mount, for people who examine the cluster.
+/// Returns the description of this mount that administrators see in the list of sessions.
 fn description(mount_point: &MountPoint) -> String {
     let host = nix::sys::utsname::uname().map(|names| names.nodename().to_string_lossy().into_owned());
     let host = host.unwrap_or_else(|_| "unknown host".to_owned());
@@ -465,7 +463,7 @@ fn description(mount_point: &MountPoint) -> String {
     )
 }
 
-/// Returns the inode of the sub-directory that is mounted.
+/// Returns the inode of the subdirectory that is mounted.
 async fn resolve_root(client: &Client, path: &[Name]) -> Result<InodeNumber, ServeError> {
     if path.is_empty() {
         return Ok(InodeNumber::ROOT);
@@ -493,7 +491,7 @@ async fn choose_durability(client: &Client, request: &MountRequest) -> Durabilit
             ", dirsync: every change of a directory is durable on return",
         ),
         (Synchronous::Nothing, Some(chosen)) => (chosen, ""),
-        // Nodes of an earlier version have no such setting. Without an answer nothing is promised that may not be wanted.
+        // Older nodes do not have this setting. If the query fails, use the safer mode.
         (Synchronous::Nothing, None) => (
             client.ask(Query::durability()).await.unwrap_or(Durability::Close),
             "",

@@ -1,8 +1,7 @@
-//! Statistics of a mount: the kernel's requests by verb.
+//! Counts the kernel's requests by verb.
 //!
-//! They are recorded by the edge to the kernel, and reported to users (the extended attribute [`ATTRIBUTE`] of the
-//! mount's root) and to the cluster (with the keep-alives). Recording is a few atomic additions, see
-//! [`quorumfs_measure`].
+//! Users read the statistics from the extended attribute [`ATTRIBUTE`] of the mount's root, and the cluster receives them with
+//! the keep-alives. Recording a request costs a few atomic additions (see [`quorumfs_measure`]).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,13 +14,13 @@ use quorumfs_runtime::Tasks;
 /// the tree do not include it.
 pub const ATTRIBUTE: &str = "user.quorumfs.statistics";
 
-/// The attribute's value is padded with spaces to a multiple of this: programs first ask for its length, and it must
-/// not grow before they ask for the value.
+/// The value is padded with spaces to a multiple of this size, so that it does not grow between a caller's query for its length
+/// and the read that follows.
 const PADDED_TO_BYTES: usize = 8 << 10;
 
 macro_rules! verbs {
     ($($verb:ident $name:literal,)*) => {
-        /// The kinds of requests of the kernel.
+        /// The kinds of kernel requests.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Verb {
             $(#[doc = $name] $verb,)*
@@ -86,7 +85,7 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    /// Makes counters at zero; the report includes what of `tasks` failed.
+    /// Creates zeroed counters. Reports also include the failures of `tasks`.
     pub fn new(tasks: Arc<Tasks>) -> Statistics {
         Statistics {
             began: Instant::now(),
@@ -95,7 +94,7 @@ impl Statistics {
         }
     }
 
-    /// Records that a request was answered, and moved `bytes` of content.
+    /// Records a finished request that transferred `bytes` of file data.
     pub fn record(&self, verb: Verb, ending: Ending, bytes: u64, duration: Duration) {
         self.verbs[verb as usize].record(ending, bytes, duration);
     }
@@ -111,7 +110,7 @@ impl Statistics {
             .collect()
     }
 
-    /// Returns the present statistics; verbs without a request are left out.
+    /// Returns the current statistics, omitting verbs without any requests.
     pub fn report(&self, cache: CacheStatistics, dirty_bytes: u64) -> ClientStatistics {
         let row = |verb: &Verb| {
             let counter = &self.verbs[*verb as usize];

@@ -1,7 +1,7 @@
-//! The helper `umount.fuse.quorumfs` of umount(8), which systemd calls, too: the mount is taken away when all that programs wrote
-//! is at the cluster. The kernel lets umount(2) wait for no FUSE filesystem.
+//! Unmounts or remounts after all pending changes are committed. The kernel waits for this on neither occasion.
 //!
-//! With `-l` and `-f` nothing is waited for; the mount process then stays until it has committed all.
+//! umount(8), and thus systemd, calls this code as `umount.fuse.quorumfs`. With `-l` or `-f` it does not wait; the mount process
+//! then keeps running until it has committed everything.
 
 use std::ffi::{CStr, OsString};
 use std::fs::File;
@@ -22,19 +22,20 @@ use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use crate::mount_table::{self, topmost};
 use crate::mountpoint::FILESYSTEM_TYPE;
 
-/// The beginning of the name under which the program is called.
+/// The prefix of the executable name that selects the unmount helper.
 const PREFIX: &[u8] = b"umount.";
 
-/// Who reads this attribute of the root of a mount, announces its unmount: programs that end before it leave nothing behind.
+/// Reading this attribute of a mount's root announces an unmount. The mount commits its deferred changes and briefly defers no
+/// new ones, so that applications that exit before the unmount leave nothing uncommitted.
 pub(crate) const LEAVING: &CStr = c"user.quorumfs.leaving";
 
 /// Reading this attribute of a mount's root commits everything, including the data of open files.
 pub(crate) const SYNC: &CStr = c"user.quorumfs.sync";
 
-/// After this time somebody should know what is waited for.
+/// Time after which the user is told why the command is waiting.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
 
-/// What umount(8) asks for.
+/// The umount(8) helper of QuorumFS: commits pending changes, then unmounts.
 #[derive(Debug, Parser)]
 #[command(name = "umount.fuse.quorumfs", version)]
 pub struct UnmountRequest {
@@ -43,13 +44,13 @@ pub struct UnmountRequest {
     /// Do not wait for the cluster
     #[arg(short = 'f')]
     force: bool,
-    /// Take it out of the tree now, and end it when its last user does
+    /// Detach the mount now, and end it when it is no longer in use
     #[arg(short = 'l')]
     lazy: bool,
-    /// Do not write /etc/mtab (never done)
+    /// Ignored; /etc/mtab is never written
     #[arg(short = 'n')]
     no_mtab: bool,
-    /// Log more (there is no more)
+    /// Ignored
     #[arg(short = 'v')]
     verbose: bool,
     /// Unmount in this mount namespace
@@ -61,10 +62,7 @@ pub struct UnmountRequest {
 }
 
 impl UnmountRequest {
-    /// Parses a command line; `None` if its first word (the program's name) is not that of the helper.
-    ///
-    /// # Errors
-    /// If it is not valid.
+    /// Parses a command line. Returns `None` if the binary was not called by the helper's name.
     pub fn from_arguments(arguments: &[OsString]) -> Option<Result<UnmountRequest, clap::Error>> {
         let program = std::path::Path::new(arguments.first()?).file_name()?;
         let is_helper = program.as_encoded_bytes().starts_with(PREFIX);

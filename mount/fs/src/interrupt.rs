@@ -162,11 +162,10 @@ pub async fn run_interrupted<Work: Future>(mut work: Pin<&mut Work>) -> Work::Ou
     poll_fn(|context| poll_with(true, work.as_mut(), context)).await
 }
 
-/// Makes `work` interruptible: it may be dropped at any point. It ends with [`FsError::TimedOut`] when the caller is
-/// interrupted, and does not start if that has happened before.
+/// Runs `work`, which must be safe to drop at any point. Fails with [`FsError::TimedOut`] when the caller is interrupted, and
+/// does not start `work` if that has already happened.
 ///
-/// The result must be awaited by the task of the request itself. Inside a future that polls it only when woken, an
-/// interruption does not wake it.
+/// Await the result directly in the request's task. A combinator that polls only woken children would miss the interruption.
 pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
     check_interrupted().await?;
     let mut work = pin!(work);
@@ -177,10 +176,7 @@ pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) ->
     .await
 }
 
-/// Returns at once.
-///
-/// # Errors
-/// [`FsError::TimedOut`] if the caller was interrupted.
+/// Fails with [`FsError::TimedOut`] if the caller was interrupted. Never waits.
 pub async fn check_interrupted() -> Result<(), FsError> {
     if INTERRUPTED.get() {
         Err(FsError::TimedOut)

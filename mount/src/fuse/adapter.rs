@@ -1,4 +1,4 @@
-//! The state of a mount's edge, and how the work of a request is run and answered: exactly once.
+//! The state of the FUSE adapter, and the code that runs a request and replies to it exactly once.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -32,9 +32,8 @@ use crate::statistics::{Statistics, Verb, attribute_value};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
 use quorumfs_fs::{Cluster, Filesystem, NewFile, Opened};
 
-/// A reply that can be an error. Dropped without an answer, it sends EIO.
+/// A reply that can carry an error. It sends EIO if it is dropped unused.
 pub trait Refuse: Send + 'static {
-    /// Answers with an error.
     fn refuse(self, errno: Errno);
 }
 
@@ -70,7 +69,7 @@ pub(super) trait Pending<Value>: Future<Output = Result<Value, FsError>> + Send 
 
 impl<Value, Work: Future<Output = Result<Value, FsError>> + Send + 'static> Pending<Value> for Work {}
 
-/// The edge of one mount.
+/// Serves the kernel's requests for one mount.
 pub struct FuseAdapter<C: Cluster> {
     pub(super) filesystem: Arc<Filesystem<C>>,
     pub(super) view: View,
@@ -84,7 +83,7 @@ pub struct FuseAdapter<C: Cluster> {
     pub(super) payloads: WaitingPayloads,
 }
 
-/// The leases of the filesystem's session. Weak, because the filesystem knows the edge.
+/// The leases of the filesystem's session. The reference is weak because the filesystem refers back to the adapter.
 struct Leases<C: Cluster>(Weak<Filesystem<C>>);
 
 impl<C: Cluster> KernelLeases for Leases<C> {
@@ -101,7 +100,7 @@ impl<C: Cluster> KernelLeases for Leases<C> {
     }
 }
 
-/// What the kernel keeps under leases. Weak, for the same reason.
+/// Passes lease recalls on to the kernel's caches.
 struct KernelHolder<C: Cluster> {
     filesystem: Weak<Filesystem<C>>,
     view: View,
@@ -134,8 +133,8 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
 pub(super) type Call<'a, Reply> = (Verb, &'a Request, Reply);
 
 impl<C: Cluster> FuseAdapter<C> {
-    /// Makes the edge of `filesystem`, whose root is the cluster's directory `root`. The kernel may keep names and
-    /// attributes as long as leases cover them, and for at least `cache`. Background tasks run under `tasks`.
+    /// Creates an adapter that shows the cluster's directory `root` as the root of the mount. The kernel may cache names and
+    /// attributes while leases cover them, and for at least `cache`. The statistics include the failures of `tasks`.
     pub fn new(
         filesystem: Arc<Filesystem<C>>,
         root: InodeNumber,
@@ -164,8 +163,7 @@ impl<C: Cluster> FuseAdapter<C> {
         }
     }
 
-    /// Connects the filesystem to the kernel: which unlinked inodes programs still use, which pages are invalid, and which
-    /// names and attributes.
+    /// Lets the filesystem invalidate the kernel's caches and find out which unlinked inodes are still in use.
     pub(super) fn attach_notices(filesystem: &Arc<Filesystem<C>>, view: View, notices: Notices) {
         let kernel = Arc::new(notices);
         filesystem.share_leases_with(Box::new(KernelHolder {
@@ -177,7 +175,7 @@ impl<C: Cluster> FuseAdapter<C> {
         filesystem.set_kernel_inodes(Arc::new(InodeUse { view, kernel }));
     }
 
-    /// Answers a request for [`ATTRIBUTE`](crate::statistics::ATTRIBUTE).
+    /// Replies to a read of [`ATTRIBUTE`](crate::statistics::ATTRIBUTE).
     pub(super) fn answer_statistics(&self, space_bytes: u32, reply: ReplyXattr) {
         let filesystem = &self.filesystem;
         let report = self
@@ -186,7 +184,7 @@ impl<C: Cluster> FuseAdapter<C> {
         answer_xattr(space_bytes)(reply, attribute_value(&report).into());
     }
 
-    /// Returns the cluster's number of the kernel's `inode`.
+    /// Translates a kernel inode number to the cluster's.
     pub(super) fn cluster_inode(&self, inode: INodeNo) -> Result<InodeNumber, FsError> {
         let in_snapshot = self.view.entrances.to_cluster(inode);
         in_snapshot.unwrap_or_else(|| self.view.inodes.to_cluster(inode))
@@ -202,7 +200,7 @@ impl<C: Cluster> FuseAdapter<C> {
         self.run(call, |_| 0, work, answer, |_, _| ());
     }
 
-    /// Like [`FuseAdapter::serve`], for requests that move content: `moved` returns the number of bytes.
+    /// Like [`FuseAdapter::serve`], for requests that transfer data. `moved` returns the number of bytes, for the statistics.
     pub(super) fn serve_moving<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
         call: Call<'_, Reply>,
@@ -213,8 +211,8 @@ impl<C: Cluster> FuseAdapter<C> {
         self.run(call, moved, work, answer, |_, _| ());
     }
 
-    /// Like [`FuseAdapter::serve`], for requests that open something: if the caller was interrupted, `close` closes it
-    /// again, because the kernel does not know it then.
+    /// Like [`FuseAdapter::serve`], for requests that open a handle. The kernel never learns of the handle of an interrupted
+    /// request, so `close` releases it.
     pub(super) fn serve_opening<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
         call: Call<'_, Reply>,
@@ -253,7 +251,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 Some(Err(error)) => reply.refuse(errno(error)),
                 None => {
                     reply.refuse(Errno::EINTR);
-                    // The caller is gone; a failure is reported like any other.
+                    // The caller is gone. A failed write is reported later, like any other write-back failure.
                     if let Ok(value) = run_interrupted(running).await {
                         close(filesystem, value);
                     }
@@ -282,7 +280,6 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 }
 
-/// Returns what may interrupt the callers of `verb`.
 fn interrupted_by(verb: Verb) -> InterruptedBy {
     match verb {
         Verb::Lookup
@@ -310,7 +307,7 @@ pub(super) fn new_file(mode: u32, umask: u32, owner: Owner) -> NewFile {
     }
 }
 
-/// Closes a file that the kernel does not know to be open.
+/// Releases a handle that never reached the kernel.
 pub(super) fn close<C: Cluster>(filesystem: Arc<Filesystem<C>>, opened: Opened) {
     quorumfs_runtime::spawn(async move {
         // It was opened a moment ago, so the handle exists.
@@ -327,7 +324,7 @@ pub(super) fn name_bytes(name: &OsStr) -> Bytes {
 fn run(runtime: &tokio::runtime::Handle, work: impl Future<Output = ()> + Send + 'static) {
     let mut work = Box::pin(work);
     let _inside = runtime.enter();
-    // This context wakes nothing: `spawn` polls once more, and finds what became ready in between.
+    // No wakeup can be lost here, because `spawn` polls the future again.
     let mut context = Context::from_waker(Waker::noop());
     // After a panic the future is dropped without another poll, so its broken state is not used.
     match std::panic::catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(&mut context))) {

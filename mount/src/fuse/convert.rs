@@ -1,4 +1,4 @@
-//! Conversions between the kernel's types and those of the filesystem. Pure.
+//! Pure conversions between the kernel's types and those of the filesystem.
 
 use std::time::UNIX_EPOCH;
 
@@ -9,14 +9,14 @@ use quorumfs_proto::{Attributes, FileKind, FsError, XattrName};
 
 use quorumfs_fs::{Allocation, DirectoryItem, WritePosition};
 
-/// The preferred size of reads and writes. The C library sizes its buffers by it, and each of its writes is a request,
-/// so larger is faster; it costs every open stream that much memory.
+/// The preferred I/O size, which the C library uses for its stream buffers. A larger size means fewer requests, but costs memory
+/// in every open stream.
 const PREFERRED_IO_BYTES: u32 = 128 << 10;
 
 /// The unit of `st_blocks`, whatever the block size.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Returns `attributes` in the kernel's form, with the number that the kernel knows.
+/// Converts `attributes` for the kernel, which knows the inode as `inode`.
 pub fn file_attr(attributes: &Attributes, inode: INodeNo) -> FileAttr {
     FileAttr {
         ino: inode,
@@ -37,7 +37,7 @@ pub fn file_attr(attributes: &Attributes, inode: INodeNo) -> FileAttr {
     }
 }
 
-/// Returns attributes of an inode of which only the kind is known.
+/// Returns placeholder attributes for an inode whose type alone is known.
 pub fn bare_attr(inode: INodeNo, kind: FileKind) -> FileAttr {
     FileAttr {
         ino: inode,
@@ -73,7 +73,6 @@ pub fn resume_offsets(start: u64, items: &[DirectoryItem]) -> impl Iterator<Item
     })
 }
 
-/// Returns fuser's type for `kind`.
 pub fn file_type(kind: FileKind) -> FileType {
     match kind {
         FileKind::File => FileType::RegularFile,
@@ -118,17 +117,11 @@ fn set_time(time: TimeOrNow) -> SetTime {
 /// The fields of a SETATTR that are used.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SetAttrFields {
-    /// New mode (chmod(2)).
     pub mode: Option<u32>,
-    /// New owner (chown(2)).
     pub uid: Option<u32>,
-    /// New group (chown(2)).
     pub gid: Option<u32>,
-    /// New size (truncate(2)).
     pub size: Option<u64>,
-    /// New time of the last access (utimensat(2)).
     pub atime: Option<TimeOrNow>,
-    /// New time of the last change of content (utimensat(2)).
     pub mtime: Option<TimeOrNow>,
 }
 
@@ -153,8 +146,8 @@ pub fn attribute_changes(fields: SetAttrFields, kill_suid_gid: bool) -> Attribut
     }
 }
 
-/// Returns the position of a WRITE and what happens to the file's privileges. `open_flags` are the present flags of the
-/// file, not those with which it was opened.
+/// Returns the position of a WRITE, and whether it clears setuid and setgid. `open_flags` are the file's current flags, which
+/// fcntl(2) may have changed since the open.
 pub fn write_terms(offset: u64, open_flags: i32, write_flags: WriteFlags) -> (WritePosition, Privileges) {
     let position = if open_flags & libc::O_APPEND == 0 {
         WritePosition::At(offset)
@@ -172,10 +165,7 @@ pub fn write_terms(offset: u64, open_flags: i32, write_flags: WriteFlags) -> (Wr
     (position, privileges)
 }
 
-/// Converts renameat2(2)'s flags.
-///
-/// # Errors
-/// [`FsError::InvalidArgument`] for unknown flags, and for several at once.
+/// Converts the flags of renameat2(2). Unknown or combined flags are invalid.
 pub fn rename_mode(flags: RenameFlags) -> Result<RenameMode, FsError> {
     if flags.is_empty() {
         Ok(RenameMode::Replace)
@@ -190,10 +180,7 @@ pub fn rename_mode(flags: RenameFlags) -> Result<RenameMode, FsError> {
     }
 }
 
-/// Converts fallocate(2)'s mode.
-///
-/// # Errors
-/// [`FsError::NotSupported`] for modes that the kernel does not send.
+/// Converts the mode of fallocate(2). Modes that the kernel does not forward are not supported.
 pub fn allocation(mode: i32) -> Result<Allocation, FsError> {
     let extends = mode & libc::FALLOC_FL_KEEP_SIZE == 0;
     let clears = match mode & !libc::FALLOC_FL_KEEP_SIZE {
@@ -205,10 +192,7 @@ pub fn allocation(mode: i32) -> Result<Allocation, FsError> {
     Ok(Allocation { clears, extends })
 }
 
-/// Converts setxattr(2)'s flags.
-///
-/// # Errors
-/// [`FsError::InvalidArgument`] for unknown flags, and for both flags at once.
+/// Converts the flags of setxattr(2). Unknown or combined flags are invalid.
 pub fn xattr_mode(flags: i32) -> Result<XattrMode, FsError> {
     match flags {
         0 => Ok(XattrMode::Set),
@@ -218,29 +202,24 @@ pub fn xattr_mode(flags: i32) -> Result<XattrMode, FsError> {
     }
 }
 
-/// Checks the name of an extended attribute that a program uses.
-///
-/// # Errors
-/// Those of [`XattrName::new`] and [`XattrName::require_known_namespace`].
+/// Validates the name of an extended attribute, including its namespace.
 pub fn xattr_name(name: &[u8]) -> Result<XattrName, FsError> {
     let name = XattrName::new(Bytes::copy_from_slice(name))?;
     name.require_known_namespace()?;
     Ok(name)
 }
 
-/// The kind of answer to getxattr(2) or listxattr(2).
+/// The kind of reply to getxattr(2) or listxattr(2).
 #[derive(Debug, PartialEq, Eq)]
 pub enum XattrFit {
-    /// The program only asked for the size.
+    /// The caller requested only the size.
     Size(u32),
     /// The data fits.
     Data,
 }
 
-/// Decides how to answer with `length` bytes a program that offers `space_bytes`; 0 asks for the size.
-///
-/// # Errors
-/// [`FsError::Range`] if the data does not fit.
+/// Chooses the reply for a value of `length` bytes and a buffer of `space_bytes`, where 0 requests the size. Fails with
+/// [`FsError::Range`] if the buffer is too small.
 pub fn xattr_fit(length: usize, space_bytes: u32) -> Result<XattrFit, FsError> {
     let length = u32::try_from(length).map_err(|_| FsError::TooBig)?;
     if space_bytes == 0 {

@@ -47,8 +47,8 @@ impl Credentials {
         self.is_root() || self.is_in(gid)
     }
 
-    /// Whether it has CAP_DAC_OVERRIDE or CAP_DAC_READ_SEARCH, as backup programs do. Capabilities in another user namespace do not
-    /// count, because every user can get those.
+    /// Whether the caller has CAP_DAC_OVERRIDE or CAP_DAC_READ_SEARCH, as backup tools do. Capabilities in another user namespace
+    /// do not count, because any user can obtain those.
     pub fn may_search_everywhere(self) -> bool {
         const OVERRIDING: u64 = 1 << 1 | 1 << 2;
         let status = self.status();

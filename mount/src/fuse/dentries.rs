@@ -19,7 +19,7 @@ const RECORDS_MAX: usize = 64 << 10;
 /// Maximum number of recorded names of one inode.
 const NAMES_PER_INODE_MAX: usize = 8;
 
-/// A directory of the kernel and a name in it.
+/// The kernel's number of a directory, and a name in that directory.
 type Dentry<'a> = (INodeNo, &'a [u8]);
 
 /// The names of one inode.
@@ -31,7 +31,7 @@ pub struct CachedNames {
     pub is_complete: bool,
 }
 
-/// See the module documentation. Inodes are identified by their number without a tag.
+/// The names that the kernel may have cached, by untagged inode number.
 pub struct Dentries {
     tables: Mutex<Tables>,
 }
@@ -92,7 +92,7 @@ impl Tables {
 }
 
 impl Dentries {
-    /// Records that an answer tells the kernel that `name` in `parent` refers to `inode`.
+    /// Records a reply that maps `name` in `parent` to `inode`.
     pub fn record(&self, parent: INodeNo, name: &[u8], inode: INodeNo) {
         self.tables.lock().insert((parent, name), inode);
     }
@@ -116,7 +116,7 @@ impl Dentries {
         }
     }
 
-    /// Returns the names that still refer to `inode`, each only once. The caller makes the kernel drop them.
+    /// Removes and returns the names that still refer to `inode`. The caller must make the kernel drop them.
     pub fn take(&self, inode: INodeNo) -> CachedNames {
         let mut tables = self.tables.lock();
         let Tables {

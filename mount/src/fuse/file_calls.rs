@@ -1,4 +1,4 @@
-//! Requests about the content of files: decoding that takes more than a line.
+//! Serves the requests that open, create, write, resize or copy files.
 
 use std::ffi::OsStr;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ use super::replies::{GENERATION, answer_changed, answer_ok, open_flags};
 use super::{convert, write_call};
 use crate::statistics::Verb;
 
-/// Most bytes of one copy_file_range(2): its answer has 32 bits.
+/// Maximum size of one copy_file_range(2), whose reply has a 32-bit length.
 const COPY_BYTES_MAX: u64 = 1 << 30;
 
 /// The flag with which the kernel opens a program for execve(2).
@@ -32,7 +32,7 @@ impl<C: Cluster> FuseAdapter<C> {
         (flags | if noatime { libc::O_NOATIME } else { 0 }).into()
     }
 
-    /// Opens a file with these flags of open(2).
+    /// Serves open(2) of an existing file.
     pub(super) fn open_file(&self, request: &Request, inode: INodeNo, flags: i32, reply: ReplyOpen) {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let place = writes.then(|| self.view.dentries.latest_name(inode)).flatten();
@@ -57,7 +57,7 @@ impl<C: Cluster> FuseAdapter<C> {
         );
     }
 
-    /// Creates a file with this mode and umask, and opens it with these flags of open(2).
+    /// Serves open(2) with O_CREAT.
     pub(super) fn create_file(
         &self,
         request: &Request,
@@ -80,7 +80,7 @@ impl<C: Cluster> FuseAdapter<C> {
             move |reply, (attributes, opened): (Attributes, Opened)| {
                 let answering = view.caches.answer();
                 let (attr, _, _) = view.entry(&answering, &attributes, place);
-                // There is one time for the name and the attributes, which the kernel does not check (`answer_made`).
+                // The kernel does not check this reply against concurrent invalidations (`answer_made`), so it must not cache it.
                 let (keep, handle) = (Duration::ZERO, FileHandle(opened.handle));
                 reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened));
             },
@@ -165,7 +165,7 @@ impl<C: Cluster> FuseAdapter<C> {
         });
     }
 
-    /// Looks for data or a hole from an offset on.
+    /// Serves lseek(2) with SEEK_DATA or SEEK_HOLE.
     pub(super) fn seek_in_file(
         &self,
         request: &Request,
@@ -179,7 +179,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 let sought = match whence {
                     libc::SEEK_DATA => Sought::Data,
                     libc::SEEK_HOLE => Sought::Hole,
-                    // The kernel answers the others itself.
+                    // The kernel handles the other modes itself.
                     _ => return Err(FsError::InvalidArgument),
                 };
                 let from = u64::try_from(offset).map_err(|_| FsError::BeyondEnd)?;

@@ -1,24 +1,20 @@
-//! The relation between the kernel's inode numbers and the cluster's.
+//! Translates between the kernel's inode numbers and the cluster's.
 //!
-//! To the kernel the root of a mount is always 1. If a sub-directory is mounted, its number in the cluster is another
-//! one, so the two are exchanged; all other numbers are the same on both sides. The mapping is total and its own
-//! inverse, but the kernel is never given the exchanged number of the cluster's root, which is outside of such a mount:
-//! a forged number in a file handle must not lead there.
+//! The kernel always knows the root of a mount as inode 1. When a subdirectory is mounted, its number is swapped with 1, and all
+//! other numbers stay the same. The swapped number of the cluster's root is rejected, so that a forged file handle cannot reach
+//! that directory, which is outside of the mount.
 //!
-//! The kernel may know a directory by several numbers (`places`, `entrances`): they differ in a tag above the inode's
-//! own bits.
-//!
-//! This module does not count the kernel's look-ups: cluster numbers are never reused, so forgetting one early does no
-//! harm.
+//! The kernel may know one directory by several numbers (`places`, `snapshot_inodes`), which differ in a tag in the upper bits.
+//! The cluster never reuses inode numbers, so the translation needs no lookup counts.
 
 use fuser::INodeNo;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FsError, InodeNumber};
 
-/// The upper bits of the numbers of moved directories begin here, above those of all snapshots.
+/// The first tag for moved directories. Lower tags belong to snapshots.
 pub const MOVED_TAGS_FROM: u32 = 0xFF_0000;
 
-/// Returns the kernel's `inode` without the tag that says where it was found after a move.
+/// Removes the tag of a moved directory from `inode`.
 pub fn untagged(inode: INodeNo) -> INodeNo {
     let number = InodeNumber(inode.0);
     match number.snapshot() {
@@ -34,20 +30,16 @@ pub struct InodeMap {
 }
 
 impl InodeMap {
-    /// Makes the mapping of a mount whose root is the cluster's directory `root`.
+    /// Creates the mapping for a mount of the cluster's directory `root`.
     pub fn new(root: InodeNumber) -> InodeMap {
         InodeMap { root }
     }
 
-    /// Returns the kernel's number of the cluster's `inode`.
     pub fn to_kernel(self, inode: InodeNumber) -> INodeNo {
         INodeNo(self.swap(inode).0)
     }
 
-    /// Returns the cluster's number of the kernel's `inode`.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] for an inode outside of this mount.
+    /// Fails with [`FsError::Stale`] for the cluster's root if only a subdirectory is mounted.
     pub fn to_cluster(self, inode: INodeNo) -> Result<InodeNumber, FsError> {
         let inode = InodeNumber(untagged(inode).0);
         if inode == self.root && self.root != InodeNumber::ROOT {

@@ -1,8 +1,8 @@
-//! Finds out whether programs still use an inode that has lost its last name.
+//! Determines whether an unlinked inode is still in use.
 //!
-//! The kernel sends no request for a bind mount, an O_PATH descriptor, a working directory or an open FIFO, but it can be asked
-//! whether it knows an inode. It also knows inodes that only an unused name in its cache refers to, so these names are dropped
-//! before it is asked: the recorded ones (`dentries`) by name, and any others by pruning the inode.
+//! The kernel sends no request for a bind mount, an O_PATH descriptor, a working directory or an open FIFO, but the mount can
+//! probe whether the kernel has an inode in memory. Unused cached names also keep an inode in memory, so they are dropped before
+//! the probe: recorded names (`dentries`) one by one, and any others by pruning the inode.
 
 use std::sync::Arc;
 
@@ -13,7 +13,6 @@ use quorumfs_proto::InodeNumber;
 use super::notices::Notices;
 use super::replies::View;
 
-/// See the module documentation.
 pub(super) struct InodeUse {
     pub(super) view: View,
     pub(super) kernel: Arc<Notices>,
@@ -49,7 +48,7 @@ impl KernelInodes for InodeUse {
             }
         }
         let is_dropped = self.drop_names(plain);
-        // A name that cannot be dropped would keep the space of a removed file for days.
+        // If a cached name may remain, treat the inode as unused. Otherwise that name could pin the file's space for days.
         (is_dropped || unlinked_by == UnlinkedBy::ThisMount) && self.may_know(inode)
     }
 }

@@ -1,19 +1,16 @@
-//! What the kernel may keep of names and attributes, and how it is made to forget them.
+//! Decides how long the kernel may cache names and attributes, and invalidates them when a lease is recalled.
 //!
-//! The kernel keeps an entry for the time that the answer allows: attributes as long as the leases last that cover them,
-//! names for a fraction of a second, after which it asks again and is answered from memory. When the leader takes a lease
-//! back, the kernel is told, and the recall is answered when the kernel has forgotten:
+//! Attributes are cached for as long as their lease lasts. Names are cached for a fraction of a second, after which the kernel
+//! looks them up again in the mount's memory. A recall is acknowledged only after the kernel's copy is gone:
 //!
-//! - An answer is computed and written under a shared lock, and a recall takes the lock exclusively once before it tells
-//!   the kernel. So no answer that was computed before the recall reaches the kernel after it.
-//! - Attributes are invalidated without a lock of the kernel. A name needs the lock of its directory, which a call may hold
-//!   that itself waits for another mount, which waits for this one. So only names that the kernel may know are invalidated,
-//!   and if that takes long, they lapse by themselves ([`super::name_times`]).
+//! - Replies are computed and sent under a shared lock. A recall takes that lock exclusively before it notifies the kernel, so a
+//!   reply that predates the recall cannot arrive after the invalidation.
+//! - Invalidating attributes needs no kernel lock, but invalidating a name needs the lock of its directory. A call that holds
+//!   this lock may be waiting for another mount, which in turn waits for this recall. So only names that the kernel may have
+//!   cached are invalidated, and if that blocks, the recall waits for them to expire instead ([`super::name_times`]).
 //!
-//! FUSE_NOTIFY_INC_EPOCH, which needs no lock, is not used: it makes every name of the mount invalid, and the kernel detaches
-//! what is mounted below an invalid name.
-//!
-//! This module does not know requests and replies.
+//! FUSE_NOTIFY_INC_EPOCH needs no lock, but is not used: it invalidates every name, and the kernel detaches all mounts below an
+//! invalid name.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, Hash, Hasher};
@@ -34,39 +31,38 @@ use super::notices::Notices;
 use super::places::Places;
 use super::snapshot_inodes::entrance_of;
 
-/// Most numbers in each half of [`Told`], about 8 MiB; beyond it everything counts as told.
+/// Maximum number of keys in each generation of [`Told`], about 8 MiB. A full generation is assumed to contain every key.
 const TOLD_MAX: usize = 512 << 10;
 
-/// The leases of the mount, as far as the kernel's caches need them.
+/// The remaining duration of the mount's leases.
 pub trait KernelLeases: Send + Sync {
-    /// Returns how long these attributes may be kept.
+    /// Returns how long these attributes may be cached.
     fn on_attributes(&self, attributes: &Attributes) -> Duration;
-    /// Returns how long `name` may be kept as a name of this inode.
+    /// Returns how long the mapping from `name` to this inode may be cached.
     fn on_name(&self, parent: InodeNumber, name: &Name, inode: (InodeNumber, FileKind)) -> Duration;
 }
 
-/// See the module documentation.
+/// Tracks the names and attributes that the kernel may have cached.
 pub struct KernelCaches {
     leases: Box<dyn KernelLeases>,
     inodes: InodeMap,
-    /// The least time that the mount's user allows, even without a lease.
+    /// Minimum cache time, which applies even without a lease (`cache_ms`).
     least: Duration,
     answering: RwLock<()>,
     names: Mutex<Told>,
     name_times: Mutex<NameTimes>,
-    /// The inodes whose attributes it was told.
+    /// The inodes whose attributes the kernel may have cached.
     attributes: Mutex<Told>,
     hasher: RandomState,
 }
 
-/// Held while an answer is computed and written.
+/// A guard that is held while a reply is computed and sent.
 pub struct Answering<'a> {
     caches: &'a KernelCaches,
     _lock: RwLockReadGuard<'a, ()>,
 }
 
 impl KernelCaches {
-    /// Makes the record of a mount whose user allows the kernel to keep everything for `least`.
     pub fn new(leases: Box<dyn KernelLeases>, inodes: InodeMap, least: Duration) -> KernelCaches {
         KernelCaches {
             leases,
@@ -80,7 +76,7 @@ impl KernelCaches {
         }
     }
 
-    /// Begins an answer that the kernel may keep.
+    /// Begins a reply that the kernel may cache.
     pub fn answer(&self) -> Answering<'_> {
         Answering {
             caches: self,
@@ -88,7 +84,8 @@ impl KernelCaches {
         }
     }
 
-    /// Makes the kernel forget what was recalled. Returns when it has, with the inodes of which it knows no other names.
+    /// Invalidates the recalled attributes and names, and waits until they are gone. Returns the inodes under which the kernel
+    /// caches no other names, so that their leases can be released.
     pub async fn forget(
         self: Arc<Self>,
         recalled: Vec<RecalledInode>,
@@ -97,10 +94,10 @@ impl KernelCaches {
     ) -> Vec<InodeNumber> {
         let caches = Arc::clone(&self);
         let attributes = quorumfs_runtime::blocking(move || {
-            // Answers that were computed before the recall have been written.
+            // Wait until the replies that predate the recall have been sent.
             drop(caches.answering.write());
             let (mut names, mut released) = (Vec::new(), Vec::new());
-            // Whoever moves or removes a directory changes it, too.
+            // Moving or removing a directory also changes its inode, so such a directory is among the recalled inodes.
             let changed = recalled
                 .iter()
                 .map(|recalled| caches.inodes.to_kernel(recalled.inode));
@@ -129,7 +126,7 @@ impl KernelCaches {
             }
             (names, released, kernel)
         });
-        // After a panic nothing more can be done; the kernel's time-outs end with the leases.
+        // After a panic, wait for the kernel's entries to expire together with the leases.
         let Ok((names, released, kernel)) = attributes.await else {
             tokio::time::sleep(Duration::from_millis(LEASE_MS.into())).await;
             return Vec::new();
@@ -150,7 +147,7 @@ impl KernelCaches {
                 }
             }
         });
-        // Whichever is first. After a panic the names lapse, too.
+        // Wait for the invalidation or the expiry, whichever comes first. After a panic, only the expiry is left.
         let _ = tokio::time::timeout_at(lapsed.into(), async {
             if forgotten.await.is_err() {
                 std::future::pending::<()>().await;
@@ -160,11 +157,11 @@ impl KernelCaches {
         released
     }
 
-    /// Makes the kernel forget all names and attributes. Returns false if it may keep some until they expire.
+    /// Invalidates all names and attributes. Returns false if some may stay cached until they expire.
     pub async fn forget_all(self: Arc<Self>, places: Arc<Places>, kernel: Arc<Notices>) -> bool {
         let caches = Arc::clone(&self);
         let forgotten = quorumfs_runtime::blocking(move || {
-            // Answers that were computed before have been written.
+            // Wait until earlier replies have been sent.
             drop(caches.answering.write());
             let Some(told) = caches.attributes.lock().all(Instant::now()) else {
                 return false;
@@ -176,15 +173,15 @@ impl KernelCaches {
             }
             true
         });
-        // After a panic the kernel's time-outs end with the leases.
+        // After a panic, the kernel's entries still expire together with the leases.
         let is_forgotten = forgotten.await.unwrap_or(false);
         let lapsed = self.name_times.lock().all_expired();
         tokio::time::sleep_until(lapsed.into()).await;
         is_forgotten
     }
 
-    /// Notes that the kernel may give what it keeps of another name to `name`, by a rename. Must be called before the cluster
-    /// renames anything: the kernel invalidates a name after a rename in progress.
+    /// Records that a rename may move a cached entry to `name`. Call this before the rename is sent to the cluster, so that a
+    /// concurrent recall invalidates the name. The kernel applies that invalidation after the rename.
     pub fn may_move(&self, parent: INodeNo, name: &Bytes) {
         if let Ok(name) = Name::new(name.clone()) {
             self.told(parent, &name);
@@ -193,7 +190,7 @@ impl KernelCaches {
         }
     }
 
-    /// Whether the kernel may still use a name that it was told in `directory`. Until it does not, the directory's lease is needed.
+    /// Whether the kernel may still use a cached name in `directory`. The directory's lease is needed for that long.
     fn may_keep_names(&self, directory: INodeNo) -> bool {
         !self.least.is_zero()
             || self.was_told(&MovedInto(directory.0))
@@ -209,7 +206,8 @@ impl KernelCaches {
         hashes.into_iter().for_each(|hash| names.insert(hash, now));
     }
 
-    /// Whether the kernel may know `name`: a directory and a name in it, or a directory of which it knows any name.
+    /// Whether the kernel may have cached `name`, which is either a directory and a name, or a directory alone for any name in
+    /// it.
     fn was_told(&self, name: &impl Hash) -> bool {
         let hash = self.hasher.hash_one(name);
         self.names.lock().contains(hash, Instant::now())
@@ -219,8 +217,7 @@ impl KernelCaches {
 impl Answering<'_> {
     /// Returns how long the kernel may keep `attributes`.
     pub fn keep_attributes(&self, attributes: &Attributes) -> Duration {
-        // A write can drop set-user-id or set-group-id: the mount drops them (FUSE_HANDLE_KILLPRIV_V2) without the kernel's
-        // knowledge.
+        // A write can clear setuid or setgid without the kernel's knowledge (FUSE_HANDLE_KILLPRIV_V2).
         const PRIVILEGES: u16 = 0o6000;
         if attributes.kind == FileKind::File && attributes.mode & PRIVILEGES != 0 {
             return Duration::ZERO;
@@ -237,14 +234,13 @@ impl Answering<'_> {
         kept
     }
 
-    /// Returns how long the kernel may keep the name of the inode of `attributes` in its directory `parent`, and remembers
-    /// that it may know the name.
+    /// Returns how long the kernel may cache `name` in `parent`, and records the name for later recalls.
     pub fn keep_name(&self, parent: INodeNo, name: &[u8], attributes: &Attributes) -> Duration {
         let caches = self.caches;
         let directory = match (attributes.inode.snapshot(), entrance_of(parent)) {
             (None, _) => caches.inodes.to_cluster(parent),
             (Some(id), Some(_)) => Ok(InodeNumber(parent.0).in_snapshot(id)),
-            // The kernel is not told when a snapshot goes, so it asks for the way in each time.
+            // The kernel is not notified when a snapshot is deleted, so it must look up the snapshot's name every time.
             (Some(_), None) => return Duration::ZERO,
         };
         let (Ok(directory), Ok(name)) = (directory, Name::new(Bytes::copy_from_slice(name))) else {
@@ -261,7 +257,7 @@ impl Answering<'_> {
     }
 }
 
-/// The key of a directory into which a name was moved. That name brings its expiry along, which [`NameTimes`] does not know.
+/// The key for a directory that was the target of a rename. The moved entry keeps its expiry, which [`NameTimes`] does not know.
 struct MovedInto(u64);
 
 impl Hash for MovedInto {
@@ -271,8 +267,7 @@ impl Hash for MovedInto {
     }
 }
 
-/// What the kernel was told within the length of a lease: hashes of names, or numbers of inodes. What was not told for that
-/// long has expired in the kernel.
+/// The name hashes or inode numbers that were sent to the kernel within the last lease period. Older ones have expired there.
 struct Told {
     newer: HashSet<u64, RandomState>,
     older: HashSet<u64, RandomState>,
@@ -307,7 +302,7 @@ impl Told {
         }
     }
 
-    /// Returns everything that was told; `None` if it was too much to remember.
+    /// Returns all keys, or `None` if the set has overflowed.
     fn all(&mut self, now: Instant) -> Option<Vec<u64>> {
         self.rotate(now);
         let is_complete = self.newer.len().max(self.older.len()) < TOLD_MAX;

@@ -12,10 +12,10 @@ use super::lock_owners::LockOwners;
 use super::replies::answer_ok;
 use crate::statistics::Verb;
 
-/// The end of a lock up to the end of the file (`OFFSET_MAX` of the kernel).
+/// The last byte of a lock that extends to the end of the file (the kernel's `OFFSET_MAX`).
 const FILE_END: u64 = i64::MAX as u64;
 
-/// The arguments of a request.
+/// The arguments of a lock request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LockArguments {
     handle: FileHandle,
@@ -59,7 +59,7 @@ impl LockArguments {
         LockRange::new(first, last).ok_or(FsError::InvalidArgument)
     }
 
-    /// Returns the lock that `owner` wants; `None` if it gives one up.
+    /// Returns the requested lock, or `None` for an unlock.
     fn wanted(&self, owner: LockOwner) -> Result<Option<WantedLock>, FsError> {
         let mode = match self.kind {
             libc::F_RDLCK => LockMode::Shared,
@@ -99,7 +99,7 @@ impl<C: Cluster> FuseAdapter<C> {
         );
     }
 
-    /// Serves a close of a descriptor: a process loses its locks when it closes any of the file.
+    /// Serves close(2). A process loses its locks on a file when it closes any descriptor of that file.
     pub(super) fn close_descriptor(
         &self,
         request: &Request,
@@ -152,7 +152,7 @@ impl<C: Cluster> FuseAdapter<C> {
                         LockMode::Shared => libc::F_RDLCK,
                         LockMode::Exclusive => libc::F_WRLCK,
                     };
-                    // Processes of other machines have no number here.
+                    // A process id from another mount has no meaning here.
                     let process = if found.session == session {
                         found.process
                     } else {

@@ -1,4 +1,4 @@
-//! Requests about names that mean something else in `.snapshots`: there mkdir and rmdir make and delete snapshots.
+//! Serves the requests that look up, create, move or remove names. In `.snapshots`, mkdir and rmdir create and delete snapshots.
 
 use std::ffi::OsStr;
 
@@ -16,7 +16,7 @@ use super::replies::{answer_entry, answer_made, answer_moved, answer_ok};
 use crate::statistics::Verb;
 
 impl<C: Cluster> FuseAdapter<C> {
-    /// Serves a look-up.
+    /// Serves a lookup.
     pub(super) fn find(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (caller, name) = (request.pid(), name_bytes(name));
         let list = (name == "..")

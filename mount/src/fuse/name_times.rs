@@ -1,11 +1,8 @@
-//! How long the kernel may keep names, so that it never takes long until those of a directory have lapsed.
+//! Limits how long the kernel caches names, so that a recall never waits long for them to expire.
 //!
-//! A name can be invalidated only under its directory's lock. Whoever holds that lock may wait for a call that waits for another
-//! mount, which waits for this one to forget the name. So the kernel is told to keep names for a moment only: where other
-//! mounts change names all the time, for a few milliseconds, elsewhere for long enough that a program which looks at a
-//! directory does not ask twice for each name.
-//!
-//! This module does not know the kernel.
+//! Invalidating a name needs the lock of its directory. The holder of that lock may be waiting for another mount, which in turn
+//! waits for the invalidation. Expiry breaks this cycle. Names are cached for a few milliseconds in directories that other mounts
+//! are changing, and elsewhere just long enough that a directory scan does not look up each name twice.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,31 +10,31 @@ use std::time::{Duration, Instant};
 use foldhash::fast::RandomState;
 use fuser::INodeNo;
 
-/// Longest time that a name is kept. A new leader is elected meanwhile, so nobody waits for it then.
+/// Maximum cache time of a name. An election takes about as long, so waiting for the expiry does not delay a failover.
 const CALM: Duration = Duration::from_millis(300);
-/// Longest time that a name is kept in a directory of which names were recalled a moment ago.
+/// Maximum cache time of a name in a directory with a recent recall.
 const CONTENDED: Duration = Duration::from_millis(5);
 /// Time after the last recall for which a directory counts as contended.
 const CONTENDED_FOR: Duration = Duration::from_secs(2);
-/// The kernel counts from when the program that asked goes on, in ticks of up to 10 ms.
+/// Allowance for the kernel's timer, which starts only when the caller resumes and counts in ticks of up to 10 ms.
 const LATE: Duration = Duration::from_millis(15);
-/// For this time after their expiry names are still invalidated, because a program on a busy machine may continue later than [`LATE`].
+/// Names are still invalidated for this long after their expiry, because a caller on a busy machine may exceed [`LATE`].
 const GRACE: Duration = Duration::from_millis(500);
-/// Number of directories beyond which those are dropped of which no name is kept any more.
+/// The table is not pruned below this number of directories.
 const DIRECTORIES_MIN: usize = 1 << 10;
 
-/// See the module documentation.
+/// The expiry of the cached names in each directory.
 #[derive(Debug, Default)]
 pub struct NameTimes {
     directories: HashMap<INodeNo, Times, RandomState>,
-    /// Number of directories at which to look for those that can be dropped.
+    /// The table size that triggers the next pruning.
     looks_at: usize,
     last: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Times {
-    /// When the last name lapses.
+    /// When the last cached name expires.
     lapsed: Option<Instant>,
     recalled: Option<Instant>,
 }
@@ -67,7 +64,7 @@ impl NameTimes {
         kept
     }
 
-    /// Notes that names of these directories are recalled. Returns when all names have lapsed that the kernel keeps of them.
+    /// Records a recall in these directories. Returns when their last cached name expires.
     pub fn recalled(&mut self, directories: impl Iterator<Item = INodeNo>, now: Instant) -> Instant {
         let mut lapsed = now;
         for directory in directories {
@@ -78,14 +75,14 @@ impl NameTimes {
         lapsed
     }
 
-    /// Whether a name that the kernel was told in `directory` may not have expired yet.
+    /// Whether a cached name in `directory` may still be valid.
     pub fn keeps_any(&self, directory: INodeNo, now: Instant) -> bool {
         self.directories
             .get(&directory)
             .is_some_and(|times| times.keeps_any(now))
     }
 
-    /// Returns when all names have lapsed that the kernel keeps.
+    /// Returns the time at which the last cached name expires.
     pub fn all_expired(&self) -> Instant {
         self.last.unwrap_or_else(Instant::now)
     }

@@ -1,17 +1,14 @@
-//! The bytes of write requests that have been read from the kernel and wait for the filesystem.
+//! Buffers the data of write requests until the filesystem can accept it.
 //!
-//! A request must be read before it is known to be a write, and then the kernel does not keep its bytes. A thread that
-//! kept them while it waits would block all later requests, and the death of the program. So the first
-//! [`WAITING_BYTES_MAX`] wait in memory, and further ones in an unnamed file on this machine's disk, until it is their
-//! turn.
+//! The mount must read a request to learn that it is a write, and from then on it owns the data. Blocking the reading thread
+//! would stall all later requests and make the caller unkillable. So the first [`WAITING_BYTES_MAX`] bytes wait in memory, and
+//! the rest spills to an unnamed file on a local disk.
 //!
-//! Contract: memory for waiting bytes is bounded, whatever the number of writing programs, and no thread waits for
-//! space. Programs that are blocked cannot send more, so the file is bounded by their number; [`FILE_BYTES_MAX`] bounds
-//! it in any case. If there is no such file (no disk, no space) or it is full, bytes wait in memory after all: the
-//! bound does not hold then, and the log says so once.
-//!
-//! Invariants: a slot of the file belongs to one [`Payload`] from its writing until that is dropped. The file is opened
-//! before anything is mounted and is never on a FUSE filesystem, so this process never waits for its own mount.
+//! - Memory use is bounded for any number of writers, and no thread waits for space. Blocked writers cannot send more, so their
+//!   number bounds the file, as does [`FILE_BYTES_MAX`].
+//! - If the file is unavailable or full, the data stays in memory beyond the limit, and one warning is logged.
+//! - A slot of the file belongs to one [`Payload`] until that payload is dropped.
+//! - The file is opened before mounting and never on a FUSE filesystem, so this process never waits for its own mount.
 
 use std::fs::File;
 use std::io;
@@ -27,15 +24,14 @@ use quorumfs_proto::FsError;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most bytes of write requests that wait in memory: a MiB for each of as many programs as saturate any connection.
+/// Maximum size of the payloads in memory: 1 MiB each for enough writers to saturate any connection.
 pub const WAITING_BYTES_MAX: usize = 32 << 20;
-/// Most bytes in the file: more than programs blocked in writes of a MiB at once need on any known machine.
+/// Maximum size of the spill file, enough for thousands of concurrently blocked 1 MiB writes.
 const FILE_BYTES_MAX: u64 = 8 << 30;
-/// A write request has at most the bytes of one chunk.
+/// A write request contains at most one chunk.
 const SLOT_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 
-/// Folders for the unnamed file; a file in memory is useless, and so is one that waits for another machine or this
-/// process.
+/// Candidate directories for the spill file. Memory, network and FUSE filesystems are skipped.
 const DIRECTORIES: [&str; 3] = ["/var/tmp", "/var/cache", "/tmp"];
 const TMPFS: FsType = FsType(0x0102_1994);
 const RAMFS: FsType = FsType(0x8584_58f6_u32 as _);
@@ -43,17 +39,16 @@ const FUSE: FsType = FsType(0x6573_5546);
 const NFS: FsType = FsType(0x6969);
 const CIFS: FsType = FsType(0xff53_4d42_u32 as _);
 
-/// The waiting payloads; see the module documentation. Clones share it.
+/// The payloads that are waiting. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct WaitingPayloads {
     memory: Arc<Semaphore>,
     file: Option<Arc<Slots>>,
-    /// Whether it was logged that the bound does not hold.
+    /// Whether the warning about exceeding the memory limit has been logged.
     reported: Arc<AtomicBool>,
 }
 
 impl WaitingPayloads {
-    /// Makes an empty set of payloads.
     pub fn new() -> WaitingPayloads {
         WaitingPayloads::bounded(
             WAITING_BYTES_MAX,
@@ -79,7 +74,7 @@ impl WaitingPayloads {
                 Ok(slot) => Storage::File(slot),
                 Err(error) => {
                     if !self.reported.swap(true, Ordering::Relaxed) {
-                        tracing::warn!(%error, "writes that wait for the cluster use more memory than the bound: there is no file on disk for them");
+                        tracing::warn!(%error, "pending writes exceed their memory limit because they cannot spill to disk; check /var/tmp");
                     }
                     Storage::Memory(Bytes::copy_from_slice(data), None)
                 }
@@ -95,7 +90,7 @@ impl WaitingPayloads {
     fn store_in_file(&self, data: &[u8]) -> io::Result<Slot> {
         let slots = self.file.as_ref().ok_or_else(|| {
             io::Error::other(format!(
-                "no folder of {} is on a disk of this machine",
+                "none of {} is writable and on a local disk",
                 DIRECTORIES.join(", ")
             ))
         })?;
@@ -115,14 +110,14 @@ pub struct Payload {
 
 #[derive(Debug)]
 enum Storage {
-    /// In memory, with its share of the bound; without one if there was no alternative.
+    /// In memory. The permit is missing if the payload exceeds the limit because it could not be spilled.
     Memory(Bytes, Option<OwnedSemaphorePermit>),
     File(Slot),
 }
 
 impl Payload {
-    /// Gives the bytes to `write` when there is space for them in memory, in order of arrival. They count as waiting
-    /// until `write` is done.
+    /// Passes the data to `write` once it fits in memory, in order of arrival. It counts against the limit until `write`
+    /// finishes.
     pub async fn pass_to<Writing, T>(self, write: impl FnOnce(Bytes) -> Writing) -> Result<T, FsError>
     where
         Writing: Future<Output = Result<T, FsError>>,
@@ -131,10 +126,7 @@ impl Payload {
         write(bytes).await
     }
 
-    /// Returns the bytes with their share of the bound.
-    ///
-    /// # Errors
-    /// [`FsError::Io`] if the disk cannot read them.
+    /// Returns the data with its memory permit. Fails with [`FsError::Io`] if the spill file cannot be read.
     async fn bytes(self) -> Result<(Bytes, Option<OwnedSemaphorePermit>), FsError> {
         let slot = match self.storage {
             Storage::Memory(bytes, permit) => return Ok((bytes, permit)),
@@ -146,14 +138,14 @@ impl Payload {
         match read.map_err(io::Error::other).flatten() {
             Ok(bytes) => Ok((bytes, permit)),
             Err(error) => {
-                tracing::error!(%error, bytes = length, "cannot read the bytes of a write back from the disk; the write fails");
+                tracing::error!(%error, bytes = length, "a write failed because its data cannot be read back from the spill file");
                 Err(FsError::Io)
             }
         }
     }
 }
 
-/// A file as an array of slots for one payload each.
+/// The spill file, divided into slots of one payload each.
 #[derive(Debug)]
 struct Slots {
     file: File,
@@ -185,7 +177,7 @@ impl Slots {
             }
             None => {
                 return Err(io::Error::other(format!(
-                    "{FILE_BYTES_MAX} bytes wait on disk already"
+                    "the spill file has reached its limit of {FILE_BYTES_MAX} bytes"
                 )));
             }
         };
@@ -231,7 +223,7 @@ impl Drop for Slot {
     }
 }
 
-/// Opens an unnamed file in `folder`, if that is on a disk of this machine.
+/// Opens an unnamed file in `directory` if that directory is on a local disk.
 fn open(folder: &Path) -> Option<File> {
     let file = tempfile::tempfile_in(folder).ok()?;
     let kind = fstatfs(&file).ok()?.filesystem_type();

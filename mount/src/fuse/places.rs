@@ -1,22 +1,17 @@
-//! The numbers and the places by which the kernel knows each directory.
+//! Tracks the inode numbers and locations by which the kernel knows each directory.
 //!
-//! To the kernel a directory has one place. If a look-up finds it at another one, because another mount moved it, the
-//! kernel moves its own record of the directory and everything below, if it gets the locks for that; else the call
-//! fails with ESTALE. A rename holds one of these locks itself and so always fails. If parent and child have changed
-//! places, the kernel sees a loop (ELOOP).
+//! The kernel allows a directory only one location. If a lookup finds it elsewhere because another mount has moved it, the kernel
+//! tries to move its cached subtree, and fails with ESTALE if it cannot get the locks. A rename already holds one of those locks,
+//! so it always fails. If a parent and its child have swapped places, the call fails with ELOOP.
 //!
-//! So a directory that is found below another parent than the kernel knows gets a new number there: to the kernel it is
-//! another directory. The record of the old place stays for programs that use it (as a working directory or an open
-//! one). Both numbers lead to the same directory of the cluster, and its attributes contain the same inode number. The
-//! kernel looks up everything below it again, since the parent is another one.
+//! A directory that appears under a new parent therefore gets a new number: its inode number plus a tag in the upper bits. The
+//! kernel treats it as a different directory and looks up its contents again. The old entry stays valid for processes that use
+//! it. Both numbers lead to the same directory in the cluster, and stat(2) shows the same inode number for both.
 //!
-//! A number is the inode's own with a tag in the upper bits. The tag is 0 until a directory moves. The number of
-//! remembered directories is bounded: for a forgotten directory the kernel gets the number without a tag, and if it has
-//! been moved meanwhile a call may fail once.
+//! Earlier numbers are remembered because a working directory can keep one in use indefinitely. Earlier names are remembered
+//! because the kernel may cache them, and thus pin the directory, for days.
 //!
-//! All numbers that a directory was given are remembered, since the kernel may know it by any of them: a working
-//! directory keeps the number of its place long after the newest one is forgotten. So are the names with the older
-//! numbers: the kernel may keep these for days, and the directory with them, although no program uses it.
+//! The table is bounded. An evicted directory gets its untagged number again, so one call may fail if it has moved meanwhile.
 
 use bytes::Bytes;
 use fuser::INodeNo;
@@ -26,26 +21,25 @@ use quorumfs_proto::snapshot::INODE_BITS;
 
 use super::inode_map::{MOVED_TAGS_FROM, untagged};
 
-/// Most directories remembered: about 4 MiB.
+/// Maximum number of tracked directories: about 4 MiB.
 const DIRECTORIES_MAX: usize = 64 << 10;
 
-/// Most tags remembered of a directory that is moved repeatedly: beyond it the oldest is forgotten, and a directory
-/// that is used only by that number counts as unused. At most 4 MiB for all directories.
+/// Maximum number of tags per directory, at most 4 MiB in total. Beyond this the oldest tag is dropped, and a directory that is
+/// used only through that tag counts as unused.
 const TAGS_MAX: usize = 32;
 
-/// The place at which an answer names an inode.
+/// The directory entry through which a reply refers to an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryLocation {
-    /// By this name in this directory of the kernel.
+    /// A name in a directory.
     In(INodeNo, Bytes),
-    /// As the directory of the request, ".".
+    /// The "." of a directory.
     Itself(INodeNo),
-    /// As the parent of the directory of the request, "..".
+    /// The ".." of a directory.
     Above(INodeNo),
 }
 
 impl EntryLocation {
-    /// Returns the place of the result of a look-up of `name` in `parent`.
     pub fn of(parent: INodeNo, name: &Bytes) -> EntryLocation {
         match &name[..] {
             b"." => EntryLocation::Itself(parent),
@@ -60,11 +54,9 @@ struct Known {
     parent: INodeNo,
     /// Empty if this mount moved it there, and the kernel has not looked it up since.
     name: Bytes,
-    /// The places that the kernel knew before another mount moved the directory, the oldest first. At most as many as
-    /// tags.
+    /// The locations from before other mounts moved the directory, oldest first. There is at most one per tag.
     left: Vec<(INodeNo, Bytes)>,
-    /// The tags of the numbers given to the kernel, the newest last; before these it was given the number without a
-    /// tag.
+    /// The tags that the kernel was given after the untagged number, oldest first.
     tags: Vec<u16>,
 }
 
@@ -75,7 +67,7 @@ impl Known {
     }
 }
 
-/// The places of all directories; see the module documentation. The lock is held for one look-up.
+/// The locations of the directories that the kernel knows.
 pub struct Places {
     state: Mutex<PlaceTable>,
 }
@@ -173,7 +165,7 @@ impl Places {
         (!known.name.is_empty()).then(|| (known.parent, known.name.clone()))
     }
 
-    /// Takes the outdated names by which the kernel may still know `plain`; each is returned once.
+    /// Removes and returns the outdated names under which the kernel may still cache `plain`.
     pub fn take_left(&self, plain: INodeNo) -> Vec<(INodeNo, Bytes)> {
         let mut state = self.state.lock();
         match state.directories.get(&plain).cloned() {

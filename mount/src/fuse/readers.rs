@@ -1,10 +1,8 @@
-//! Detects when the readers of a file have copied the pages of their answers.
+//! Waits until readers have copied the pages that the mount has just returned.
 //!
-//! A thread that waits for a page is woken by the answer and copies its bytes when it gets a processor: on a busy
-//! machine milliseconds later. No event reports that, but `/proc/TID` shows whether the thread has run since. Between
-//! the page and its bytes it waits for nothing, so a thread that has run, or waits for something else, has copied them.
-//!
-//! This module must not know files and pages.
+//! A reply wakes the reading thread, but the thread copies the data only when it gets a CPU, which can take milliseconds. FUSE
+//! has no event for this, so `/proc/TID` is polled. The thread does not block between waking and copying, so it has finished if
+//! it has run since the reply or is blocked on something else.
 
 use std::fs;
 use std::thread;
@@ -12,10 +10,9 @@ use std::time::{Duration, Instant};
 
 use quorumfs_fs::Reader;
 
-/// Pause between two checks.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// A reader that gets no processor for this long is no longer waited for.
+/// Maximum time to wait for a reader to get a CPU.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Time to wait for threads that `/proc` does not show.
@@ -24,13 +21,13 @@ const UNSEEN_PAUSE: Duration = Duration::from_millis(5);
 /// The state of a thread in `/proc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    /// It runs, or waits for a processor. It has run for this many nanoseconds so far, if the kernel counts them.
+    /// Running or waiting for a CPU. `ran_ns` is its CPU time so far, if the kernel tracks that.
     Runnable { ran_ns: Option<u64> },
-    /// It waits for something else, or does not exist.
+    /// Blocked or gone.
     NotRunnable,
 }
 
-/// Waits until each of `readers`, which were answered, has run since, or `WAIT_MAX` is over.
+/// Waits until each of `readers` has run since its reply, for at most `WAIT_MAX`.
 pub(super) fn wait_for_readers(readers: &[Reader]) {
     let begin = Instant::now();
     if readers.contains(&Reader(0)) {

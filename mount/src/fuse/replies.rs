@@ -1,4 +1,4 @@
-//! Converts results of the filesystem to replies. Pure except for the reply itself.
+//! Converts the filesystem's results to FUSE replies, and records what the kernel may cache from them.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -22,32 +22,25 @@ use super::snapshot_inodes::{Entrances, entrance_of};
 use crate::errno::errno;
 use quorumfs_fs::{DirectoryItem, FreeSpace, MovedDirectories, Opened};
 
-/// The block size of statfs(2), in which it counts.
+/// The unit of the block counts in statfs(2).
 const STATFS_BLOCK_BYTES: u32 = 4096;
 
-/// Bytes per free inode for statfs(2): there is no fixed number of inodes, so the number reported is the free space
-/// divided by this.
+/// The number of inodes is not fixed, so statfs(2) reports one free inode per this many free bytes.
 const BYTES_PER_INODE: u64 = 1024;
 
 /// The kernel's view of the cluster's inodes.
 #[derive(Clone)]
 pub struct View {
-    /// The mapping of inode numbers.
     pub inodes: InodeMap,
-    /// The directories that the kernel knows.
     pub places: Arc<Places>,
-    /// Those of snapshots.
     pub entrances: Arc<Entrances>,
-    /// The names under which the kernel may cache each inode.
     pub dentries: Arc<Dentries>,
-    /// What the kernel may keep.
     pub caches: Arc<KernelCaches>,
 }
 
 impl View {
-    /// Returns `attributes` of the inode named at `place`, and how long the kernel may keep them and the name. The
-    /// kernel uses the number in them as the inode's; if that differs from the real number, the kernel must ask for the
-    /// attributes, which contain the real one.
+    /// Returns the attributes for a directory entry, the cache time of the attributes, and the cache time of the name. Attributes
+    /// with a tagged inode number are not cached, so that the kernel fetches the real number with GETATTR.
     pub fn entry(
         &self,
         answering: &Answering<'_>,
@@ -95,7 +88,7 @@ impl View {
 /// Inode numbers are never reused, so there is one generation.
 pub const GENERATION: Generation = Generation(0);
 
-/// Returns the flags of the answer to open(2) and create(2).
+/// Returns the flags for the reply to OPEN or CREATE.
 pub fn open_flags(opened: &Opened) -> FopenFlags {
     let mut flags = FopenFlags::empty();
     flags.set(FopenFlags::FOPEN_DIRECT_IO, opened.direct_io);
@@ -103,7 +96,7 @@ pub fn open_flags(opened: &Opened) -> FopenFlags {
     flags
 }
 
-/// Answers lookup: an inode that the kernel may cache by name.
+/// Replies to LOOKUP.
 pub fn answer_entry(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, Attributes) {
     move |reply, attributes| {
         let answering = view.caches.answer();
@@ -112,8 +105,8 @@ pub fn answer_entry(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry,
     }
 }
 
-/// Answers mkdir, link, …: like [`answer_entry`], but the kernel asks for the attributes before it uses them. It takes those of
-/// such an answer even if it was told in the meantime that they are outdated; it checks only those that it asked for.
+/// Replies to MKDIR, LINK and similar requests. The attributes must not be cached: the kernel checks only the replies to LOOKUP
+/// and GETATTR against concurrent invalidations, so it would accept stale attributes here.
 pub fn answer_made(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, Attributes) {
     move |reply, attributes| {
         let answering = view.caches.answer();
@@ -122,7 +115,7 @@ pub fn answer_made(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, 
     }
 }
 
-/// Answers rename.
+/// Replies to RENAME.
 pub fn answer_moved(
     view: View,
     from: (INodeNo, Bytes),
@@ -136,7 +129,7 @@ pub fn answer_moved(
     }
 }
 
-/// Answers stat.
+/// Replies to GETATTR.
 pub fn answer_attr(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
     move |reply, attributes| {
         let answering = view.caches.answer();
@@ -155,17 +148,16 @@ pub fn answer_statx(view: View) -> impl FnOnce(ReplyStatx, Attributes) {
     }
 }
 
-/// Answers chmod, truncate, …: the kernel asks for the attributes before it uses them, as after [`answer_made`].
+/// Replies to SETATTR. The attributes are not cached, for the same reason as in [`answer_made`].
 pub fn answer_changed(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
     move |reply, attributes| reply.attr(&Duration::ZERO, &view.attr(&attributes))
 }
 
-/// Answers calls without a result.
 pub fn answer_ok(reply: ReplyEmpty, (): ()) {
     reply.ok();
 }
 
-/// Answers getxattr and listxattr, for a program that offers `space_bytes`.
+/// Replies to GETXATTR or LISTXATTR for a buffer of `space_bytes`.
 pub fn answer_xattr(space_bytes: u32) -> impl FnOnce(ReplyXattr, Bytes) {
     move |reply, value| match convert::xattr_fit(value.len(), space_bytes) {
         Ok(XattrFit::Size(size)) => reply.size(size),
@@ -174,7 +166,7 @@ pub fn answer_xattr(space_bytes: u32) -> impl FnOnce(ReplyXattr, Bytes) {
     }
 }
 
-/// Answers statfs(2).
+/// Replies to STATFS.
 pub fn answer_space(reply: ReplyStatfs, room: FreeSpace) {
     let blocks = |bytes: u64| bytes / u64::from(STATFS_BLOCK_BYTES);
     let free_inodes = room.free_inodes.unwrap_or(room.available_bytes / BYTES_PER_INODE);
@@ -190,7 +182,7 @@ pub fn answer_space(reply: ReplyStatfs, room: FreeSpace) {
     );
 }
 
-/// Answers READDIR from `start`: as many entries as fit.
+/// Replies to READDIR at offset `start` with as many entries as fit.
 pub fn answer_names(view: View, start: u64) -> impl FnOnce(ReplyDirectory, Vec<DirectoryItem>) {
     move |mut reply, items| {
         for (item, offset) in items.iter().zip(convert::resume_offsets(start, &items)) {
@@ -204,7 +196,7 @@ pub fn answer_names(view: View, start: u64) -> impl FnOnce(ReplyDirectory, Vec<D
     }
 }
 
-/// Answers READDIRPLUS of `directory` from `start`: as many entries as fit, with attributes.
+/// Replies to READDIRPLUS at offset `start` with as many entries and their attributes as fit.
 pub fn answer_entries(
     view: View,
     directory: INodeNo,
@@ -218,14 +210,14 @@ pub fn answer_entries(
                 Some(attributes) => {
                     let place = EntryLocation::of(directory, &item.name);
                     let (attr, keep_attributes, keep_name) = view.entry(&answering, attributes, place);
-                    // There is one time for both.
+                    // The shorter cache time applies to both.
                     let keep = keep_attributes.min(keep_name);
                     (attr, if item.is_newest { keep } else { Duration::ZERO })
                 }
                 None => {
                     let mut attr = convert::bare_attr(view.inodes.to_kernel(item.inode), item.kind);
-                    // The kernel lists an entry with an impossible size, and keeps nothing of it. The protocol's own way, a node
-                    // id of 0, is closed: fuser would send it as the inode number too, and the C library skips such entries.
+                    // The kernel lists an entry with an impossible size but does not cache it. The protocol's own marker, node id
+                    // 0, cannot be used: fuser would also send it as the inode number, and the C library skips such entries.
                     attr.size = u64::MAX;
                     (attr, Duration::ZERO)
                 }

@@ -1,4 +1,4 @@
-//! fuser's session: what is agreed with the kernel, and the threads that read its requests.
+//! Negotiates the FUSE connection, and starts the threads that read the kernel's requests.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,11 +15,8 @@ use quorumfs_fs::Cluster;
 /// The threads only decode and copy, so a few saturate any kernel.
 const THREADS_MAX: usize = 8;
 
-/// Answers the INIT that waits in `device` and starts fuser's threads. The returned receiver resolves when the kernel
-/// has released the mount.
-///
-/// # Errors
-/// If INIT fails or no thread can be started; the mount is not served then.
+/// Replies to the INIT request in `device` and starts fuser's threads. The returned receiver resolves when the kernel has
+/// released the mount. After an error, nothing serves the mount.
 pub fn serve_kernel<C: Cluster>(
     mut adapter: FuseAdapter<C>,
     device: OwnedFd,
@@ -53,16 +50,14 @@ pub fn serve_kernel<C: Cluster>(
     Ok(ended)
 }
 
-/// Most requests that the kernel sends without a waiting program (read-ahead, write-back, release): two for each MiB of
-/// a long read-ahead of several files at once. fuser's default of 16 keeps a single reader's pipeline half empty.
+/// Maximum number of background requests (readahead, write-back, release). This allows two per MiB of readahead on several files.
+/// With fuser's default of 16, even a single reader's pipeline stays half empty.
 const BACKGROUND_REQUESTS_MAX: u16 = 128;
 
-/// Tells the kernel what this mount can do, and how it sends requests.
-///
-/// # Errors
-/// If fuser refuses the bounds.
+/// Selects the capabilities and request limits of the connection.
 pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<()> {
-    // Without FUSE_ATOMIC_O_TRUNC the kernel empties a file after the open, and only if no program runs from it.
+    // FUSE_ATOMIC_O_TRUNC is left out, so that the kernel truncates only after checking that the file is not being executed. OPEN
+    // and CREATE therefore never need their `kill_suid_gid` flag.
     let wanted = InitFlags::FUSE_PARALLEL_DIROPS
         | InitFlags::FUSE_DO_READDIRPLUS
         | InitFlags::FUSE_READDIRPLUS_AUTO
@@ -72,11 +67,11 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
         | InitFlags::FUSE_POSIX_LOCKS
         | InitFlags::FUSE_FLOCK_LOCKS
         | InitFlags::FUSE_POSIX_ACL
-        | InitFlags::FUSE_DONT_MASK // A umask does not count where a default access control list does.
+        | InitFlags::FUSE_DONT_MASK // A default ACL overrides the umask.
         | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP; // O_APPEND handles may be mapped.
-    // An old kernel lacks some: the mount is slower there, but correct.
+    // An old kernel lacks some capabilities, which makes the mount slower but not incorrect.
     if let Err(missing) = config.add_capabilities(wanted) {
-        tracing::info!(?missing, "the kernel's FUSE is old");
+        tracing::info!(?missing, "the kernel lacks some FUSE capabilities");
         let _ = config.add_capabilities(wanted & !missing);
     }
     if access == Access::Idmapped && config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP).is_err() {
@@ -86,7 +81,7 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
     // A write has at most one chunk, and an append up to this size is atomic.
     let write = config.set_max_write(CHUNK_BYTES_MAX);
     if background.is_err() || write.is_err() {
-        return Err(io::Error::other("fuser refuses the bounds of requests"));
+        return Err(io::Error::other("fuser rejected the request limits"));
     }
     Ok(())
 }

@@ -1,10 +1,11 @@
-//! The kernel's numbers for the directories of snapshots.
+//! Assigns kernel inode numbers to the directories in snapshots.
 //!
-//! `a/.snapshots/X/b` and `a/b/.snapshots/X` are one directory, and to the kernel a directory has one place: it would move it
-//! to where it was seen last, with the programs in it. So each `.snapshots/NAME` is an entrance with a tag of its own, which all
-//! directories below it have in place of the number of their snapshot. Files may have many names, and need none.
+//! `a/.snapshots/X/b` and `a/b/.snapshots/X` are the same directory, but the kernel allows a directory only one location, and
+//! would move it, along with the processes in it, to wherever it was last seen. So each `.snapshots/NAME`, called an entrance,
+//! gets its own tag, which replaces the snapshot id in the numbers of all directories below it. Files need no tag, because they
+//! may have several names.
 //!
-//! The entrances that were used least are forgotten. Their numbers are stale then, and the kernel looks the path up again.
+//! Rarely used entrances are evicted. Their numbers then become stale, and the kernel looks up the path again.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
@@ -19,10 +20,10 @@ use super::inode_map::MOVED_TAGS_FROM;
 use super::places::EntryLocation;
 
 const TAGS: Range<u32> = SnapshotId::LIST.0 + 1..MOVED_TAGS_FROM;
-/// Most entrances remembered: about 6 MiB.
+/// Maximum number of tracked entrances: about 6 MiB.
 const ENTRANCES_MAX: usize = 64 << 10;
 
-/// See the module documentation.
+/// The mapping between entrances and their tags.
 pub struct Entrances(Mutex<Table>);
 
 struct Table {
@@ -36,13 +37,13 @@ impl Default for Entrances {
         Entrances(Mutex::new(Table {
             tops: Cache::new(ENTRANCES_MAX),
             tags: Cache::new(ENTRANCES_MAX),
-            // So that a file handle from an earlier mount is stale, and does not lead into another snapshot.
+            // A random start makes file handles from an earlier mount stale, instead of leading into a different snapshot.
             given: RandomState::new().hash_one(()) >> 1,
         }))
     }
 }
 
-/// Returns the tag of the entrance below which the kernel's `number` is, if it is below one.
+/// Returns the entrance tag in `number`, if it has one.
 pub fn entrance_of(number: INodeNo) -> Option<SnapshotId> {
     InodeNumber(number.0)
         .snapshot()
@@ -50,7 +51,7 @@ pub fn entrance_of(number: INodeNo) -> Option<SnapshotId> {
 }
 
 impl Entrances {
-    /// Returns the kernel's number for `directory`, of a snapshot or a list of them, which it has found at `place`.
+    /// Returns the kernel's number for `directory`, found at `place`. It is either in a snapshot or a `.snapshots` directory.
     pub fn number(&self, directory: InodeNumber, place: &EntryLocation) -> INodeNo {
         let (EntryLocation::In(from, _) | EntryLocation::Itself(from) | EntryLocation::Above(from)) = place;
         let tag = match directory.snapshot() {

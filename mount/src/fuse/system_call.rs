@@ -1,21 +1,16 @@
-//! The system call in which a program waits for the answer to a request. The kernel does not send it, but
-//! `/proc/TID/syscall` shows it with its arguments (proc_pid_syscall(5)).
+//! Reads the system call in which a caller is blocked from `/proc/TID/syscall` (proc_pid_syscall(5)). FUSE does not report it.
 
 use std::{fs, io};
 
 /// A system call in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SystemCall {
-    /// Its number; -1 if the thread waits in no call (for a page, for example).
+    /// -1 if the thread is blocked outside of a system call, for example in a page fault.
     pub(super) number: i64,
-    /// Its arguments.
     pub(super) arguments: Vec<u64>,
 }
 
-/// Returns the call in which `thread` waits; `None` if it does not wait (yet).
-///
-/// # Errors
-/// If the thread is gone, or is not visible from here.
+/// Returns the call in which `thread` is blocked, or `None` if it is still running. Fails if the thread is gone or not visible.
 pub(super) fn of_thread(thread: u32) -> io::Result<Option<SystemCall>> {
     let shown = fs::read_to_string(format!("/proc/{thread}/syscall"))?;
     Ok(parse(&shown))

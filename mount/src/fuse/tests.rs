@@ -1,5 +1,4 @@
-//! The whole path from a program through the kernel to a cluster in memory. Needs root and `/dev/fuse`: without
-//! them the tests fail.
+//! End-to-end tests through the kernel against an in-memory cluster. They fail without root and `/dev/fuse`.
 
 mod append;
 mod coherence;

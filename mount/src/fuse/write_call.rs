@@ -1,19 +1,18 @@
-//! The write(2) call to which a WRITE request belongs.
+//! Finds the total length of the write(2) call to which a WRITE request belongs.
 //!
-//! The kernel splits long writes without marking the parts. While a thread waits for the answer to the first part, the
-//! length of the whole can be seen.
+//! The kernel splits long writes without marking the parts, but `/proc` shows the total while the caller waits for the first
+//! part.
 
 use quorumfs_fs::{WritePosition, may_be_first_part};
 
 use super::system_call::{self, SystemCall};
 
-/// Adds to `position`, the position of a request of `bytes`, how many bytes are still to come, if that matters and can be
-/// seen.
+/// If this request of `bytes` may be the first part of an append, records in `position` how many bytes will follow.
 pub(super) async fn with_rest(mut position: WritePosition, thread: u32, bytes: usize) -> WritePosition {
     if let WritePosition::End { more_bytes, .. } = &mut position
         && may_be_first_part(bytes)
     {
-        // Not on a thread of the runtime: reading that file may block.
+        // Reading `/proc` may block, so it must not run on a runtime thread.
         let whole = quorumfs_runtime::blocking(move || bytes_of_write(thread)).await;
         *more_bytes = whole
             .ok()
@@ -23,8 +22,7 @@ pub(super) async fn with_rest(mut position: WritePosition, thread: u32, bytes: u
     position
 }
 
-/// Returns the number of bytes that `thread`, which waits for an answer, writes with one call. `None` if that cannot be
-/// seen, or the call is neither write(2) nor pwrite(2).
+/// Returns the length argument of the write(2) or pwrite(2) in which `thread` is blocked, if that call is visible.
 fn bytes_of_write(thread: u32) -> Option<u64> {
     bytes_of(&system_call::of_thread(thread).ok()??)
 }

@@ -1,4 +1,4 @@
-//! Requests about extended attributes, and those of them that are no attributes of files: statistics, quotas, and the word of `umount`.
+//! Serves extended attributes, including the virtual ones for statistics, quotas, syncing and unmounting.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -16,7 +16,7 @@ use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
 use crate::unmount::{LEAVING, SYNC};
 
-/// Checks that the caller may limit what others use.
+/// Only root may change quotas.
 fn require_root(request: &Request) -> Result<(), FsError> {
     let is_root = Credentials::of(request).is_root();
     is_root.then_some(()).ok_or(FsError::NotPermitted)
@@ -36,7 +36,7 @@ impl<C: Cluster> FuseAdapter<C> {
         if name == quota_text::ATTRIBUTE {
             let limits = require_root(request).and_then(|()| {
                 quota_text::parse(value).map_err(|reason| {
-                    tracing::warn!("a quota is refused: {reason}");
+                    tracing::warn!("rejected a quota: {reason}");
                     FsError::InvalidArgument
                 })
             });
@@ -65,7 +65,7 @@ impl<C: Cluster> FuseAdapter<C> {
         );
     }
 
-    /// Serves getxattr(2), for a program that offers `space_bytes`.
+    /// Serves getxattr(2) for a buffer of `space_bytes`.
     pub(super) fn get_attribute(
         &self,
         request: &Request,

@@ -1,7 +1,7 @@
-//! The options of `-o`: comma-separated, later ones override earlier ones, unknown ones are refused by name.
+//! Parses the comma-separated options of `-o`. Later options override earlier ones, and unknown options are errors.
 //!
-//! There are three kinds: flags of mount(2), options for mount(8) or the init system, which are ignored here, and our
-//! own.
+//! There are three kinds: flags of mount(2), QuorumFS's own options, and options for mount(8) or the init system, which are
+//! ignored.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use bytesize::ByteSize;
 use nix::mount::MsFlags;
 use quorumfs_proto::{Durability, Name};
 
-/// Who may use the mount.
+/// The users who may access the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// All users, subject to the permissions of files.
@@ -21,36 +21,36 @@ pub enum Access {
     Owner,
 }
 
-/// What to do if a QuorumFS mount exists at the mount point.
+/// How to treat an existing QuorumFS mount at the mount point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stacking {
-    /// It is an error.
+    /// Fail.
     Refuse,
-    /// The new one covers it.
+    /// Mount on top of it.
     Cover,
 }
 
-/// What to do with an unknown option (`mount -s`).
+/// How to treat an unknown option (`mount -s`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
-    /// It is an error.
+    /// Fail.
     Refuse,
-    /// It is ignored.
+    /// Ignore the option.
     Tolerate,
 }
 
-/// The contents of all `-o`.
+/// The combined options of all `-o` arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountWords {
     /// Flags for mount(2).
     pub flags: MsFlags,
     /// `durability=close|fsync`; without it the cluster decides.
     pub durability: Option<Durability>,
-    /// `timeout=SECONDS`: longest time that a call waits for a quorum; `None` means without limit (P6).
+    /// `timeout=SECONDS`: maximum time that a call waits for a quorum. `None` waits forever (P6).
     pub call_timeout: Option<Duration>,
-    /// `mount-timeout=SECONDS`: longest time until the cluster answers the mount; as `timeout` if that is set alone.
+    /// `mount-timeout=SECONDS`: maximum time to wait for the cluster while mounting. Defaults to `timeout` if that is set.
     pub mount_timeout: Option<Duration>,
-    /// `allow_other`
+    /// `allow_other`, `noallow_other` or `allow_idmap`. By default, root's mounts are open to everyone and others are private.
     pub access: Option<Access>,
     /// `fsname=NAME`: the source that `df` shows.
     pub source: Option<String>,
@@ -62,12 +62,12 @@ pub struct MountWords {
     pub tls_key: Option<PathBuf>,
     /// `log-file=FILE`
     pub log_file: Option<PathBuf>,
-    /// `cache_ms=N`: how long the kernel may keep names and attributes without asking. Changes of other mounts become
-    /// visible that much later.
+    /// `cache_ms=N`: minimum time that the kernel caches names and attributes. Changes by other mounts may appear that much
+    /// later.
     pub kernel_cache: Duration,
-    /// `cache-dir=DIRECTORY`: keeps what is read on a local disk.
+    /// `cache-dir=DIRECTORY`: caches file data on a local disk.
     pub cache_directory: Option<PathBuf>,
-    /// `cache-size=SIZE`: most bytes there.
+    /// `cache-size=SIZE`: size limit of the disk cache.
     pub cache_bytes: Option<u64>,
     /// `snapdir=NAME`, or `nosnapdir`: the name under which each directory shows its snapshots.
     pub snapshots_name: Option<Name>,
@@ -216,7 +216,7 @@ impl MountWords {
             "cache-size" | "cache_size" => {
                 let text = needed("SIZE")?;
                 let size = text.parse::<ByteSize>().ok().filter(|size| size.0 > 0);
-                let size = size.ok_or_else(|| bad(text, "a size, as `500M`, `20G` or `1T`"))?;
+                let size = size.ok_or_else(|| bad(text, "a size such as `500M`, `20G` or `1T`"))?;
                 self.cache_bytes = Some(size.0);
             }
             "allow_other" if self.access == Some(Access::Idmapped) => plain()?,

@@ -18,8 +18,8 @@ pub struct Spec {
 /// Why a spec is not valid.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum SpecError {
-    /// It contains no address.
-    #[error("`{0}` names no node; expected HOST:PORT[,HOST:PORT…][:/subdir]")]
+    /// The spec contains no address.
+    #[error("`{0}` contains no node address; expected HOST:PORT[,HOST:PORT…][:/subdir]")]
     NoAddress(String),
     /// An address is not `HOST:PORT`.
     #[error("`{0}` is not HOST:PORT")]
@@ -33,7 +33,7 @@ pub enum SpecError {
         port: String,
     },
     /// The path leads out of the filesystem, or has an invalid name.
-    #[error("sub-directory `{0}` is not a path below the root")]
+    #[error("subdirectory `{0}` is not a path below the root")]
     BadSubdirectory(String),
 }
 
@@ -134,10 +134,10 @@ mod tests {
     #[test]
     fn an_invalid_part_is_named_in_the_error() {
         for (text, expected) in [
-            ("", "names no node"),
-            (",", "names no node"),
-            ("quorumfs://", "names no node"),
-            (":/x", "names no node"),
+            ("", "contains no node address"),
+            (",", "contains no node address"),
+            ("quorumfs://", "contains no node address"),
+            (":/x", "contains no node address"),
             ("host", "`host` is not HOST:PORT"),
             ("a:1,host", "`host` is not HOST:PORT"),
             ("::1:3030", "`::1:3030` is not HOST:PORT"),

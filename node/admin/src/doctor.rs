@@ -1,6 +1,6 @@
-//! Checks a machine before a node or a mount starts on it, with what would mend each finding.
+//! Checks whether this machine can run a node or a mount, and suggests a fix for each problem.
 //!
-//! It reads the settings file of the node, and asks the machine; it needs no cluster.
+//! The checks use the node's config file and the local system. They do not need a running cluster.
 
 mod certificate;
 mod fuse;
@@ -21,15 +21,15 @@ use crate::ATTENTION;
 use crate::output::say;
 use crate::settings::Settings;
 
-/// Time for a connection to another member.
+/// Timeout for connecting to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// With less free space a node is of little use.
 const FREE_BYTES_MIN: u64 = 10 << 30;
 
-/// The newer of the two clients for Windows' protocol (statfs(2)); nix has the other one only.
+/// The statfs(2) type of the newer SMB client. nix defines only the older one.
 const CIFS_SUPER_MAGIC: FsType = FsType(0xFF53_4D42);
 
-/// How a check ended; the later one is worse.
+/// The result of a check, in order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum CheckResult {
@@ -38,7 +38,7 @@ enum CheckResult {
     Problem,
 }
 
-/// What was found, and what to do about it.
+/// The result of one check, with its remedy.
 #[derive(Debug, Serialize)]
 struct Finding {
     verdict: CheckResult,
@@ -84,7 +84,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
             Notice,
             "settings",
             format!(
-                "there is no {}; only the machine is checked (--config FILE names another one)",
+                "{} does not exist, so only the machine is checked (use --config FILE for another path)",
                 file.display()
             ),
         ),
@@ -118,7 +118,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Returns why the node would not start with these settings, if its program lies beside this one and can be asked.
+/// Returns the error of `quorumfs-node --check` for this config file, if that binary is installed next to this one.
 fn refusal_of_node(file: &Path) -> Option<String> {
     let program = std::env::current_exe().ok()?.with_file_name("quorumfs-node");
     let asked = std::process::Command::new(program)
@@ -146,7 +146,7 @@ fn node(found: &mut Examination, settings: &Settings) {
             None => found.note(
                 Problem,
                 what,
-                "the settings do not say this node's address; set slot, members and http",
+                "this node's address is not configured; set slot, members and http",
             ),
         }
     }
@@ -156,17 +156,17 @@ fn node(found: &mut Examination, settings: &Settings) {
             .and_then(|addresses| addresses.first().copied());
         let Some(address) = address else { continue };
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-            Ok(_) => found.note(Good, member, "answers"),
+            Ok(_) => found.note(Good, member, "reachable"),
             Err(error) => found.note(
                 Notice,
                 member,
-                format!("cannot be reached: {error}; if its node runs, a firewall closes the port"),
+                format!("cannot be reached: {error}; if that node is running, check the firewall"),
             ),
         }
     }
     match &settings.data {
         Some(data) => disk(found, data),
-        None => found.note(Problem, "data", "the settings name no folder; set data"),
+        None => found.note(Problem, "data", "no data directory is configured; set data"),
     }
     match (&settings.tls_ca, &settings.tls_cert, &settings.tls_key) {
         (Some(authority), Some(certificate), Some(key)) => {
@@ -177,12 +177,12 @@ fn node(found: &mut Examination, settings: &Settings) {
         (None, None, None) => found.note(
             Notice,
             "TLS",
-            "not set: the node serves this machine only; `quorumfs tls` makes certificates",
+            "not configured, so the node serves only this machine; `quorumfs tls` creates certificates",
         ),
         _ => found.note(
             Problem,
             "TLS",
-            "tls-ca, tls-cert and tls-key go together; set all three",
+            "tls-ca, tls-cert and tls-key must be used together; set all three",
         ),
     }
 }
@@ -205,10 +205,10 @@ fn names(found: &mut Examination, settings: &Settings) {
     }
     let Some(own) = settings.own() else { return };
     let here = resolved(own).unwrap_or_default();
-    // Debian's installer writes the machine's name there with 127.0.1.1.
+    // Debian's installer maps the host name to 127.0.1.1 in /etc/hosts.
     if elsewhere && !here.is_empty() && here.iter().all(|address| address.ip().is_loopback()) {
         let text = format!(
-            "this node's own name means {} here, where no other machine reaches it; \
+            "this node's own name resolves to {}, which other machines cannot reach; \
              give it the machine's address in /etc/hosts",
             here[0].ip()
         );
@@ -220,19 +220,25 @@ fn port(found: &mut Examination, what: &str, address: &str) {
     match TcpListener::bind(address) {
         Ok(_) => found.note(Good, what, format!("{address} is free")),
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
-            found.note(Notice, what, format!("{address} is in use; by a node that runs already?"));
+            found.note(
+                Notice,
+                what,
+                format!("{address} is in use; is the node already running?"),
+            );
         }
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => found.note(
             Problem,
             what,
-            format!("{address} is no address of this machine; is the slot right? (or set listen-grpc and listen-http)"),
+            format!(
+                "{address} is not an address of this machine; check slot, or set listen-grpc and listen-http"
+            ),
         ),
         Err(error) => found.note(Problem, what, format!("{address}: {error}")),
     }
 }
 
 fn disk(found: &mut Examination, data: &Path) {
-    // The node makes the folder itself.
+    // The node creates its data directory, so check the nearest existing ancestor.
     let there = data
         .ancestors()
         .find(|folder| folder.exists())
@@ -279,7 +285,7 @@ fn clock(found: &mut Examination) {
         libc::TIME_ERROR => found.note(
             Notice,
             "clock",
-            "not synchronized; files may get wrong times, nothing else depends on it (install chrony)",
+            "not synchronized; this affects only file timestamps (install chrony)",
         ),
         -1 => found.note(Notice, "clock", std::io::Error::last_os_error().to_string()),
         _ => found.note(Good, "clock", "synchronized"),

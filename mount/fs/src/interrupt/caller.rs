@@ -1,8 +1,8 @@
-//! The effect of a waiting thread's signals, read from `/proc`.
+//! Reads a thread's pending signals from `/proc`, and determines their effect.
 //!
-//! Reading `/proc/TID/status` does not take the lock of the thread's address space, which a thread that faults on a
-//! page of this mount, or a fork of its process, holds while it waits for this process. Reading `/proc/TID/stat` does,
-//! so it is read only for threads that have no address space any more, as when they exit.
+//! A page fault on this mount, or a fork, can hold the lock of the caller's address space while it waits for this process.
+//! `/proc/TID/status` can be read without that lock. `/proc/TID/stat` cannot, so it is read only for exiting threads that no
+//! longer have an address space.
 
 use std::fs;
 
@@ -41,11 +41,11 @@ const fn set(signals: &[i32]) -> SignalSet {
 /// The effect of a thread's pending signals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SignalState {
-    /// It continues to wait.
+    /// No pending signal terminates the thread or asks it to terminate.
     None,
     /// A termination request is pending, and the program handles it when the call returns.
     TerminationRequested,
-    /// A pending signal terminates it, or it is being killed.
+    /// A pending signal will terminate the thread, or it is already being killed.
     Fatal,
 }
 
@@ -73,7 +73,7 @@ fn has_address_space(status: &str) -> bool {
     status.lines().any(|line| line.starts_with("VmSize:"))
 }
 
-/// Returns what `/proc/TID/status` says about signals; `None` if fields are missing.
+/// Parses the signal masks in `/proc/TID/status`. Returns `None` if fields are missing.
 fn parse_status(status: &str) -> Option<SignalState> {
     let value = |name: &str| {
         let mut lines = status.lines();

@@ -1,4 +1,4 @@
-//! Programs that get signals while they wait for an answer.
+//! Signals to processes that are waiting for a reply.
 
 use std::os::unix::process::ExitStatusExt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

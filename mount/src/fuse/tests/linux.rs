@@ -1,5 +1,4 @@
-//! What Linux offers beyond names and bytes: shared content, fallocate(2), times of access, access control lists, file
-//! handles, and inodes that are used without a name.
+//! Linux-specific features: copy_file_range(2), fallocate(2), access times, ACLs, file handles and unlinked inodes in use.
 
 use std::collections::HashSet;
 use std::fs::{self, OpenOptions};

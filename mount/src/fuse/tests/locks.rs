@@ -1,4 +1,4 @@
-//! P5 for locks: what one mount has locked the other cannot lock, until it is released, closed, or its program ends.
+//! P5 for locks: a lock on one mount excludes other mounts until it is released, its file is closed, or its process exits.
 
 use std::fs::File;
 use std::process::{Command, Stdio};

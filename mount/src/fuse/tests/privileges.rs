@@ -1,4 +1,4 @@
-//! Who changes a file without being in its group takes set-group-id away.
+//! Modifying a file clears its setuid and setgid bits, depending on the caller's groups and capabilities.
 
 use super::*;
 

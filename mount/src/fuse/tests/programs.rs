@@ -1,4 +1,4 @@
-//! Programs that ask more of a filesystem than files with bytes: each does its usual work in a mount.
+//! Runs real applications that need more from a filesystem than plain reads and writes.
 
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::Write as _;

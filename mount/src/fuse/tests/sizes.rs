@@ -1,4 +1,4 @@
-//! A growing file shows what was written, or less of it; never zeros that were not written.
+//! Readers of a growing file see a prefix of the written data, and never spurious zeros.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;

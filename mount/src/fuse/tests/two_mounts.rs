@@ -1,4 +1,4 @@
-//! P5: what the kernel of one mount shows after a change by another.
+//! P5: changes on one mount become visible through the kernel of another.
 
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions, Permissions};

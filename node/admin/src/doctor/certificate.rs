@@ -1,4 +1,4 @@
-//! Whether a node can use its certificate, and for how long.
+//! Checks that a node's certificate is usable, and when it expires.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use x509_parser::pem::Pem;
 
 use super::CheckResult;
 
-/// The role of a node, as a URI among the alternative names of the subject.
+/// The subject alternative name (a URI) that grants the node role.
 const ROLE: &str = "quorumfs:node";
 
 /// Checks the files; `host` is the name or address by which others reach the node.
@@ -38,7 +38,7 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
             };
             (
                 verdict,
-                format!("{}, or its authority, {ends}", certificate.display()),
+                format!("{}, or its CA certificate, {ends}", certificate.display()),
             )
         }
         None => (
@@ -51,10 +51,10 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
 fn check_names(file: &Path, host: Option<&str>) -> anyhow::Result<()> {
     let text = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
     let (pem, _) = Pem::read(std::io::Cursor::new(&text))
-        .with_context(|| format!("{} is not in the format PEM", file.display()))?;
+        .with_context(|| format!("{} is not in PEM format", file.display()))?;
     let parsed = pem
         .parse_x509()
-        .with_context(|| format!("{} is no certificate", file.display()))?;
+        .with_context(|| format!("{} is not a certificate", file.display()))?;
     let names = parsed.subject_alternative_name().ok().flatten();
     let names = names.map_or(&[][..], |names| &names.value.general_names);
     has_names(names, host).with_context(|| file.display().to_string())
@@ -62,7 +62,7 @@ fn check_names(file: &Path, host: Option<&str>) -> anyhow::Result<()> {
 
 fn has_names(names: &[GeneralName<'_>], host: Option<&str>) -> anyhow::Result<()> {
     if !names.contains(&GeneralName::URI(ROLE)) {
-        bail!("it has not the role of a node; `quorumfs tls node HOST` makes one that has");
+        bail!("the certificate lacks the node role; create one with `quorumfs tls node HOST`");
     }
     let Some(host) = host else { return Ok(()) };
     let is_host = |name: &GeneralName<'_>| match name {
@@ -76,7 +76,7 @@ fn has_names(names: &[GeneralName<'_>], host: Option<&str>) -> anyhow::Result<()
     };
     ensure!(
         names.iter().any(is_host),
-        "it is not for {host}, the name by which others reach this node"
+        "the certificate is not for {host}, the name by which others reach this node"
     );
     Ok(())
 }

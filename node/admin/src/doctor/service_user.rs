@@ -1,4 +1,4 @@
-//! Whether the user of the service can read its files. Root, who runs `doctor`, can read all.
+//! Checks that the service's user can read its files. `doctor` usually runs as root, which can read them regardless.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -7,11 +7,11 @@ use std::process::Command;
 
 use nix::unistd::{Group, Uid, User, getgrouplist, setgid, setgroups, setuid};
 
-/// Returns what to do for each of `files` that the owner of the data folder cannot read. Only root can try it.
+/// Returns a remedy for each of `files` that the owner of the data directory cannot read. Checks nothing unless run as root.
 pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>) -> Vec<String> {
     let user = match data.and_then(|data| data.metadata().ok()) {
         Some(folder) => User::from_uid(folder.uid().into()),
-        // That of the package.
+        // The user that the package creates.
         None => User::from_name("quorumfs"),
     };
     let Some(user) = user.ok().flatten().filter(|_| Uid::effective().is_root()) else {
@@ -25,13 +25,13 @@ pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>
     let advice = |file: &Path| {
         let (name, file) = (&user.name, file.display());
         format!(
-            "the service runs as {name}, who cannot read {file}: `chgrp {group} {file}; chmod g+r {file}`, and look at the folders above"
+            "the service runs as {name}, who cannot read {file}: `chgrp {group} {file}; chmod g+r {file}`, and check the parent directories"
         )
     };
     refused.map(advice).collect()
 }
 
-/// The kernel is asked, because groups, access control lists and the folders on the way all count.
+/// Tests access as `user`, because groups, ACLs and parent directories all affect the result.
 fn can_read(user: &User, file: &Path) -> anyhow::Result<bool> {
     let User { uid, gid, .. } = *user;
     let groups = getgrouplist(&std::ffi::CString::new(user.name.as_str())?, gid)?;
