@@ -96,7 +96,7 @@ up() {
     [[ $nodes =~ ^[1357]$ ]] || fail "--nodes takes 1, 3, 5 or 7, not $nodes"
     data=$(cd "$called_from" && realpath -m "${given_data:-$state/data}")
     mount=$(cd "$called_from" && realpath -m "${given_mount:-$state/mnt}") made=()
-    for folder in "$state" "$data" "$mount"; do [ -d "$folder" ] || { mkdir -p "$folder"; made=("$folder" "${made[@]}"); }; done
+    for directory in "$state" "$data" "$mount"; do [ -d "$directory" ] || { mkdir -p "$directory"; made=("$directory" "${made[@]}"); }; done
     grpc_port=${QUORUMFS_GRPC_PORT:-3030} http_port=${QUORUMFS_HTTP_PORT:-8081}
     declare -p data mount made nodes grpc_port http_port | sed 's/^declare/declare -g/' >"$settings"
   elif [ -n "$given_data$given_mount$given_nodes" ]; then

@@ -20,7 +20,7 @@ mod lock_calls;
 mod lock_owners;
 mod name_calls;
 mod name_times;
-mod notices;
+mod notifications;
 mod payloads;
 mod places;
 mod readers;
@@ -56,9 +56,7 @@ use convert::SetAttrFields;
 use lock_calls::LockArguments;
 
 use quorumfs_fs::{Cluster, Order, Reader, spawn_commit};
-use replies::{
-    answer_attr, answer_entries, answer_names, answer_ok, answer_space, answer_statx, answer_xattr,
-};
+use replies::{reply_attr, reply_entries, reply_names, reply_ok, reply_space, reply_statx, reply_xattr};
 
 pub use adapter::FuseAdapter;
 pub use session::serve_kernel;
@@ -88,7 +86,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::GetAttributes, request, reply),
             move |fs| async move { fs.attributes(inode?, handle.map(u64::from)).await },
-            answer_attr(self.view.clone()),
+            reply_attr(self.view.clone()),
         );
     }
 
@@ -105,7 +103,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::GetAttributes, request, reply),
             move |fs| async move { fs.attributes(inode?, handle.map(u64::from)).await },
-            answer_statx(self.view.clone()),
+            reply_statx(self.view.clone()),
         );
     }
 
@@ -197,7 +195,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::Unlink, request, reply),
             move |fs| async move { fs.unlink(parent?, &name).await },
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -368,7 +366,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::Syncfs, request, reply),
             |fs| spawn_commit(async move { fs.commit_all().await }),
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -383,7 +381,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::Fsync, request, reply),
             move |fs| async move { fs.fsync(handle.0).await },
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -427,7 +425,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
                 fs.read_directory(handle.0, offset, EntryDetail::Name, LISTING_BYTES)
                     .await
             },
-            answer_names(view, offset),
+            reply_names(view, offset),
         );
     }
 
@@ -446,7 +444,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
                 fs.read_directory(handle.0, offset, EntryDetail::Attributes, LISTING_BYTES)
                     .await
             },
-            answer_entries(view, inode, offset),
+            reply_entries(view, inode, offset),
         );
     }
 
@@ -461,7 +459,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::ReleaseDirectory, request, reply),
             move |fs| async move { fs.release_directory(handle.0) },
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -477,7 +475,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::FsyncDirectory, request, reply),
             move |fs| async move { fs.fsync_directory(inode?).await },
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -486,7 +484,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::Space, request, reply),
             move |fs| async move { fs.room(inode?).await },
-            answer_space,
+            reply_space,
         );
     }
 
@@ -515,7 +513,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
                 let names = fs.list_xattrs(inode?).await?;
                 Ok(Bytes::from(convert::joined_xattr_names(&names)))
             },
-            answer_xattr(size),
+            reply_xattr(size),
         );
     }
 

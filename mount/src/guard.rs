@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
-use crate::mountpoint::call_apart;
+use crate::mountpoint::call_in_child;
 
 /// The usual mount point of `fusectl`, which lists the FUSE connections.
 const CONNECTIONS: &CStr = c"/sys/fs/fuse/connections";
@@ -42,7 +42,7 @@ impl Guard {
         let file = CString::new(format!("{connection}/abort"))?;
         // SAFETY: these are plain system calls, which touch no memory but their own and `file`.
         let process = unsafe {
-            call_apart(|| {
+            call_in_child(|| {
                 // Open the file now, which binds it to this connection. The kernel reuses connection numbers, so opening it later
                 // could abort a different mount.
                 let abort = open_control(&file);

@@ -276,7 +276,7 @@ impl Mounted {
     }
 
     /// Unmounts this mount, but never another one on the same directory. Blocks while the kernel writes back dirty pages, so
-    /// requests must be served meanwhile. If they are not, this process can still exit (see [`unmount_apart`]).
+    /// requests must be served meanwhile. If they are not, this process can still exit (see [`unmount_in_child`]).
     pub fn unmount(&self, urgency: Urgency) -> Result<Unmounting, MountPointError> {
         let mounts = mounts()?;
         match topmost(&mounts, &self.path) {
@@ -305,7 +305,7 @@ impl Mounted {
 
 /// Unmounts `path`, through `fusermount3` if this process lacks the privilege.
 fn unmount(path: &Path, flags: MntFlags) -> io::Result<()> {
-    match unmount_apart(path, flags | MntFlags::UMOUNT_NOFOLLOW) {
+    match unmount_in_child(path, flags | MntFlags::UMOUNT_NOFOLLOW) {
         Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::unmount(path, flags),
         result => result,
     }
@@ -313,10 +313,10 @@ fn unmount(path: &Path, flags: MntFlags) -> io::Result<()> {
 
 /// Calls umount2(2) in a child process. A thread that waits for a reply from its own process cannot be killed while `/dev/fuse`
 /// is open, and the thread itself keeps the device open, so the process could never exit.
-fn unmount_apart(path: &Path, flags: MntFlags) -> io::Result<()> {
+fn unmount_in_child(path: &Path, flags: MntFlags) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: umount2 is a plain system call and touches no memory but `path`.
-    let child = unsafe { call_apart(|| libc::umount2(path.as_ptr(), flags.bits())) }?;
+    let child = unsafe { call_in_child(|| libc::umount2(path.as_ptr(), flags.bits())) }?;
     loop {
         match waitpid(child, None) {
             Ok(status) => return outcome_of(status),
@@ -330,7 +330,7 @@ fn unmount_apart(path: &Path, flags: MntFlags) -> io::Result<()> {
 ///
 /// # Safety
 /// Other threads are running, so `call` may only do what is safe in a signal handler.
-pub(crate) unsafe fn call_apart(call: impl FnOnce() -> libc::c_int) -> io::Result<Pid> {
+pub(crate) unsafe fn call_in_child(call: impl FnOnce() -> libc::c_int) -> io::Result<Pid> {
     // SAFETY: close_range and _exit are plain system calls, and the caller guarantees that `call` is safe.
     match unsafe { nix::unistd::fork() }? {
         ForkResult::Child => unsafe {
@@ -345,7 +345,7 @@ pub(crate) unsafe fn call_apart(call: impl FnOnce() -> libc::c_int) -> io::Resul
     }
 }
 
-/// Converts the exit status of a child that [`call_apart`] started.
+/// Converts the exit status of a child that [`call_in_child`] started.
 fn outcome_of(status: WaitStatus) -> io::Result<()> {
     match status {
         WaitStatus::Exited(_, 0) => Ok(()),
@@ -362,7 +362,7 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut answer = MaybeUninit::<libc::statfs>::uninit();
     // SAFETY: statfs is a plain system call and touches no memory but `path` and `answer`.
-    let child = unsafe { call_apart(|| libc::statfs(path.as_ptr(), answer.as_mut_ptr())) }?;
+    let child = unsafe { call_in_child(|| libc::statfs(path.as_ptr(), answer.as_mut_ptr())) }?;
     let begin = Instant::now();
     loop {
         match waitpid(child, Some(WaitPidFlag::WNOHANG)) {

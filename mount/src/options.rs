@@ -15,7 +15,7 @@ use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 mod mount_options;
 mod spec;
 
-pub use mount_options::{Access, KERNEL_FLAGS, MountWords, OptionError, Stacking, Unknown};
+pub use mount_options::{Access, KERNEL_FLAGS, MountOptions, OptionError, Stacking, Unknown};
 pub use spec::{Spec, SpecError};
 
 /// Default size limit of the disk cache.
@@ -33,7 +33,7 @@ pub struct MountRequest {
     /// The source that `df` shows.
     pub source: String,
     /// The options of `-o`, and the flags that stand for them.
-    pub options: MountWords,
+    pub options: MountOptions,
     /// Maximum time to wait for the cluster while mounting.
     pub mount_timeout: Duration,
     /// Files for TLS, if it is used.
@@ -166,24 +166,24 @@ impl MountRequest {
 
 impl PlainArguments {
     fn into_request(self) -> Result<MountRequest, Usage> {
-        let mut words = MountWords::default();
+        let mut options = MountOptions::default();
         for list in &self.options {
-            words.read(list, Unknown::Refuse)?;
+            options.read(list, Unknown::Refuse)?;
         }
         // A flag overrides the equivalent option in `-o`.
         if self.read_only {
-            words.read("ro", Unknown::Refuse)?;
+            options.read("ro", Unknown::Refuse)?;
         }
         for (key, value) in [("timeout", &self.timeout), ("durability", &self.durability)] {
             if let Some(value) = value {
-                words.read(&format!("{key}={value}"), Unknown::Refuse)?;
+                options.read(&format!("{key}={value}"), Unknown::Refuse)?;
             }
         }
-        words.tls_ca = self.tls_ca.or(words.tls_ca);
-        words.tls_cert = self.tls_cert.or(words.tls_cert);
-        words.tls_key = self.tls_key.or(words.tls_key);
-        words.log_file = self.log_file.or(words.log_file);
-        let mut request = request_of(&self.spec, self.directory, words)?;
+        options.tls_ca = self.tls_ca.or(options.tls_ca);
+        options.tls_cert = self.tls_cert.or(options.tls_cert);
+        options.tls_key = self.tls_key.or(options.tls_key);
+        options.log_file = self.log_file.or(options.log_file);
+        let mut request = request_of(&self.spec, self.directory, options)?;
         request.foreground = self.foreground;
         request.verbose = self.verbose;
         Ok(request)
@@ -197,11 +197,11 @@ impl HelperArguments {
         } else {
             Unknown::Refuse
         };
-        let mut words = MountWords::default();
+        let mut options = MountOptions::default();
         for list in &self.options {
-            words.read(list, unknown)?;
+            options.read(list, unknown)?;
         }
-        let mut request = request_of(&self.spec, self.directory, words)?;
+        let mut request = request_of(&self.spec, self.directory, options)?;
         request.dry_run = self.fake;
         request.verbose = self.verbose;
         request.namespace = self.namespace;
@@ -209,26 +209,26 @@ impl HelperArguments {
     }
 }
 
-fn request_of(spec: &str, directory: PathBuf, words: MountWords) -> Result<MountRequest, Usage> {
+fn request_of(spec: &str, directory: PathBuf, options: MountOptions) -> Result<MountRequest, Usage> {
     // The source of a remount is not used, and may be an arbitrary `fsname`.
-    let parsed = if words.remount {
+    let parsed = if options.remount {
         Ok(Spec::default())
     } else {
         spec.parse()
     };
-    if words.cache_bytes.is_some() && words.cache_directory.is_none() {
+    if options.cache_bytes.is_some() && options.cache_directory.is_none() {
         return Err(Usage::Invalid("cache-size needs cache-dir".to_owned()));
     }
     Ok(MountRequest {
-        source: words.source.clone().unwrap_or_else(|| spec.to_owned()),
+        source: options.source.clone().unwrap_or_else(|| spec.to_owned()),
         spec: parsed.map_err(|error| Usage::Invalid(error.to_string()))?,
         directory,
-        mount_timeout: words
+        mount_timeout: options
             .mount_timeout
-            .or(words.call_timeout)
+            .or(options.call_timeout)
             .unwrap_or(MOUNT_TIMEOUT),
-        tls: tls_files(&words)?,
-        options: words,
+        tls: tls_files(&options)?,
+        options,
         foreground: false,
         verbose: false,
         dry_run: false,
@@ -236,14 +236,14 @@ fn request_of(spec: &str, directory: PathBuf, words: MountWords) -> Result<Mount
     })
 }
 
-fn tls_files(words: &MountWords) -> Result<Option<TlsFiles>, Usage> {
-    let identity = match (words.tls_cert.clone(), words.tls_key.clone()) {
+fn tls_files(options: &MountOptions) -> Result<Option<TlsFiles>, Usage> {
+    let identity = match (options.tls_cert.clone(), options.tls_key.clone()) {
         (Some(certificate), Some(key)) => Some(IdentityFiles { certificate, key }),
         (None, None) => None,
         (Some(_), None) => return Err(Usage::Invalid("tls-cert needs tls-key".to_owned())),
         (None, Some(_)) => return Err(Usage::Invalid("tls-key needs tls-cert".to_owned())),
     };
-    match (words.tls_ca.clone(), identity) {
+    match (options.tls_ca.clone(), identity) {
         (Some(authority), identity) => Ok(Some(TlsFiles { authority, identity })),
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Usage::Invalid(
@@ -323,8 +323,8 @@ mod tests {
     fn flags_and_options_are_equivalent() {
         let flags =
             parse("quorumfs-mount a:1 /m --read-only --timeout 7 --durability fsync --tls-ca /ca").unwrap();
-        let words = parse("quorumfs-mount a:1 /m -o ro,timeout=7,durability=fsync,tls-ca=/ca").unwrap();
-        assert_eq!(flags, words);
+        let options = parse("quorumfs-mount a:1 /m -o ro,timeout=7,durability=fsync,tls-ca=/ca").unwrap();
+        assert_eq!(flags, options);
     }
 
     #[test]

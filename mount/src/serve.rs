@@ -67,10 +67,10 @@ pub enum ServeError {
     #[error("cannot mount: {0}")]
     Connect(ConnectError),
     /// The cache on a local disk cannot be used.
-    #[error("cannot use the cache directory {}: {error}", folder.display())]
+    #[error("cannot use the cache directory {}: {error}", directory.display())]
     DiskCache {
         /// The cache directory.
-        folder: PathBuf,
+        directory: PathBuf,
         /// The cause of the failure.
         error: io::Error,
     },
@@ -317,9 +317,9 @@ impl<C: Cluster> Service<C> {
     }
 }
 
-fn open_disk_cache(folder: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
-    DiskCache::open(folder, bytes_max.unwrap_or(CACHE_BYTES_MAX)).map_err(|error| ServeError::DiskCache {
-        folder: folder.to_owned(),
+fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
+    DiskCache::open(directory, bytes_max.unwrap_or(CACHE_BYTES_MAX)).map_err(|error| ServeError::DiskCache {
+        directory: directory.to_owned(),
         error: match error.kind() {
             io::ErrorKind::WouldBlock => io::Error::new(error.kind(), "another mount uses it"),
             _ => error,
@@ -364,14 +364,14 @@ async fn start(
     if request.options.claims_root {
         claim_root(&filesystem).await.map_err(ServeError::ClaimRoot)?;
     }
-    let edge = FuseAdapter::new(
+    let adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
         root,
         request.options.kernel_cache,
         tasks,
         tokio::runtime::Handle::current(),
     );
-    let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&edge.statistics));
+    let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&adapter.statistics));
     client.set_statistics_source(move || {
         let filesystem = counted.upgrade();
         let filesystem = filesystem.as_ref();
@@ -388,7 +388,7 @@ async fn start(
         } else {
             Access::Owner
         });
-    let noatime = Arc::clone(&edge.noatime);
+    let noatime = Arc::clone(&adapter.noatime);
     noatime.store(
         request
             .options
@@ -398,7 +398,7 @@ async fn start(
     );
     let (mounted, device) = mount_point.mount(&request.source, request.options.flags, access)?;
     // From here on accesses to the directory wait for this process, so nothing may block in between.
-    let ended = match serve_kernel(edge, device, access) {
+    let ended = match serve_kernel(adapter, device, access) {
         Ok(ended) => ended,
         Err(error) => {
             // The mount is not served, so it must not stay.

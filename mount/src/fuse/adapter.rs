@@ -23,9 +23,9 @@ use super::inode_map::InodeMap;
 use super::inode_use::InodeUse;
 use super::kernel_caches::{KernelCaches, KernelLeases};
 use super::lock_owners::LockOwners;
-use super::notices::Notices;
+use super::notifications::Notifications;
 use super::payloads::WaitingPayloads;
-use super::replies::{View, answer_xattr};
+use super::replies::{View, reply_xattr};
 use crate::errno::errno;
 use crate::options::Access;
 use crate::statistics::{Statistics, Verb, attribute_value};
@@ -104,7 +104,7 @@ impl<C: Cluster> KernelLeases for Leases<C> {
 struct KernelHolder<C: Cluster> {
     filesystem: Weak<Filesystem<C>>,
     view: View,
-    kernel: Arc<Notices>,
+    kernel: Arc<Notifications>,
 }
 
 impl<C: Cluster> LeaseHolder for KernelHolder<C> {
@@ -164,8 +164,8 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 
     /// Lets the filesystem invalidate the kernel's caches and find out which unlinked inodes are still in use.
-    pub(super) fn attach_notices(filesystem: &Arc<Filesystem<C>>, view: View, notices: Notices) {
-        let kernel = Arc::new(notices);
+    pub(super) fn attach_kernel(filesystem: &Arc<Filesystem<C>>, view: View, notifications: Notifications) {
+        let kernel = Arc::new(notifications);
         filesystem.share_leases_with(Box::new(KernelHolder {
             filesystem: Arc::downgrade(filesystem),
             view: view.clone(),
@@ -176,12 +176,12 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 
     /// Replies to a read of [`ATTRIBUTE`](crate::statistics::ATTRIBUTE).
-    pub(super) fn answer_statistics(&self, space_bytes: u32, reply: ReplyXattr) {
+    pub(super) fn reply_statistics(&self, space_bytes: u32, reply: ReplyXattr) {
         let filesystem = &self.filesystem;
         let report = self
             .statistics
             .report(filesystem.cache_statistics(), filesystem.dirty_bytes());
-        answer_xattr(space_bytes)(reply, attribute_value(&report).into());
+        reply_xattr(space_bytes)(reply, attribute_value(&report).into());
     }
 
     /// Translates a kernel inode number to the cluster's.
@@ -190,14 +190,14 @@ impl<C: Cluster> FuseAdapter<C> {
         in_snapshot.unwrap_or_else(|| self.view.inodes.to_cluster(inode))
     }
 
-    /// Runs `work` and gives its result to `answer`, or its error to the kernel.
+    /// Runs `work` and gives its result to `respond`, or its error to the kernel.
     pub(super) fn serve<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
         call: Call<'_, Reply>,
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
-        answer: impl FnOnce(Reply, Value) + Send + 'static,
+        respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
-        self.run(call, |_| 0, work, answer, |_, _| ());
+        self.run(call, |_| 0, work, respond, |_, _| ());
     }
 
     /// Like [`FuseAdapter::serve`], for requests that transfer data. `moved` returns the number of bytes, for the statistics.
@@ -206,9 +206,9 @@ impl<C: Cluster> FuseAdapter<C> {
         call: Call<'_, Reply>,
         moved: fn(&Value) -> u64,
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
-        answer: impl FnOnce(Reply, Value) + Send + 'static,
+        respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
-        self.run(call, moved, work, answer, |_, _| ());
+        self.run(call, moved, work, respond, |_, _| ());
     }
 
     /// Like [`FuseAdapter::serve`], for requests that open a handle. The kernel never learns of the handle of an interrupted
@@ -217,10 +217,10 @@ impl<C: Cluster> FuseAdapter<C> {
         &self,
         call: Call<'_, Reply>,
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
-        answer: impl FnOnce(Reply, Value) + Send + 'static,
+        respond: impl FnOnce(Reply, Value) + Send + 'static,
         close: fn(Arc<Filesystem<C>>, Value),
     ) {
-        self.run(call, |_| 0, work, answer, close);
+        self.run(call, |_| 0, work, respond, close);
     }
 
     fn run<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
@@ -228,7 +228,7 @@ impl<C: Cluster> FuseAdapter<C> {
         (verb, request, reply): Call<'_, Reply>,
         moved: fn(&Value) -> u64,
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
-        answer: impl FnOnce(Reply, Value) + Send + 'static,
+        respond: impl FnOnce(Reply, Value) + Send + 'static,
         close: fn(Arc<Filesystem<C>>, Value),
     ) {
         let began = Instant::now();
@@ -247,7 +247,7 @@ impl<C: Cluster> FuseAdapter<C> {
             let bytes = done.as_ref().and_then(|done| done.as_ref().ok()).map_or(0, moved);
             statistics.record(verb, ending, bytes, began.elapsed());
             match done {
-                Some(Ok(value)) => answer(reply, value),
+                Some(Ok(value)) => respond(reply, value),
                 Some(Err(error)) => reply.refuse(errno(error)),
                 None => {
                     reply.refuse(Errno::EINTR);

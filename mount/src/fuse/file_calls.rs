@@ -15,7 +15,7 @@ use quorumfs_proto::{Attributes, FsError, Name};
 use super::adapter::{FuseAdapter, close, name_bytes};
 use super::credentials::Credentials;
 use super::places::EntryLocation;
-use super::replies::{GENERATION, answer_changed, answer_ok, open_flags};
+use super::replies::{GENERATION, open_flags, reply_changed, reply_ok};
 use super::{convert, write_call};
 use crate::statistics::Verb;
 
@@ -78,9 +78,9 @@ impl<C: Cluster> FuseAdapter<C> {
             (Verb::Create, request, reply),
             move |fs| async move { fs.create_for(caller, parent?, &name, new, flags).await },
             move |reply, (attributes, opened): (Attributes, Opened)| {
-                let answering = view.caches.answer();
-                let (attr, _, _) = view.entry(&answering, &attributes, place);
-                // The kernel does not check this reply against concurrent invalidations (`answer_made`), so it must not cache it.
+                let replying = view.caches.begin_reply();
+                let (attr, _, _) = view.entry(&replying, &attributes, place);
+                // The kernel does not check this reply against concurrent invalidations (`reply_made`), so it must not cache it.
                 let (keep, handle) = (Duration::ZERO, FileHandle(opened.handle));
                 reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened));
             },
@@ -134,7 +134,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 fs.changed_by(inode, |gid| caller.is_in(gid)).await?;
                 fs.attributes(inode, handle).await
             },
-            answer_changed(self.view.clone()),
+            reply_changed(self.view.clone()),
         );
     }
 
@@ -208,7 +208,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 fs.allocate(handle.0, range, how, privileges).await?;
                 fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await
             },
-            answer_ok,
+            reply_ok,
         );
     }
 

@@ -10,12 +10,12 @@ use fuser::INodeNo;
 use quorumfs_fs::{KernelInodes, UnlinkedBy};
 use quorumfs_proto::InodeNumber;
 
-use super::notices::Notices;
+use super::notifications::Notifications;
 use super::replies::View;
 
 pub(super) struct InodeUse {
     pub(super) view: View,
-    pub(super) kernel: Arc<Notices>,
+    pub(super) kernel: Arc<Notifications>,
 }
 
 impl InodeUse {

@@ -27,12 +27,12 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use super::inode_map::InodeMap;
 use super::name_times::NameTimes;
-use super::notices::Notices;
+use super::notifications::Notifications;
 use super::places::Places;
 use super::snapshot_inodes::entrance_of;
 
-/// Maximum number of keys in each generation of [`Told`], about 8 MiB. A full generation is assumed to contain every key.
-const TOLD_MAX: usize = 512 << 10;
+/// Maximum number of keys in each generation of [`RecentKeys`], about 8 MiB. A full generation is assumed to contain every key.
+const RECENT_KEYS_MAX: usize = 512 << 10;
 
 /// The remaining duration of the mount's leases.
 pub trait KernelLeases: Send + Sync {
@@ -48,16 +48,16 @@ pub struct KernelCaches {
     inodes: InodeMap,
     /// Minimum cache time, which applies even without a lease (`cache_ms`).
     least: Duration,
-    answering: RwLock<()>,
-    names: Mutex<Told>,
+    replying: RwLock<()>,
+    names: Mutex<RecentKeys>,
     name_times: Mutex<NameTimes>,
     /// The inodes whose attributes the kernel may have cached.
-    attributes: Mutex<Told>,
+    attributes: Mutex<RecentKeys>,
     hasher: RandomState,
 }
 
 /// A guard that is held while a reply is computed and sent.
-pub struct Answering<'a> {
+pub struct ReplyGuard<'a> {
     caches: &'a KernelCaches,
     _lock: RwLockReadGuard<'a, ()>,
 }
@@ -68,19 +68,19 @@ impl KernelCaches {
             leases,
             inodes,
             least,
-            answering: RwLock::new(()),
-            names: Mutex::new(Told::new()),
+            replying: RwLock::new(()),
+            names: Mutex::new(RecentKeys::new()),
             name_times: Mutex::default(),
-            attributes: Mutex::new(Told::new()),
+            attributes: Mutex::new(RecentKeys::new()),
             hasher: RandomState::default(),
         }
     }
 
     /// Begins a reply that the kernel may cache.
-    pub fn answer(&self) -> Answering<'_> {
-        Answering {
+    pub fn begin_reply(&self) -> ReplyGuard<'_> {
+        ReplyGuard {
             caches: self,
-            _lock: self.answering.read(),
+            _lock: self.replying.read(),
         }
     }
 
@@ -90,12 +90,12 @@ impl KernelCaches {
         self: Arc<Self>,
         recalled: Vec<RecalledInode>,
         places: Arc<Places>,
-        kernel: Arc<Notices>,
+        kernel: Arc<Notifications>,
     ) -> Vec<InodeNumber> {
         let caches = Arc::clone(&self);
         let attributes = quorumfs_runtime::blocking(move || {
             // Wait until the replies that predate the recall have been sent.
-            drop(caches.answering.write());
+            drop(caches.replying.write());
             let (mut names, mut released) = (Vec::new(), Vec::new());
             // Moving or removing a directory also changes its inode, so such a directory is among the recalled inodes.
             let changed = recalled
@@ -106,14 +106,14 @@ impl KernelCaches {
                 let mut knows_names = false;
                 for number in places.numbers(caches.inodes.to_kernel(recalled.inode)) {
                     kernel.forget_attributes(number);
-                    if !caches.was_told(&number.0) {
+                    if !caches.may_be_cached(&number.0) {
                         continue;
                     }
                     knows_names |= caches.may_keep_names(number);
                     let told = recalled
                         .names
                         .iter()
-                        .filter(|name| caches.was_told(&(number.0, name)));
+                        .filter(|name| caches.may_be_cached(&(number.0, name)));
                     names.extend(told.map(|name| {
                         let name = Bytes::copy_from_slice(name.as_bytes());
                         let is_directory = directories.contains(&(number, name.clone()));
@@ -134,7 +134,7 @@ impl KernelCaches {
         if names.is_empty() {
             return released;
         }
-        let lapsed = {
+        let expiry = {
             let parents = names.iter().map(|(parent, ..)| *parent);
             self.name_times.lock().recalled(parents, Instant::now())
         };
@@ -148,7 +148,7 @@ impl KernelCaches {
             }
         });
         // Wait for the invalidation or the expiry, whichever comes first. After a panic, only the expiry is left.
-        let _ = tokio::time::timeout_at(lapsed.into(), async {
+        let _ = tokio::time::timeout_at(expiry.into(), async {
             if forgotten.await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -158,11 +158,11 @@ impl KernelCaches {
     }
 
     /// Invalidates all names and attributes. Returns false if some may stay cached until they expire.
-    pub async fn forget_all(self: Arc<Self>, places: Arc<Places>, kernel: Arc<Notices>) -> bool {
+    pub async fn forget_all(self: Arc<Self>, places: Arc<Places>, kernel: Arc<Notifications>) -> bool {
         let caches = Arc::clone(&self);
         let forgotten = quorumfs_runtime::blocking(move || {
             // Wait until earlier replies have been sent.
-            drop(caches.answering.write());
+            drop(caches.replying.write());
             let Some(told) = caches.attributes.lock().all(Instant::now()) else {
                 return false;
             };
@@ -175,8 +175,8 @@ impl KernelCaches {
         });
         // After a panic, the kernel's entries still expire together with the leases.
         let is_forgotten = forgotten.await.unwrap_or(false);
-        let lapsed = self.name_times.lock().all_expired();
-        tokio::time::sleep_until(lapsed.into()).await;
+        let expiry = self.name_times.lock().all_expired();
+        tokio::time::sleep_until(expiry.into()).await;
         is_forgotten
     }
 
@@ -193,7 +193,7 @@ impl KernelCaches {
     /// Whether the kernel may still use a cached name in `directory`. The directory's lease is needed for that long.
     fn may_keep_names(&self, directory: INodeNo) -> bool {
         !self.least.is_zero()
-            || self.was_told(&MovedInto(directory.0))
+            || self.may_be_cached(&MovedInto(directory.0))
             || self.name_times.lock().keeps_any(directory, Instant::now())
     }
 
@@ -208,13 +208,13 @@ impl KernelCaches {
 
     /// Whether the kernel may have cached `name`, which is either a directory and a name, or a directory alone for any name in
     /// it.
-    fn was_told(&self, name: &impl Hash) -> bool {
+    fn may_be_cached(&self, name: &impl Hash) -> bool {
         let hash = self.hasher.hash_one(name);
         self.names.lock().contains(hash, Instant::now())
     }
 }
 
-impl Answering<'_> {
+impl ReplyGuard<'_> {
     /// Returns how long the kernel may keep `attributes`.
     pub fn keep_attributes(&self, attributes: &Attributes) -> Duration {
         // A write can clear setuid or setgid without the kernel's knowledge (FUSE_HANDLE_KILLPRIV_V2).
@@ -268,15 +268,15 @@ impl Hash for MovedInto {
 }
 
 /// The name hashes or inode numbers that were sent to the kernel within the last lease period. Older ones have expired there.
-struct Told {
+struct RecentKeys {
     newer: HashSet<u64, RandomState>,
     older: HashSet<u64, RandomState>,
     since: Instant,
 }
 
-impl Told {
-    fn new() -> Told {
-        Told {
+impl RecentKeys {
+    fn new() -> RecentKeys {
+        RecentKeys {
             newer: HashSet::default(),
             older: HashSet::default(),
             since: Instant::now(),
@@ -297,7 +297,7 @@ impl Told {
 
     fn insert(&mut self, hash: u64, now: Instant) {
         self.rotate(now);
-        if self.newer.len() < TOLD_MAX {
+        if self.newer.len() < RECENT_KEYS_MAX {
             self.newer.insert(hash);
         }
     }
@@ -305,13 +305,14 @@ impl Told {
     /// Returns all keys, or `None` if the set has overflowed.
     fn all(&mut self, now: Instant) -> Option<Vec<u64>> {
         self.rotate(now);
-        let is_complete = self.newer.len().max(self.older.len()) < TOLD_MAX;
+        let is_complete = self.newer.len().max(self.older.len()) < RECENT_KEYS_MAX;
         is_complete.then(|| self.newer.union(&self.older).copied().collect())
     }
 
     fn contains(&mut self, hash: u64, now: Instant) -> bool {
         self.rotate(now);
-        let is_in = |names: &HashSet<u64, RandomState>| names.len() >= TOLD_MAX || names.contains(&hash);
+        let is_in =
+            |names: &HashSet<u64, RandomState>| names.len() >= RECENT_KEYS_MAX || names.contains(&hash);
         is_in(&self.newer) || is_in(&self.older)
     }
 }
@@ -322,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_name_counts_as_told_for_as_long_as_the_kernel_may_keep_it() {
-        let mut names = Told::new();
+        let mut names = RecentKeys::new();
         let lease = Duration::from_millis(LEASE_MS.into());
         let start = names.since;
         names.insert(7, start + lease / 2);
@@ -334,12 +335,12 @@ mod tests {
 
     #[test]
     fn with_too_many_names_all_count_as_told() {
-        let mut names = Told::new();
+        let mut names = RecentKeys::new();
         let now = names.since;
-        for hash in 0..TOLD_MAX as u64 + 10 {
+        for hash in 0..RECENT_KEYS_MAX as u64 + 10 {
             names.insert(hash, now);
         }
-        assert_eq!(names.newer.len(), TOLD_MAX);
+        assert_eq!(names.newer.len(), RECENT_KEYS_MAX);
         assert!(names.contains(u64::MAX, now));
     }
 }

@@ -9,7 +9,7 @@ use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
 
 use super::adapter::FuseAdapter;
 use super::lock_owners::LockOwners;
-use super::replies::answer_ok;
+use super::replies::reply_ok;
 use crate::statistics::Verb;
 
 /// The last byte of a lock that extends to the end of the file (the kernel's `OFFSET_MAX`).
@@ -95,7 +95,7 @@ impl<C: Cluster> FuseAdapter<C> {
                     None => fs.unlock(lock.handle.0, owner, lock.range()?).await,
                 }
             },
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -116,7 +116,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 let unlocked = fs.unlock(handle.0, owner, LockRange::WHOLE).await;
                 flushed.and(unlocked)
             },
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -132,7 +132,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 }
                 fs.release(handle.0).await
             },
-            answer_ok,
+            reply_ok,
         );
     }
 

@@ -12,7 +12,7 @@ use super::adapter::{Call, FuseAdapter, name_bytes};
 use super::convert;
 use super::credentials::Credentials;
 use super::places::EntryLocation;
-use super::replies::{answer_entry, answer_made, answer_moved, answer_ok};
+use super::replies::{reply_entry, reply_made, reply_moved, reply_ok};
 use crate::statistics::Verb;
 
 impl<C: Cluster> FuseAdapter<C> {
@@ -39,7 +39,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 }
                 Ok(found)
             },
-            answer_entry(self.view.clone(), place),
+            reply_entry(self.view.clone(), place),
         );
     }
 
@@ -74,7 +74,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 };
                 fs.make_node(parent?, &name, inode, new.umask).await
             },
-            answer_made(self.view.clone(), place),
+            reply_made(self.view.clone(), place),
         );
     }
 
@@ -93,7 +93,7 @@ impl<C: Cluster> FuseAdapter<C> {
         self.serve(
             (Verb::Link, request, reply),
             move |fs| async move { fs.link(inode?, parent?, &name).await },
-            answer_made(self.view.clone(), place),
+            reply_made(self.view.clone(), place),
         );
     }
 
@@ -108,7 +108,7 @@ impl<C: Cluster> FuseAdapter<C> {
     ) {
         let (from_name, to_name) = (name_bytes(from_name), name_bytes(to_name));
         let (from, to) = ((from_parent, from_name.clone()), (to_parent, to_name.clone()));
-        let answer = answer_moved(self.view.clone(), from, to, flags);
+        let answer = reply_moved(self.view.clone(), from, to, flags);
         self.view.caches.may_move(from_parent, &from_name);
         self.view.caches.may_move(to_parent, &to_name);
         let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));
@@ -142,7 +142,7 @@ impl<C: Cluster> FuseAdapter<C> {
                     fs.remove_directory(parent?, &name).await
                 }
             },
-            answer_ok,
+            reply_ok,
         );
     }
 }

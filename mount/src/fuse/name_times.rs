@@ -28,20 +28,20 @@ const DIRECTORIES_MIN: usize = 1 << 10;
 pub struct NameTimes {
     directories: HashMap<INodeNo, Times, RandomState>,
     /// The table size that triggers the next pruning.
-    looks_at: usize,
+    prune_at: usize,
     last: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Times {
     /// When the last cached name expires.
-    lapsed: Option<Instant>,
+    expiry: Option<Instant>,
     recalled: Option<Instant>,
 }
 
 impl Times {
     fn keeps_any(&self, now: Instant) -> bool {
-        self.lapsed.is_some_and(|lapsed| lapsed + GRACE > now)
+        self.expiry.is_some_and(|expiry| expiry + GRACE > now)
     }
 
     fn is_contended(&self, now: Instant) -> bool {
@@ -58,21 +58,21 @@ impl NameTimes {
         }
         let times = self.times(directory, now);
         let kept = covered.min(if times.is_contended(now) { CONTENDED } else { CALM });
-        let lapsed = now + kept + LATE;
-        times.lapsed = times.lapsed.max(Some(lapsed));
-        self.last = self.last.max(Some(lapsed));
+        let expiry = now + kept + LATE;
+        times.expiry = times.expiry.max(Some(expiry));
+        self.last = self.last.max(Some(expiry));
         kept
     }
 
     /// Records a recall in these directories. Returns when their last cached name expires.
     pub fn recalled(&mut self, directories: impl Iterator<Item = INodeNo>, now: Instant) -> Instant {
-        let mut lapsed = now;
+        let mut expiry = now;
         for directory in directories {
             let times = self.times(directory, now);
             times.recalled = Some(now);
-            lapsed = lapsed.max(times.lapsed.unwrap_or(now));
+            expiry = expiry.max(times.expiry.unwrap_or(now));
         }
-        lapsed
+        expiry
     }
 
     /// Whether a cached name in `directory` may still be valid.
@@ -88,10 +88,10 @@ impl NameTimes {
     }
 
     fn times(&mut self, directory: INodeNo, now: Instant) -> &mut Times {
-        if self.directories.len() > self.looks_at.max(DIRECTORIES_MIN) {
+        if self.directories.len() > self.prune_at.max(DIRECTORIES_MIN) {
             self.directories
                 .retain(|_, times| times.is_contended(now) || times.keeps_any(now));
-            self.looks_at = 2 * self.directories.len();
+            self.prune_at = 2 * self.directories.len();
         }
         self.directories.entry(directory).or_default()
     }

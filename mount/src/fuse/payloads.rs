@@ -52,7 +52,9 @@ impl WaitingPayloads {
     pub fn new() -> WaitingPayloads {
         WaitingPayloads::bounded(
             WAITING_BYTES_MAX,
-            DIRECTORIES.iter().find_map(|folder| open(Path::new(folder))),
+            DIRECTORIES
+                .iter()
+                .find_map(|directory| open(Path::new(directory))),
         )
     }
 
@@ -224,8 +226,8 @@ impl Drop for Slot {
 }
 
 /// Opens an unnamed file in `directory` if that directory is on a local disk.
-fn open(folder: &Path) -> Option<File> {
-    let file = tempfile::tempfile_in(folder).ok()?;
+fn open(directory: &Path) -> Option<File> {
+    let file = tempfile::tempfile_in(directory).ok()?;
     let kind = fstatfs(&file).ok()?.filesystem_type();
     (![TMPFS, RAMFS, FUSE, NFS, CIFS].contains(&kind)).then_some(file)
 }
@@ -257,7 +259,7 @@ mod tests {
         let mut later = Vec::new();
         for payload_taken in last {
             let mut reading = Box::pin(payload_taken.bytes());
-            assert!(reading.as_mut().now_or_never().is_none(), "there is no room");
+            assert!(reading.as_mut().now_or_never().is_none(), "there is no space");
             later.push(reading);
         }
         for (number, reading) in later.into_iter().enumerate() {

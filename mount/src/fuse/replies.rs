@@ -16,7 +16,7 @@ use quorumfs_proto::{Attributes, Timestamp};
 use super::convert::{self, XattrFit};
 use super::dentries::Dentries;
 use super::inode_map::InodeMap;
-use super::kernel_caches::{Answering, KernelCaches};
+use super::kernel_caches::{KernelCaches, ReplyGuard};
 use super::places::{EntryLocation, Places, is_tagged};
 use super::snapshot_inodes::{Entrances, entrance_of};
 use crate::errno::errno;
@@ -43,12 +43,12 @@ impl View {
     /// with a tagged inode number are not cached, so that the kernel fetches the real number with GETATTR.
     pub fn entry(
         &self,
-        answering: &Answering<'_>,
+        replying: &ReplyGuard<'_>,
         attributes: &Attributes,
         place: EntryLocation,
     ) -> (FileAttr, Duration, Duration) {
         let keep_name = match &place {
-            EntryLocation::In(parent, name) => answering.keep_name(*parent, name, attributes),
+            EntryLocation::In(parent, name) => replying.keep_name(*parent, name, attributes),
             EntryLocation::Itself(_) | EntryLocation::Above(_) => Duration::ZERO,
         };
         let mut attr = self.attr(attributes);
@@ -65,7 +65,7 @@ impl View {
         let keep_attributes = if is_tagged(attr.ino) || entrance_of(attr.ino).is_some() {
             Duration::ZERO
         } else {
-            answering.keep_attributes(attributes)
+            replying.keep_attributes(attributes)
         };
         (attr, keep_attributes, keep_name)
     }
@@ -97,26 +97,26 @@ pub fn open_flags(opened: &Opened) -> FopenFlags {
 }
 
 /// Replies to LOOKUP.
-pub fn answer_entry(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, Attributes) {
+pub fn reply_entry(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, Attributes) {
     move |reply, attributes| {
-        let answering = view.caches.answer();
-        let (attr, keep_attributes, keep_name) = view.entry(&answering, &attributes, place);
+        let replying = view.caches.begin_reply();
+        let (attr, keep_attributes, keep_name) = view.entry(&replying, &attributes, place);
         reply.entry_with_ttls(&keep_attributes, &keep_name, &attr, GENERATION);
     }
 }
 
 /// Replies to MKDIR, LINK and similar requests. The attributes must not be cached: the kernel checks only the replies to LOOKUP
 /// and GETATTR against concurrent invalidations, so it would accept stale attributes here.
-pub fn answer_made(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, Attributes) {
+pub fn reply_made(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, Attributes) {
     move |reply, attributes| {
-        let answering = view.caches.answer();
-        let (attr, _, keep_name) = view.entry(&answering, &attributes, place);
+        let replying = view.caches.begin_reply();
+        let (attr, _, keep_name) = view.entry(&replying, &attributes, place);
         reply.entry_with_ttls(&Duration::ZERO, &keep_name, &attr, GENERATION);
     }
 }
 
 /// Replies to RENAME.
-pub fn answer_moved(
+pub fn reply_moved(
     view: View,
     from: (INodeNo, Bytes),
     to: (INodeNo, Bytes),
@@ -130,35 +130,35 @@ pub fn answer_moved(
 }
 
 /// Replies to GETATTR.
-pub fn answer_attr(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
+pub fn reply_attr(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
     move |reply, attributes| {
-        let answering = view.caches.answer();
-        let keep = answering.keep_attributes(&attributes);
+        let replying = view.caches.begin_reply();
+        let keep = replying.keep_attributes(&attributes);
         reply.attr(&keep, &view.attr(&attributes));
     }
 }
 
 /// Replies to STATX, which adds the birth time. The root directory of an old cluster has none.
-pub fn answer_statx(view: View) -> impl FnOnce(ReplyStatx, Attributes) {
+pub fn reply_statx(view: View) -> impl FnOnce(ReplyStatx, Attributes) {
     move |reply, attributes| {
-        let answering = view.caches.answer();
+        let replying = view.caches.begin_reply();
         let mut statx = StatxAttr::from(view.attr(&attributes));
         statx.btime = (attributes.birth_time != Timestamp::default()).then_some(statx.attr.crtime);
-        reply.statx(&answering.keep_attributes(&attributes), &statx);
+        reply.statx(&replying.keep_attributes(&attributes), &statx);
     }
 }
 
-/// Replies to SETATTR. The attributes are not cached, for the same reason as in [`answer_made`].
-pub fn answer_changed(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
+/// Replies to SETATTR. The attributes are not cached, for the same reason as in [`reply_made`].
+pub fn reply_changed(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
     move |reply, attributes| reply.attr(&Duration::ZERO, &view.attr(&attributes))
 }
 
-pub fn answer_ok(reply: ReplyEmpty, (): ()) {
+pub fn reply_ok(reply: ReplyEmpty, (): ()) {
     reply.ok();
 }
 
 /// Replies to GETXATTR or LISTXATTR for a buffer of `space_bytes`.
-pub fn answer_xattr(space_bytes: u32) -> impl FnOnce(ReplyXattr, Bytes) {
+pub fn reply_xattr(space_bytes: u32) -> impl FnOnce(ReplyXattr, Bytes) {
     move |reply, value| match convert::xattr_fit(value.len(), space_bytes) {
         Ok(XattrFit::Size(size)) => reply.size(size),
         Ok(XattrFit::Data) => reply.data(&value),
@@ -167,14 +167,16 @@ pub fn answer_xattr(space_bytes: u32) -> impl FnOnce(ReplyXattr, Bytes) {
 }
 
 /// Replies to STATFS.
-pub fn answer_space(reply: ReplyStatfs, room: FreeSpace) {
+pub fn reply_space(reply: ReplyStatfs, space: FreeSpace) {
     let blocks = |bytes: u64| bytes / u64::from(STATFS_BLOCK_BYTES);
-    let free_inodes = room.free_inodes.unwrap_or(room.available_bytes / BYTES_PER_INODE);
+    let free_inodes = space
+        .free_inodes
+        .unwrap_or(space.available_bytes / BYTES_PER_INODE);
     reply.statfs(
-        blocks(room.capacity_bytes),
-        blocks(room.free_bytes),
-        blocks(room.available_bytes),
-        room.inodes + free_inodes,
+        blocks(space.capacity_bytes),
+        blocks(space.free_bytes),
+        blocks(space.available_bytes),
+        space.inodes + free_inodes,
         free_inodes,
         STATFS_BLOCK_BYTES,
         NAME_BYTES_MAX as u32,
@@ -183,7 +185,7 @@ pub fn answer_space(reply: ReplyStatfs, room: FreeSpace) {
 }
 
 /// Replies to READDIR at offset `start` with as many entries as fit.
-pub fn answer_names(view: View, start: u64) -> impl FnOnce(ReplyDirectory, Vec<DirectoryItem>) {
+pub fn reply_names(view: View, start: u64) -> impl FnOnce(ReplyDirectory, Vec<DirectoryItem>) {
     move |mut reply, items| {
         for (item, offset) in items.iter().zip(convert::resume_offsets(start, &items)) {
             let inode = view.inodes.to_kernel(item.inode);
@@ -197,19 +199,19 @@ pub fn answer_names(view: View, start: u64) -> impl FnOnce(ReplyDirectory, Vec<D
 }
 
 /// Replies to READDIRPLUS at offset `start` with as many entries and their attributes as fit.
-pub fn answer_entries(
+pub fn reply_entries(
     view: View,
     directory: INodeNo,
     start: u64,
 ) -> impl FnOnce(ReplyDirectoryPlus, Vec<DirectoryItem>) {
     move |mut reply, items| {
-        let answering = view.caches.answer();
+        let replying = view.caches.begin_reply();
         for (item, offset) in items.iter().zip(convert::resume_offsets(start, &items)) {
             let name = OsStr::from_bytes(&item.name);
             let (attr, keep) = match &item.attributes {
                 Some(attributes) => {
                     let place = EntryLocation::of(directory, &item.name);
-                    let (attr, keep_attributes, keep_name) = view.entry(&answering, attributes, place);
+                    let (attr, keep_attributes, keep_name) = view.entry(&replying, attributes, place);
                     // The shorter cache time applies to both.
                     let keep = keep_attributes.min(keep_name);
                     (attr, if item.is_newest { keep } else { Duration::ZERO })

@@ -8,7 +8,7 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use tokio::sync::oneshot;
 
 use super::FuseAdapter;
-use super::notices::Notices;
+use super::notifications::Notifications;
 use crate::options::Access;
 use quorumfs_fs::Cluster;
 
@@ -34,12 +34,12 @@ pub fn serve_kernel<C: Cluster>(
     adapter.access = access;
     let (filesystem, view) = (adapter.filesystem.clone(), adapter.view.clone());
     let session = Session::from_fd(adapter, device.try_clone()?, acl, config)?;
-    let notices = Notices {
+    let notifications = Notifications {
         notifier: session.notifier(),
         device: device.into(),
         inodes: view.inodes,
     };
-    FuseAdapter::attach_notices(&filesystem, view, notices);
+    FuseAdapter::attach_kernel(&filesystem, view, notifications);
     let (sender, ended) = oneshot::channel();
     std::thread::Builder::new()
         .name("fuse".to_owned())

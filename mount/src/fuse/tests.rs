@@ -110,7 +110,7 @@ fn mount_for(
         let _inside = runtime.enter();
         Filesystem::with_leases(cluster.connect(session), options, &tasks)
     };
-    let edge = FuseAdapter::new(
+    let adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
         root,
         Duration::ZERO,
@@ -119,7 +119,7 @@ fn mount_for(
     );
     let point = MountPoint::find(directory.path(), Stacking::Refuse).unwrap();
     let (mounted, device) = point.mount("test", flags, access).unwrap();
-    let ended = serve_kernel(edge, device, access).unwrap();
+    let ended = serve_kernel(adapter, device, access).unwrap();
     mounted.raise_read_ahead().unwrap();
     let (watchdog, called_off) = mpsc::channel();
     let path = directory.path().to_owned();
@@ -336,9 +336,10 @@ fn extended_attributes() {
             )
         })
     };
-    let get = |name: &std::ffi::CStr, room: usize| {
-        let mut value = vec![0u8; room];
-        let length = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), room) };
+    let get = |name: &std::ffi::CStr, space: usize| {
+        let mut value = vec![0u8; space];
+        let length =
+            unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), space) };
         if length < 0 {
             return Err(io::Error::last_os_error());
         }
@@ -350,7 +351,7 @@ fn extended_attributes() {
     set(c"user.a", b"first", 0).unwrap();
     assert_eq!(errno_of(set(c"user.a", b"1", libc::XATTR_CREATE)), libc::EEXIST);
     assert_eq!(get(c"user.a", 10).unwrap().1, b"first");
-    assert_eq!(get(c"user.a", 0).unwrap().0, 5, "how much room it needs");
+    assert_eq!(get(c"user.a", 0).unwrap().0, 5, "how much space it needs");
     assert_eq!(errno_of(get(c"user.a", 4)), libc::ERANGE);
     set(c"user.b", b"", 0).unwrap();
     let mut list = [0u8; 100];

@@ -11,7 +11,7 @@ use quorumfs_proto::{AclKind, FsError};
 use super::adapter::FuseAdapter;
 use super::convert;
 use super::credentials::Credentials;
-use super::replies::{answer_ok, answer_xattr};
+use super::replies::{reply_ok, reply_xattr};
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
 use crate::unmount::{LEAVING, SYNC};
@@ -43,7 +43,7 @@ impl<C: Cluster> FuseAdapter<C> {
             return self.serve(
                 call,
                 move |fs| async move { fs.set_quota(inode?, Some(limits?)).await },
-                answer_ok,
+                reply_ok,
             );
         }
         let (name, value) = (
@@ -61,7 +61,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 }
                 Ok(())
             },
-            answer_ok,
+            reply_ok,
         );
     }
 
@@ -75,7 +75,7 @@ impl<C: Cluster> FuseAdapter<C> {
         reply: ReplyXattr,
     ) {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
-            return self.answer_statistics(space_bytes, reply);
+            return self.reply_statistics(space_bytes, reply);
         }
         let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
         let (inode, checked_name) = (self.cluster_inode(inode), convert::xattr_name(name));
@@ -95,7 +95,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 }
                 Ok(Bytes::new())
             },
-            answer_xattr(space_bytes),
+            reply_xattr(space_bytes),
         );
     }
 
@@ -116,14 +116,14 @@ impl<C: Cluster> FuseAdapter<C> {
                     permitted?;
                     fs.set_quota(inode?, None).await
                 },
-                answer_ok,
+                reply_ok,
             );
         }
         let name = convert::xattr_name(name.as_bytes());
         self.serve(
             call,
             move |fs| async move { fs.remove_xattr(inode?, name?.as_bytes()).await },
-            answer_ok,
+            reply_ok,
         );
     }
 }

@@ -41,7 +41,7 @@ pub enum Unknown {
 
 /// The combined options of all `-o` arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MountWords {
+pub struct MountOptions {
     /// Flags for mount(2).
     pub flags: MsFlags,
     /// `durability=close|fsync`; without it the cluster decides.
@@ -81,9 +81,9 @@ pub struct MountWords {
     pub stacking: Stacking,
 }
 
-impl Default for MountWords {
-    fn default() -> MountWords {
-        MountWords {
+impl Default for MountOptions {
+    fn default() -> MountOptions {
+        MountOptions {
             flags: MsFlags::empty(),
             durability: None,
             call_timeout: None,
@@ -133,15 +133,15 @@ pub enum OptionError {
     NotSupported(String, &'static str),
 }
 
-impl MountWords {
+impl MountOptions {
     /// Whether any option is set that a remount cannot change.
     pub fn has_fixed_options(&self) -> bool {
         *self
-            != MountWords {
+            != MountOptions {
                 flags: self.flags,
                 access: self.access,
                 remount: self.remount,
-                ..MountWords::default()
+                ..MountOptions::default()
             }
     }
 
@@ -149,7 +149,7 @@ impl MountWords {
     pub fn read(&mut self, list: &str, unknown: Unknown) -> Result<(), OptionError> {
         self.remount |= list.split(',').any(|word| word == "remount");
         for word in list.split(',').filter(|word| !word.is_empty()) {
-            match (self.read_word(word), unknown) {
+            match (self.read_option(word), unknown) {
                 (Err(OptionError::Unknown(_)), Unknown::Tolerate) => {}
                 (result, _) => result?,
             }
@@ -157,7 +157,7 @@ impl MountWords {
         Ok(())
     }
 
-    fn read_word(&mut self, word: &str) -> Result<(), OptionError> {
+    fn read_option(&mut self, word: &str) -> Result<(), OptionError> {
         let (key, value) = match word.split_once('=') {
             Some((key, value)) => (key, Some(value)),
             None => (word, None),
@@ -303,9 +303,9 @@ fn kernel_flag(key: &str) -> Option<(MsFlags, bool)> {
 mod tests {
     use super::*;
 
-    fn read(list: &str) -> Result<MountWords, OptionError> {
-        let mut words = MountWords::default();
-        words.read(list, Unknown::Refuse).map(|()| words)
+    fn read(list: &str) -> Result<MountOptions, OptionError> {
+        let mut options = MountOptions::default();
+        options.read(list, Unknown::Refuse).map(|()| options)
     }
 
     #[test]
@@ -318,30 +318,30 @@ mod tests {
 
     #[test]
     fn options_of_other_programs_are_ignored() {
-        let words =
+        let options =
             "rw,_netdev,nofail,noauto,x-systemd.automount,x-systemd.idle-timeout=60,comment=us,defaults,,";
-        assert_eq!(read(words).unwrap(), MountWords::default());
+        assert_eq!(read(options).unwrap(), MountOptions::default());
     }
 
     #[test]
     fn own_options_are_parsed() {
-        let words = read(
+        let options = read(
             "timeout=5,mount-timeout=90,durability=fsync,allow_other,fsname=x,tls-ca=/a,tls-cert=/b,tls_key=/c,cache_ms=250,stack,log-file=/l,cache-dir=/d,cache-size=20G",
         )
         .unwrap();
-        assert_eq!(words.call_timeout, Some(Duration::from_secs(5)));
-        assert_eq!(words.mount_timeout, Some(Duration::from_secs(90)));
-        assert_eq!(words.durability, Some(Durability::Fsync));
-        assert_eq!(words.access, Some(Access::Everyone));
-        assert_eq!(words.source.as_deref(), Some("x"));
-        assert_eq!(words.tls_ca, Some("/a".into()));
-        assert_eq!(words.tls_cert, Some("/b".into()));
-        assert_eq!(words.tls_key, Some("/c".into()));
-        assert_eq!(words.log_file, Some("/l".into()));
-        assert_eq!(words.kernel_cache, Duration::from_millis(250));
-        assert_eq!(words.stacking, Stacking::Cover);
-        assert_eq!(words.cache_directory, Some("/d".into()));
-        assert_eq!(words.cache_bytes, Some(20_000_000_000));
+        assert_eq!(options.call_timeout, Some(Duration::from_secs(5)));
+        assert_eq!(options.mount_timeout, Some(Duration::from_secs(90)));
+        assert_eq!(options.durability, Some(Durability::Fsync));
+        assert_eq!(options.access, Some(Access::Everyone));
+        assert_eq!(options.source.as_deref(), Some("x"));
+        assert_eq!(options.tls_ca, Some("/a".into()));
+        assert_eq!(options.tls_cert, Some("/b".into()));
+        assert_eq!(options.tls_key, Some("/c".into()));
+        assert_eq!(options.log_file, Some("/l".into()));
+        assert_eq!(options.kernel_cache, Duration::from_millis(250));
+        assert_eq!(options.stacking, Stacking::Cover);
+        assert_eq!(options.cache_directory, Some("/d".into()));
+        assert_eq!(options.cache_bytes, Some(20_000_000_000));
     }
 
     #[test]
@@ -368,9 +368,9 @@ mod tests {
 
     #[test]
     fn sloppy_passes_over_the_unknown_but_not_the_wrong() {
-        let mut words = MountWords::default();
-        assert_eq!(words.read("speed=11,ro", Unknown::Tolerate), Ok(()));
-        assert_eq!(words.flags, MsFlags::MS_RDONLY);
-        assert!(words.read("timeout=soon", Unknown::Tolerate).is_err());
+        let mut options = MountOptions::default();
+        assert_eq!(options.read("speed=11,ro", Unknown::Tolerate), Ok(()));
+        assert_eq!(options.flags, MsFlags::MS_RDONLY);
+        assert!(options.read("timeout=soon", Unknown::Tolerate).is_err());
     }
 }

@@ -67,7 +67,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     match Settings::read(file) {
         Ok(Some(settings)) => {
             node(&mut found, &settings);
-            if let Some(refusal) = refusal_of_node(file) {
+            if let Some(refusal) = node_config_error(file) {
                 found.note(Problem, "settings", refusal);
             }
             let files = [&settings.tls_ca, &settings.tls_cert, &settings.tls_key]
@@ -119,7 +119,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the error of `quorumfs-node --check` for this config file, if that binary is installed next to this one.
-fn refusal_of_node(file: &Path) -> Option<String> {
+fn node_config_error(file: &Path) -> Option<String> {
     let program = std::env::current_exe().ok()?.with_file_name("quorumfs-node");
     let asked = std::process::Command::new(program)
         .args(["--check", "--config"])
@@ -241,7 +241,7 @@ fn disk(found: &mut Examination, data: &Path) {
     // The node creates its data directory, so check the nearest existing ancestor.
     let there = data
         .ancestors()
-        .find(|folder| folder.exists())
+        .find(|directory| directory.exists())
         .unwrap_or(Path::new("/"));
     let filesystem = match statfs(there) {
         Ok(filesystem) => filesystem,

@@ -10,7 +10,7 @@ use nix::unistd::{Group, Uid, User, getgrouplist, setgid, setgroups, setuid};
 /// Returns a remedy for each of `files` that the owner of the data directory cannot read. Checks nothing unless run as root.
 pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>) -> Vec<String> {
     let user = match data.and_then(|data| data.metadata().ok()) {
-        Some(folder) => User::from_uid(folder.uid().into()),
+        Some(directory) => User::from_uid(directory.uid().into()),
         // The user that the package creates.
         None => User::from_name("quorumfs"),
     };

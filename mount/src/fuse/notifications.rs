@@ -3,7 +3,7 @@
 //! Page notifications wait for the page locks, and therefore for reads in progress. A thread that serves requests must never
 //! send them.
 //!
-//! Two messages bypass fuser's [`Notifier`]: it lacks FUSE_NOTIFY_PRUNE, and it hides the ENOENT that [`Notices::may_know`] needs.
+//! Two messages bypass fuser's [`Notifier`]: it lacks FUSE_NOTIFY_PRUNE, and it hides the ENOENT that [`Notifications::may_know`] needs.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -28,13 +28,13 @@ const ATTRIBUTES_ONLY: i64 = -1;
 const TO_THE_END: i64 = 0;
 
 /// Sends notifications on one FUSE connection.
-pub(super) struct Notices {
+pub(super) struct Notifications {
     pub(super) notifier: Notifier,
     pub(super) device: File,
     pub(super) inodes: InodeMap,
 }
 
-impl Notices {
+impl Notifications {
     /// Whether the kernel may have `inode` in memory. The probe is a harmless invalidation of its attributes, which fails with
     /// ENOENT for an unknown inode. Blocks while the kernel is evicting the inode.
     pub(super) fn may_know(&self, inode: INodeNo) -> bool {
@@ -58,7 +58,7 @@ impl Notices {
         }
     }
 
-    /// Like [`Notices::forget_name`], but the kernel keeps the entry until the next lookup. Until then, processes inside a directory
+    /// Like [`Notifications::forget_name`], but the kernel keeps the entry until the next lookup. Until then, processes inside a directory
     /// still have a path, and mounts below it stay attached. Falls back to invalidation on kernels that lack this feature.
     pub(super) fn expire_name(&self, parent: INodeNo, name: &[u8]) {
         let expired = self.notifier.expire_entry(parent, OsStr::from_bytes(name));
@@ -89,7 +89,7 @@ impl Notices {
     }
 }
 
-impl PageCache for Notices {
+impl PageCache for Notifications {
     fn drop_from(&self, inode: InodeNumber, from: u64) {
         self.drop_pages(inode, from, TO_THE_END);
     }
