@@ -402,10 +402,10 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         let inode = self.cluster_inode(inode);
         self.serve_opening(
             (Verb::OpenDirectory, request, reply),
-            move |fs| async move { fs.open_directory(inode?).await },
+            move |fs| async move { fs.directories().open_directory(inode?).await },
             |reply, handle: u64| reply.opened(FileHandle(handle), FopenFlags::empty()),
             |fs, handle| {
-                let _ = fs.release_directory(handle);
+                let _ = fs.directories().release_directory(handle);
             },
         );
     }
@@ -422,7 +422,8 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::ReadDirectory, request, reply),
             move |fs| async move {
-                fs.read_directory(handle.0, offset, EntryDetail::Name, LISTING_BYTES)
+                fs.directories()
+                    .read_directory(handle.0, offset, EntryDetail::Name, LISTING_BYTES)
                     .await
             },
             reply_names(view, offset),
@@ -441,7 +442,8 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.serve(
             (Verb::ReadDirectory, request, reply),
             move |fs| async move {
-                fs.read_directory(handle.0, offset, EntryDetail::Attributes, LISTING_BYTES)
+                fs.directories()
+                    .read_directory(handle.0, offset, EntryDetail::Attributes, LISTING_BYTES)
                     .await
             },
             reply_entries(view, inode, offset),
@@ -458,7 +460,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     ) {
         self.serve(
             (Verb::ReleaseDirectory, request, reply),
-            move |fs| async move { fs.release_directory(handle.0) },
+            move |fs| async move { fs.directories().release_directory(handle.0) },
             reply_ok,
         );
     }

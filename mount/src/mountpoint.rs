@@ -249,7 +249,9 @@ pub enum Urgency {
 impl Mounted {
     /// Keeps `noatime` true while this mount is `ro` or `noatime`. FUSE does not report remounts, so this watches the mount table.
     pub async fn follow_remounts(self, noatime: Arc<AtomicBool>) -> io::Result<()> {
-        let table = AsyncFd::with_interest(File::open(mount_table::PATH)?, Interest::PRIORITY)?;
+        let file = File::open(mount_table::PATH)?;
+        // SAFETY: `table` owns the file, so the descriptor stays open and unchanged while it is registered.
+        let table = unsafe { AsyncFd::register_with_interest(file, Interest::PRIORITY) }?;
         loop {
             let mounts = quorumfs_runtime::blocking(mount_table::read)
                 .await

@@ -251,7 +251,7 @@ impl<C: Cluster> Service<C> {
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let mut committing = spawn_commit(async move {
-            filesystem.drain_queue().await;
+            filesystem.write_back().drain_queue().await;
             filesystem.commit_all().await
         });
         let mut notice = std::pin::pin!(tokio::time::sleep(FLUSH_TIMEOUT).fuse());
@@ -434,9 +434,12 @@ async fn start(
 /// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a new filesystem.
 /// This grants nothing new: the cluster trusts every mount to check permissions itself.
 async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
-    let handle = fs.open_directory(InodeNumber::ROOT).await?;
-    let entries = fs.read_directory(handle, 0, EntryDetail::Name, 4096).await?;
-    fs.release_directory(handle)?;
+    let handle = fs.directories().open_directory(InodeNumber::ROOT).await?;
+    let entries = fs
+        .directories()
+        .read_directory(handle, 0, EntryDetail::Name, 4096)
+        .await?;
+    fs.directories().release_directory(handle)?;
     let is_empty = entries
         .iter()
         .all(|entry| entry.name == "." || entry.name == "..");

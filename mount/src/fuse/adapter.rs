@@ -89,13 +89,15 @@ struct Leases<C: Cluster>(Weak<Filesystem<C>>);
 impl<C: Cluster> KernelLeases for Leases<C> {
     fn on_attributes(&self, attributes: &Attributes) -> Duration {
         let filesystem = self.0.upgrade();
-        filesystem.map_or(Duration::ZERO, |filesystem| filesystem.lease_on(attributes))
+        filesystem.map_or(Duration::ZERO, |filesystem| {
+            filesystem.leases().lease_on(attributes)
+        })
     }
 
     fn on_name(&self, parent: InodeNumber, name: &Name, inode: (InodeNumber, FileKind)) -> Duration {
         let filesystem = self.0.upgrade();
         filesystem.map_or(Duration::ZERO, |filesystem| {
-            filesystem.lease_on_name(parent, name, inode)
+            filesystem.leases().lease_on_name(parent, name, inode)
         })
     }
 }
@@ -110,7 +112,7 @@ struct KernelHolder<C: Cluster> {
 impl<C: Cluster> LeaseHolder for KernelHolder<C> {
     fn recall(&self, _index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         let filesystem = self.filesystem.upgrade();
-        let content = filesystem.map(|filesystem| filesystem.recall_content(recalled));
+        let content = filesystem.map(|filesystem| filesystem.pages().recall_content(recalled));
         let (caches, places) = (Arc::clone(&self.view.caches), Arc::clone(&self.view.places));
         let forgotten = caches.forget(recalled.to_vec(), places, Arc::clone(&self.kernel));
         async move {
@@ -166,12 +168,12 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Lets the filesystem invalidate the kernel's caches and find out which unlinked inodes are still in use.
     pub(super) fn attach_kernel(filesystem: &Arc<Filesystem<C>>, view: View, notifications: Notifications) {
         let kernel = Arc::new(notifications);
-        filesystem.share_leases_with(Box::new(KernelHolder {
+        filesystem.leases().share_leases_with(Box::new(KernelHolder {
             filesystem: Arc::downgrade(filesystem),
             view: view.clone(),
             kernel: Arc::clone(&kernel),
         }));
-        filesystem.set_page_cache(kernel.clone());
+        filesystem.pages().set_page_cache(kernel.clone());
         filesystem.set_kernel_inodes(Arc::new(InodeUse { view, kernel }));
     }
 

@@ -45,10 +45,10 @@ impl<C: Cluster> FuseAdapter<C> {
             (Verb::Open, request, reply),
             move |fs| async move {
                 if flags & FMODE_EXEC != 0 {
-                    Box::pin(fs.require_executable(inode?)).await?;
+                    Box::pin(fs.snapshots().require_executable(inode?)).await?;
                 }
                 if let Some((parent, name)) = place {
-                    fs.note_name(inode?, parent, name);
+                    fs.recovery().note_name(inode?, parent, name);
                 }
                 fs.open_for(caller, inode?, effective).await
             },
@@ -150,7 +150,7 @@ impl<C: Cluster> FuseAdapter<C> {
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             // Pages of a shared mapping; the process that changed them is unknown.
             return self.serve_write((request, reply), data, move |fs, data| async move {
-                fs.write_back(handle.0, offset, data).await
+                fs.write_pages(handle.0, offset, data).await
             });
         }
         let (order, thread) = (Order(request.request_id().0), request.pid());

@@ -91,8 +91,8 @@ impl<C: Cluster> FuseAdapter<C> {
             move |fs| async move {
                 let owner = lock.owner(&owners, thread).await;
                 match lock.wanted(owner)? {
-                    Some(wanted) => fs.lock(lock.handle.0, wanted, waits).await,
-                    None => fs.unlock(lock.handle.0, owner, lock.range()?).await,
+                    Some(wanted) => fs.locks().lock(lock.handle.0, wanted, waits).await,
+                    None => fs.locks().unlock(lock.handle.0, owner, lock.range()?).await,
                 }
             },
             reply_ok,
@@ -113,7 +113,7 @@ impl<C: Cluster> FuseAdapter<C> {
             (Verb::Flush, request, reply),
             move |fs| async move {
                 let flushed = fs.flush(handle.0).await;
-                let unlocked = fs.unlock(handle.0, owner, LockRange::WHOLE).await;
+                let unlocked = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
                 flushed.and(unlocked)
             },
             reply_ok,
@@ -128,7 +128,7 @@ impl<C: Cluster> FuseAdapter<C> {
             move |fs| async move {
                 for owner in owners {
                     // A failed unlock is retried in the background.
-                    let _ = fs.unlock(handle.0, owner, LockRange::WHOLE).await;
+                    let _ = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
                 }
                 fs.release(handle.0).await
             },
@@ -144,7 +144,7 @@ impl<C: Cluster> FuseAdapter<C> {
             move |fs| async move {
                 let wanted = lock.wanted(lock.owner(&owners, thread).await)?;
                 let wanted = wanted.ok_or(FsError::InvalidArgument)?;
-                fs.find_lock(lock.handle.0, wanted).await
+                fs.locks().find_lock(lock.handle.0, wanted).await
             },
             move |reply, found: Option<Lock>| match found {
                 Some(found) => {

@@ -35,7 +35,11 @@ impl<C: Cluster> FuseAdapter<C> {
                     None => fs.lookup_for(caller, parent?, &name).await?,
                 };
                 if enters_snapshot && !visitor.is_root() && !visitor.may_search_everywhere() {
-                    Box::pin(fs.require_reachable(&found, visitor.uid(), |gid| visitor.is_in(gid))).await?;
+                    Box::pin(
+                        fs.snapshots()
+                            .require_reachable(&found, visitor.uid(), |gid| visitor.is_in(gid)),
+                    )
+                    .await?;
                 }
                 Ok(found)
             },
@@ -58,12 +62,13 @@ impl<C: Cluster> FuseAdapter<C> {
         self.serve(
             call,
             move |fs| async move {
-                if fs.manages_snapshots_in(parent?) && kind == Ok(NewKind::Directory) {
-                    fs.change_snapshots(SnapshotAction::Create(
-                        Name::new(name.clone())?,
-                        SnapshotKind::Manual,
-                    ))
-                    .await?;
+                if fs.snapshots().manages_snapshots_in(parent?) && kind == Ok(NewKind::Directory) {
+                    fs.snapshots()
+                        .change_snapshots(SnapshotAction::Create(
+                            Name::new(name.clone())?,
+                            SnapshotKind::Manual,
+                        ))
+                        .await?;
                     return fs.lookup(parent?, &name).await;
                 }
                 let inode = NewInode {
@@ -72,7 +77,7 @@ impl<C: Cluster> FuseAdapter<C> {
                     uid: new.uid,
                     gid: new.gid,
                 };
-                fs.make_node(parent?, &name, inode, new.umask).await
+                fs.make_node(parent?, &name, inode, new.umask, &[]).await
             },
             reply_made(self.view.clone(), place),
         );
@@ -135,9 +140,9 @@ impl<C: Cluster> FuseAdapter<C> {
         self.serve(
             (Verb::Rmdir, request, reply),
             move |fs| async move {
-                if fs.manages_snapshots_in(parent?) {
+                if fs.snapshots().manages_snapshots_in(parent?) {
                     let delete = SnapshotAction::Delete(Name::new(name)?);
-                    fs.change_snapshots(delete).await.map(drop)
+                    fs.snapshots().change_snapshots(delete).await.map(drop)
                 } else {
                     fs.remove_directory(parent?, &name).await
                 }

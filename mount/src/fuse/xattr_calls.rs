@@ -84,7 +84,9 @@ impl<C: Cluster> FuseAdapter<C> {
             move |fs| async move {
                 let (inode, name) = (inode?, checked_name?);
                 match name.as_bytes() {
-                    name if is_root && name == LEAVING.to_bytes() => fs.prepare_to_leave().await?,
+                    name if is_root && name == LEAVING.to_bytes() => {
+                        fs.write_back().prepare_to_leave().await?
+                    }
                     name if is_root && name == SYNC.to_bytes() => {
                         spawn_commit(async move { fs.flush_all().await }).await?
                     }

@@ -234,7 +234,7 @@ fn p1_a_mount_that_was_taken_away_commits_when_the_cluster_is_back() {
     wait_for("the mount says what it waits for", HANG, || {
         mount
             .log()
-            .contains("waiting for the cluster to take what programs wrote")
+            .contains("waiting for the cluster to commit pending writes")
     });
     drop(file);
     signal(Signal::SIGCONT);
