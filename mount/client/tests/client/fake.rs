@@ -26,6 +26,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
+pub use crate::proxy::Wire;
 use crate::proxy::proxy;
 
 /// How a node handles one call.
@@ -244,16 +245,6 @@ impl World {
             },
         }
     }
-}
-
-/// The state of the network between a client and a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wire {
-    Open,
-    /// Like a stopped process: connections are accepted, and no bytes are forwarded.
-    Frozen,
-    /// Like a dead process: no connection is accepted, and open ones are reset.
-    Cut,
 }
 
 pub struct Fake {

@@ -6,7 +6,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::fake::Wire;
+/// The state of the network between a client and a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wire {
+    Open,
+    /// Like a stopped process: connections are accepted, and no bytes are forwarded.
+    Frozen,
+    /// Like a dead process: no connection is accepted, and open ones are reset.
+    Cut,
+}
 
 /// Starts a proxy for `behind`; returns its address and the sender that sets its state.
 pub async fn proxy(behind: SocketAddr) -> (SocketAddr, watch::Sender<Wire>) {
