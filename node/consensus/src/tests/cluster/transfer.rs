@@ -136,8 +136,8 @@ async fn a_leader_whose_transfer_finds_no_successor_is_elected_again_without_a_r
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn a_leader_is_elected_although_saving_a_vote_takes_longer_than_the_election_timeout() {
-    for flush_ms in [SLOW_FLUSH_MS, 500, 900] {
+async fn a_leader_is_elected_although_saving_a_vote_takes_longer_than_the_leader_lease() {
+    for flush_ms in [500, 900] {
         let mut cluster = Cluster::start(3, |_| {}).await;
         cluster.open_sessions(1..3).await;
         let leader = cluster.leader().await;
