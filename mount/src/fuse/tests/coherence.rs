@@ -184,12 +184,17 @@ fn attributes_that_a_change_returned_are_asked_for_before_they_are_used() {
     ];
     for (number, change) in changes.iter().enumerate() {
         change();
+        let path = if number == 3 { &folder } else { &file };
         // The kernel takes these attributes unchecked: another mount may have changed them before it did.
         let before = asked();
-        fs::metadata(if number == 3 { &folder } else { &file }).unwrap();
+        nix::sys::stat::stat(path).unwrap();
         assert_eq!(asked(), before + 1, "change {number}");
-        fs::metadata(if number == 3 { &folder } else { &file }).unwrap();
+        nix::sys::stat::stat(path).unwrap();
         assert_eq!(asked(), before + 1, "change {number}: the answer is kept");
+        // Only STATX carries the birth time, so the first query for it takes one more request.
+        fs::metadata(path).unwrap();
+        fs::metadata(path).unwrap();
+        assert!(asked() <= before + 2, "change {number}: the birth time is kept");
     }
     mount.unmount();
 }
