@@ -365,7 +365,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     fn syncfs(&self, request: &Request, _root: INodeNo, reply: ReplyEmpty) {
         self.serve(
             (Verb::Syncfs, request, reply),
-            |fs| spawn_commit(async move { fs.commit_all().await }),
+            |fs| async { spawn_commit(async move { fs.commit_all().await }).await },
             reply_ok,
         );
     }

@@ -142,8 +142,9 @@ assert call(MOUNT_SETATTR, tree, b"", EMPTY_PATH, mapping, ctypes.c_size_t(32)) 
 os.fchdir(tree)
 os.setgid(5008)
 os.setuid(5007)
-os.system("mkdir directory; ln -s x link; touch file; chmod 4755 file; truncate -s 1 file; stat -c %u:%a file")
-os.system("setfattr -n user.quorumfs.quota -v inodes=5 directory 2>&1")
+for command in ("mkdir directory", "ln -s x link", "touch file", "chmod 4755 file", "truncate -s 1 file", "stat -c %u:%a file",
+                "setfattr -n user.quorumfs.quota -v inodes=5 directory"):
+    subprocess.run(command.split(), stderr=subprocess.STDOUT)
 "#;
 
 #[test]
