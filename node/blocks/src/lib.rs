@@ -235,9 +235,10 @@ impl BlockFile {
 
     /// Returns `error`, after calling `on_corruption` if it indicates corrupt or unreadable data.
     fn reported(&self, error: io::Error) -> io::Error {
-        let error = match is_unreadable(&error) {
-            true => corrupt(&error.to_string()),
-            false => error,
+        let error = if is_unreadable(&error) {
+            corrupt(&error.to_string())
+        } else {
+            error
         };
         if error.kind() == ErrorKind::InvalidData {
             (self.on_corruption)(&error.to_string());

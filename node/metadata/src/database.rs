@@ -237,9 +237,12 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
 
 /// Converts an error from opening an existing database. Media errors count as corruption.
 fn cannot_open(doing: &'static str) -> impl FnOnce(std::io::Error) -> StorageFault {
-    move |error| match is_medium_error(&error) {
-        true => StorageFault::corrupt(format!("cannot {doing}: {error}")),
-        false => StorageFault::io(doing)(error),
+    move |error| {
+        if is_medium_error(&error) {
+            StorageFault::corrupt(format!("cannot {doing}: {error}"))
+        } else {
+            StorageFault::io(doing)(error)
+        }
     }
 }
 

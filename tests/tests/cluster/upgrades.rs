@@ -220,16 +220,16 @@ fn inode_layouts(cluster: &Cluster<'_>, slot: usize) -> BTreeSet<u8> {
         .collect()
 }
 
-/// Stops the leader, and checks that it transferred leadership instead of leaving the others to time out. Returns its slot.
+/// Stops the leader, and checks that the successor that it chose takes over. Returns the old leader's slot.
 fn stop_leader(cluster: &Cluster<'_>) -> usize {
     cluster.wait_at_rest();
     let leader = cluster.leader();
     let logged = cluster.log(leader).len();
     assert!(cluster.terminate(leader).success());
     let log = cluster.log(leader);
-    let is_transfer = |line: &str| line.contains("leadership") && line.contains("to=");
-    assert!(log[logged..].lines().any(is_transfer), "{log}");
-    assert_ne!(cluster.leader(), leader);
+    let successor = format!("to={}@", cluster.leader());
+    let is_transfer = |line: &str| line.contains("leadership") && line.contains(&successor);
+    assert!(log[logged..].lines().any(is_transfer), "no {successor} in {log}");
     leader
 }
 

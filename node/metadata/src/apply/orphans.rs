@@ -31,7 +31,7 @@ impl Transaction<'_> {
         inode: InodeNumber,
         extents_max: u32,
     ) -> Result<Effects, StorageFault> {
-        let mut step = Transaction::for_maintenance(writer, now, extents_max.max(1));
+        let mut step = Transaction::new(writer, now, extents_max.max(1));
         let done = step.reclaim(inode);
         step.finish_step(done, index, format_args!("reclaiming {inode}"))
     }

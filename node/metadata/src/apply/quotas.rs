@@ -211,7 +211,7 @@ impl Transaction<'_> {
             return Ok(Effects::default());
         };
         writer.saving.kept_for = KeptFor::None;
-        let mut step = Transaction::for_maintenance(writer, now, 0);
+        let mut step = Transaction::new(writer, now, 0);
         let done = step.count_some(&after, entries_max.max(1) as usize);
         step.finish_step(done, index, "counting for quotas")
     }

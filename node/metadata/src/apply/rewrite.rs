@@ -44,7 +44,7 @@ impl Transaction<'_> {
             return Ok(without_effects(ApplyResult::UnknownSession));
         };
         let mark = writer.mark();
-        let mut step = Transaction::for_maintenance(writer, now, 0);
+        let mut step = Transaction::new(writer, now, 0);
         if let Err(error) = Failure::split(step.register_chunk(chunk, low_water))? {
             return refused(error);
         }

@@ -106,12 +106,13 @@ impl Transaction<'_> {
     /// Rejects a new entry named `.snapshots` at the feature levels that reserve this name. A deferred creation from an older mount
     /// is accepted, because applications have already seen it.
     pub(super) fn require_unreserved(&self, name: &Name) -> Result<(), FsError> {
-        match name.is_of_snapshots()
+        if name.is_of_snapshots()
             && (level::SNAPSHOTS..level::UNRESERVED_NAMES).contains(&self.writer.summary.feature_level)
             && !self.has_deferred
         {
-            true => Err(FsError::Exists),
-            false => Ok(()),
+            Err(FsError::Exists)
+        } else {
+            Ok(())
         }
     }
 
@@ -122,7 +123,7 @@ impl Transaction<'_> {
         now: Timestamp,
         rows: &[Bytes],
     ) -> Result<Effects, StorageFault> {
-        let mut step = Transaction::for_maintenance(writer, now, 0);
+        let mut step = Transaction::new(writer, now, 0);
         rows.iter().try_for_each(|row| step.prune(row))?;
         step.finish_step(Ok(()), index, "pruning the history")
     }

@@ -69,9 +69,10 @@ impl Loaded {
                 (FileKind::Directory, 1.., LoadedState::Changed) => OtherNames::Kept,
                 _ => OtherNames::Gone,
             },
-            content: match has_new_content {
-                true => ContentChange::Changed,
-                false => ContentChange::Same,
+            content: if has_new_content {
+                ContentChange::Changed
+            } else {
+                ContentChange::Same
             },
         })
     }
@@ -135,7 +136,7 @@ impl<'w> Transaction<'w> {
         let session = mutation.request.session;
         let command = &mutation.command;
         command.validate(session)?;
-        let mut transaction = Transaction::for_maintenance(writer, now, COMMAND_FREED_EXTENTS_MAX);
+        let mut transaction = Transaction::new(writer, now, COMMAND_FREED_EXTENTS_MAX);
         transaction.session = Some(session);
         transaction.is_within_allowance =
             transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();
@@ -173,12 +174,8 @@ impl<'w> Transaction<'w> {
         transaction.finish(index)
     }
 
-    /// Creates a transaction for a step that belongs to no client.
-    pub(super) fn for_maintenance(
-        writer: &'w mut RowWriter,
-        now: Timestamp,
-        extents_left: u32,
-    ) -> Transaction<'w> {
+    /// Creates a transaction without a session, as maintenance steps use it. [`Transaction::run`] adds the session of a mutation.
+    pub(super) fn new(writer: &'w mut RowWriter, now: Timestamp, extents_left: u32) -> Transaction<'w> {
         Transaction {
             writer,
             session: None,
@@ -473,9 +470,10 @@ impl<'w> Transaction<'w> {
     }
 
     fn change_references(&mut self, extent: &ExtentRecord, change: i64) {
-        match extent.is_reserved() {
-            true => self.reserved_change += change * i64::from(extent.length),
-            false => *self.references.entry(extent.chunk).or_insert(0) += change,
+        if extent.is_reserved() {
+            self.reserved_change += change * i64::from(extent.length);
+        } else {
+            *self.references.entry(extent.chunk).or_insert(0) += change;
         }
     }
 

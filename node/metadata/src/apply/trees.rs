@@ -66,9 +66,10 @@ impl Transaction<'_> {
     pub(super) fn require_detached(&mut self, directory: InodeNumber) -> Result<(), Failure> {
         let record = self.writer.get::<Unlinked>(&directory)?;
         let is_detached = self.inode(directory)?.attributes.links > 0;
-        match record.is_some_and(|record| is_detached && record.maker == self.session) {
-            true => Ok(()),
-            false => Err(FsError::NotPermitted.into()),
+        if record.is_some_and(|record| is_detached && record.maker == self.session) {
+            Ok(())
+        } else {
+            Err(FsError::NotPermitted.into())
         }
     }
 

@@ -108,7 +108,7 @@ impl Transaction<'_> {
         work_max: u32,
     ) -> Result<Effects, StorageFault> {
         let work_left = writer.drop_departed(work_max.max(1))?;
-        let mut step = Transaction::for_maintenance(writer, now, work_left);
+        let mut step = Transaction::new(writer, now, work_left);
         let done = step.reclaim_ready().and_then(|()| step.reclaim_answered());
         step.finish_step(done, index, "reclaiming")
     }
