@@ -181,7 +181,7 @@ impl Locks {
         self.0.push(taken);
     }
 
-    /// Removes what `owner` of `session` holds in `range`.
+    /// Releases the locks that `owner` of `session` holds in `range`.
     pub fn release(&mut self, session: SessionId, owner: LockOwner, range: LockRange) {
         let mut parts = Vec::new();
         self.0.retain(|held| {

@@ -93,7 +93,7 @@ pub fn convert(plain: &File, into: File) -> io::Result<()> {
     Ok(blocks.sync_data()?)
 }
 
-/// The file; see the crate documentation.
+/// A database file whose blocks are checksummed.
 pub struct BlockFile {
     file: File,
     header: Mutex<Header>,
@@ -108,7 +108,7 @@ impl std::fmt::Debug for BlockFile {
     }
 }
 
-/// The entry of a block of sums.
+/// One entry in a checksum block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Sum {
     /// The number of the header that the block belongs to; 0 if the block was never written.

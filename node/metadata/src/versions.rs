@@ -17,7 +17,7 @@ use super::view::View;
 
 /// Maximum number of deleted names in a reply.
 const DELETED_MAX: usize = 1000;
-/// Maximum number of nearest ancestors through which a path is looked up, in addition to the outermost one.
+/// Maximum number of a path's nearest ancestors that are tried as starting points, in case one of them was renamed.
 const NEAREST_MAX: usize = 8;
 
 impl View {
@@ -72,7 +72,8 @@ impl View {
         self.snapshots().rev().map(version).collect()
     }
 
-    /// Returns live directories on `path` with their depths, outermost first; those with a real `.snapshots` last.
+    /// Returns the live directories along `path` with their depths, outermost first. Directories in which an ordinary entry named
+    /// `.snapshots` hides the snapshots are moved to the end.
     fn directories_on(&self, path: &[Name], depth_min: usize) -> Result<Vec<(usize, InodeNumber)>, Failure> {
         let (mut all, mut at) = (vec![(0, InodeNumber::ROOT)], InodeNumber::ROOT);
         for name in path {

@@ -1,4 +1,4 @@
-//! Piggybacking: an operation that is not deferred shares a command with deferred writes that must not commit after it.
+//! Piggybacking: a synchronous operation is sent in the same command as the deferred writes that were queued before it.
 //!
 //! Deferred writes must never wait for another session. The leader therefore drops the piggybacked operation if it cannot be
 //! proposed immediately, and the sender detects this from the missing result.
