@@ -204,7 +204,7 @@ impl LeaderCalls {
         })
     }
 
-    /// Returns the quotas that `command` may change, and how much it may add to them beyond the allowance of its sender.
+    /// Returns the quotas that `command` affects, and the maximum usage that the command adds beyond the allowance of its sender.
     fn growth_below_quotas(&self, command: &Command) -> Result<(Vec<InodeNumber>, Allowance), Refusal> {
         let view = self.view()?;
         let quotas = footprint::quotas_of(&view, command);
@@ -236,7 +236,8 @@ impl LeaderCalls {
         (wanted != WantedWrites::default()).then_some(wanted)
     }
 
-    /// Returns the write leases on `wanted` that `session` has already, and those that the entry at `recorded_at` has recorded.
+    /// Builds the offer of write leases: the `wanted` ones that `session` already holds, plus those recorded by the log entry at
+    /// `recorded_at`.
     fn offer(
         &self,
         session: SessionId,

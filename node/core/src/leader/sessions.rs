@@ -50,8 +50,8 @@ const ASKED_PER_S_MAX: u64 = 200;
 const RECLAIM_WORK_MAX: u32 = 1024;
 /// Number of directory entries that one command counts for quotas.
 const COUNTED_ENTRIES_MAX: u32 = 4096;
-/// Below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an inode freed by one command, and
-/// concurrent commands.
+/// Limits for feature levels below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an inode freed by one command,
+/// and concurrent commands.
 const RECLAIM_INODES_MAX: usize = 256;
 const RECLAIM_EXTENTS_MAX: u32 = 4096;
 const RECLAIM_CONCURRENCY: usize = 16;

@@ -60,7 +60,7 @@ impl Relocations {
         &self.own
     }
 
-    /// Whether this node was removed. Only the others can tell: it may never get the entry that removes it.
+    /// Whether this node was removed. Only its peers can tell, because a removed node may never receive the log entry of its removal.
     pub fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Relaxed)
     }

@@ -46,7 +46,7 @@ pub use self::report::HealthReport;
 /// The name of the task that runs the polling loop.
 pub const POLLING_TASK: &str = "health-probes";
 
-/// Timeout of probes and status requests. It lies between the election timeout (1 s) and the call timeout (5 s).
+/// Timeout of probes and status requests. It is longer than an election timeout and shorter than the timeout of client calls.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a leadership confirmation. It is shorter than the request timeout, so the leader's error reaches the caller.
 const CONFIRM_TIMEOUT_MS: u64 = 1_500;

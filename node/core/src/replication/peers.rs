@@ -275,7 +275,7 @@ impl PeerChunks {
             .ok_or_else(|| corrupt("the SHA-256 differs from the metadata"))
     }
 
-    /// Returns for each of `ids` whether `at` has it on disk.
+    /// Returns, for each chunk in `ids`, whether the peer `at` has the chunk on disk.
     pub async fn held(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<bool>, HeldError> {
         let mut held = Vec::with_capacity(ids.len());
         for page in ids.chunks(HELD_IDS_MAX) {
@@ -310,7 +310,7 @@ impl PeerChunks {
         Ok((answer.placement_epoch, answer.held))
     }
 
-    /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. It repairs corrupt replicas by itself.
+    /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. The peer repairs any corrupt replicas itself.
     pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, HeldError> {
         let failed = |reason: String| HeldError { peer: at.id, reason };
         let peer = self.transport.member(at, Purpose::Control);

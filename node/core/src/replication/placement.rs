@@ -221,8 +221,8 @@ impl Placement {
         others
     }
 
-    /// Calls `read_held`, which reads what this node holds, and returns its result with the epoch under which it is valid. No replica
-    /// is deleted in between.
+    /// Returns the result of `read_held`, which looks up local chunks, together with the current epoch. No replica is deleted in
+    /// between.
     pub fn with_epoch<T>(&self, read_held: impl FnOnce() -> T) -> (u64, T) {
         let _guard = self.held_lock.lock();
         (self.snapshot().epoch, read_held())

@@ -341,7 +341,7 @@ async fn keep_alive(
     asked_min: usize,
 ) -> Result<ClientResponse, Refusal> {
     let found = session_state(parts, session, request.answers_unlinked);
-    // The session was known, so it has ended; this is final for all leaders.
+    // The session was authenticated, so `None` means that it has ended. Every later leader will agree.
     let (state, question) = found
         .map_err(|fault| unreadable(&fault))?
         .ok_or(Refusal::UnknownSession)?;

@@ -159,8 +159,8 @@ impl Repair {
         })
     }
 
-    /// Called when this node's replica of `id` was found to be corrupt. When it returns, the replica is no longer served, and another
-    /// is being fetched.
+    /// Called when this node's replica of `id` was found to be corrupt. On return, the replica is no longer served, and another is
+    /// being fetched.
     pub async fn report_corrupt(self: &Arc<Self>, id: ChunkId, reason: String) {
         let repair = Arc::clone(self);
         let handled = quorumfs_runtime::blocking(move || repair.quarantine(id, &reason)).await;

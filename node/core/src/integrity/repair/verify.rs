@@ -223,7 +223,7 @@ impl Repair {
             match self.parts.peers.verify(member, page).await {
                 Ok(said) => verdicts.extend(said),
                 Err(error) => {
-                    // The node would not respond for the rest either.
+                    // Skip the remaining pages, which would fail too.
                     verdicts.resize(ids.len(), ReplicaCheck::Unknown(error.to_string()));
                     return verdicts;
                 }

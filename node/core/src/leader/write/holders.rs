@@ -60,8 +60,7 @@ impl Holders {
         for id in ids {
             self.by_chunk.remove(id);
         }
-        // The oldest usually go first; chunks that were forgotten in another order are removed when they reach the
-        // front.
+        // Chunks are usually committed oldest first. The others leave the queue when they reach its front.
         while self
             .order
             .front()

@@ -227,8 +227,7 @@ impl MembershipChanges {
         Ok(Some(remaining))
     }
 
-    /// Removes the nodes if the remaining ones hold what they will have to hold; returns whether that changed the
-    /// voters.
+    /// Removes the nodes if enough remaining voters have all their data under the new placement. Returns whether the voters changed.
     async fn try_remove(&self, aim: &PendingRemoval) -> Result<bool, ChangeError> {
         let leaving = &aim.leaving;
         let members = self.consensus.members();
@@ -348,7 +347,7 @@ impl MembershipChanges {
         )))
     }
 
-    /// Waits until the voters hold what they should, or until `deadline`; the removal has taken place.
+    /// After a removal, waits until enough voters have all their data, or until `deadline`.
     async fn settled(&self, deadline: tokio::time::Instant) -> Removal {
         let mut reason = "it is not known yet what the remaining nodes hold".to_string();
         let settle = async {

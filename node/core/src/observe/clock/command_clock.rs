@@ -33,7 +33,7 @@ pub struct CommandClock {
     compared: watch::Sender<bool>,
     applied: AppliedTime,
     began: Instant,
-    // Locked for a comparison of times.
+    // Locked only while the time is read or advanced.
     steady: Mutex<SteadyTime>,
 }
 

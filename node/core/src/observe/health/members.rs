@@ -16,8 +16,9 @@ use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::replication::rpc;
 use quorumfs_transport::Purpose;
 
-/// Pause between rounds of status requests: the first while all members participate, the second otherwise.
+/// Pause between rounds of status requests while there is a leader and every member is settled.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause at all other times.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
 /// Time within which a working follower applies a committed entry.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
@@ -124,7 +125,7 @@ impl NodeView {
             .is_some_and(|report| report.not_participating.is_none())
     }
 
-    /// Whether the member participates and has not just returned with chunks to fetch.
+    /// Whether the member participates, and is not in the first seconds of catching up after an outage.
     fn is_settled(&self) -> bool {
         let since = self.report.as_ref().and_then(|report| report.catches_up_since);
         self.participates() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)

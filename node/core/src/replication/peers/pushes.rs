@@ -214,8 +214,8 @@ impl PeerChunks {
         }
     }
 
-    /// Asks `at` whether it has the chunk `id` on disk; with `wait`, it waits a short time for the chunk. `None` if it has not
-    /// arrived.
+    /// Asks the peer `at` to confirm that chunk `id` is on disk. Returns `None` if the chunk has not arrived. With `wait`, the peer
+    /// first waits briefly for the chunk.
     ///
     /// # Errors
     /// A [`PushError`] if `at` does not respond, or could not store the chunk.
@@ -240,8 +240,8 @@ impl PeerChunks {
         }
     }
 
-    /// Whether the pushes to `node` have stalled, or are much slower than those to another peer. A long write may have used only one
-    /// relay, so that nothing is known about the others; then the relay is compared with its own earlier speed.
+    /// Whether the pushes to `node` have stalled, or are much slower than those to another peer. If other links have no measurements,
+    /// as after a long write through one relay, `node` is also compared with its own earlier speed.
     pub fn is_lagging(&self, node: NodeId) -> bool {
         let silence_min = self.patience(STALL_TIME);
         let all = self.streams.lock();
@@ -263,15 +263,15 @@ impl PeerChunks {
         fastest.map(|(_, meter)| meter.clone())
     }
 
-    /// Returns how long to wait for a small response from any peer, if `patience` is the limit on a fast link. It is longer if even
-    /// the fastest measured link is slow, because the responses of all peers then wait in the queues of this node's own link. Before
-    /// a push has been measured, the speed at which chunks arrive here is the only evidence.
+    /// Scales the timeout `patience`, which suits a fast link, for a small response from any peer. The timeout grows if even the
+    /// fastest measured link is slow, because the responses of all peers then wait in the queues of this node's own link. Before a
+    /// push has been measured, the speed at which chunks arrive here is the only evidence.
     pub fn patience(&self, patience: Duration) -> Duration {
         let fastest = self.fastest_link();
         fastest.as_ref().unwrap_or(&self.inbound).patience(patience)
     }
 
-    /// Returns how long to wait for a small response that passes the link to `node`, if `patience` is the limit on a fast link.
+    /// Scales the timeout `patience`, which suits a fast link, to the measured speed of the link to `node`.
     pub fn patience_with(&self, node: NodeId, patience: Duration) -> Duration {
         let all = self.streams.lock();
         all.get(&node)

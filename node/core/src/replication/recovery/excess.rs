@@ -1,6 +1,6 @@
-//! Deletes excess replicas: chunks that this node holds although the placement assigns them to other nodes. They were stored in place
-//! of a node that did not respond, came inside commands, or were reassigned. An excess replica is deleted when every holder of the
-//! chunk confirms that it has the chunk on disk under the same placement.
+//! Deletes excess replicas: chunks that this node holds although the placement assigns them to other nodes. They arise when an
+//! assigned node is unreachable, when data arrives inline in a log entry, or when the placement changes. An excess replica is deleted
+//! when every assigned node confirms that it has the chunk on disk under the same placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl ExcessReplicas {
         state.chunks.range((from, Unbounded)).take(max).copied().collect()
     }
 
-    /// Removes chunks that are no longer excess.
+    /// Stops tracking chunks that are no longer excess.
     fn remove(&self, ids: impl IntoIterator<Item = ChunkId>) {
         let mut state = self.state.lock();
         for id in ids {
@@ -149,8 +149,8 @@ impl Recovery {
         }
     }
 
-    /// Returns those of `batch` that are still excess: held, referenced and assigned to other nodes. Removes the others. Unreferenced
-    /// chunks are left to the sweeper.
+    /// Returns the chunks in `batch` that are still excess: held, referenced and assigned to other nodes. Stops tracking the others.
+    /// Unreferenced chunks are left to the sweeper.
     fn still_excess(
         &self,
         batch: Vec<ChunkId>,
@@ -168,7 +168,7 @@ impl Recovery {
         Ok(excess)
     }
 
-    /// Returns those of `ids` that all their holders confirm under `epoch`.
+    /// Returns the chunks in `ids` that all assigned nodes confirm under `epoch`.
     async fn confirmed(&self, ids: Vec<ChunkId>, layout: &Layout, epoch: u64) -> Vec<ChunkId> {
         let mut queries: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
         for id in &ids {

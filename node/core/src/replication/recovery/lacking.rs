@@ -11,8 +11,8 @@ use crate::replication::placement::Layout;
 
 impl Recovery {
     /// Returns at most `max` chunks that were referenced up to log index `through_index`, that `layout` assigns to this node, and
-    /// that it does not have. Chunks in memory that are not on disk yet count as present. So do chunks that no node has: waiting
-    /// cannot bring them, and would keep all other data on too few nodes.
+    /// that it does not have. Unflushed chunks count as present. So do lost chunks, because waiting for them is futile and would
+    /// leave all other data under-replicated.
     ///
     /// Returns `None` unless a full pass has run since this node began preparing for `layout`, and all entries applied since then
     /// have been processed.

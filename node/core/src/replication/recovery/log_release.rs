@@ -52,7 +52,7 @@ impl Recovery {
         }
     }
 
-    /// Returns those of `ids` that a majority of each active configuration has on disk, without this node.
+    /// Returns the chunks in `ids` that a majority of each active configuration has on disk, without this node.
     async fn held_by_enough_others(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
         let own = self.consensus.id();
         // Read before the query: a voter that is added meanwhile is asked the next time.

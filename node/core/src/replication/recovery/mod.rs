@@ -199,7 +199,7 @@ impl Recovery {
         let length = quorumfs_runtime::blocking(move || recovery.length_if_referenced(id));
         match length.await {
             Ok(Ok(Some(_))) => self.excess.add(id),
-            // The entry that refers to it is not applied yet and will find it here.
+            // The chunk is not referenced yet. `on_applied` checks it when the reference is added.
             Ok(Ok(None)) => {}
             Ok(Err(fault)) => {
                 warn!(chunk = %id, %fault, "cannot look up a pushed chunk in the metadata");
@@ -381,7 +381,7 @@ impl Recovery {
         Ok(named.chunks)
     }
 
-    /// Removes delayed chunks that have arrived, among the first `max`; returns the number examined.
+    /// Checks the first `max` delayed chunks, and stops tracking those that have arrived. Returns the number examined.
     fn remove_arrived(&self, max: usize) -> u64 {
         let delayed = self.ledger.lock().delayed(max);
         for id in delayed.iter().filter(|id| self.content.contains(**id)) {
