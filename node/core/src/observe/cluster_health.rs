@@ -15,7 +15,7 @@ use super::health::{NodeSummary, NodeView};
 use crate::replication::rpc::without_errno;
 use quorumfs_consensus::VoterSets;
 
-const NO_MAJORITY_REMEDY: &str = "start the unreachable nodes or repair the network; \
+const NO_MAJORITY_REMEDY: &str = "there is no majority: start the unreachable nodes or repair the network; \
     if a majority is permanently lost, see `quorumfs-node recover --help`";
 
 /// The state of the cluster, as seen by one node.
