@@ -280,7 +280,7 @@ mod tests {
         };
         assert_eq!(
             texts(&calm(), &failed),
-            ["Node 2 became the leader in term 5", "Node 1 does not respond"]
+            ["Node 2 became the leader in term 5", "Node 1 is unreachable"]
         );
         let healing = Situation {
             away: BTreeSet::new(),

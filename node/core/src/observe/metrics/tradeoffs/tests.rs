@@ -146,7 +146,7 @@ fn without_flushes_power_is_not_survived_and_a_flush_is_saved() {
     assert!(!unflushed.tolerates.power_loss_everywhere);
     let saved = tradeoffs.present.small_write.p50_us.unwrap() - unflushed.small_write.p50_us.unwrap();
     assert!((195..=210).contains(&saved), "{saved}");
-    assert!(unflushed.how.contains("P1"));
+    assert!(unflushed.how.contains("would lose acknowledged writes"));
 }
 
 #[test]
