@@ -161,7 +161,7 @@ pub enum Command {
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
         interval: f64,
     },
-    /// Check that all nodes have identical metadata.
+    /// Compare the nodes' metadata. Finishes as soon as a majority agrees.
     Audit {
         /// Show the result of the last audit instead of starting a new one.
         #[arg(long)]

@@ -1,4 +1,4 @@
-//! `quorumfs audit`: checks that all nodes have identical metadata.
+//! `quorumfs audit`: has the nodes compare their metadata, and prints the result.
 
 use std::process::ExitCode;
 use std::time::Duration;

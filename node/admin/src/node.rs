@@ -282,7 +282,7 @@ fn reject_dots(path: &str) -> anyhow::Result<()> {
     let mut names = path.split('?').next().unwrap_or_default().split('/');
     anyhow::ensure!(
         !names.any(|name| name == ".."),
-        "paths begin at the root of the filesystem and must not contain `..`"
+        "a path in the cluster begins at its root and must not contain `..`"
     );
     Ok(())
 }
@@ -303,12 +303,14 @@ fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
     std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
+/// Describes the root cause of `error`, without the errno number.
 fn innermost(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;
     }
-    cause.to_string()
+    let text = cause.to_string();
+    text.split(" (os error ").next().unwrap_or_default().to_string()
 }
 
 fn is_loopback(address: &str) -> bool {

@@ -34,7 +34,7 @@ struct Report {
     mounts: Vec<String>,
     #[serde(default)]
     version: String,
-    /// The reason why the member is out of sync, if it is.
+    /// The reason why the member is not participating in consensus, if it is not.
     aside: Option<String>,
 }
 
@@ -83,7 +83,7 @@ impl ClusterHealth {
     }
 
     /// Estimates the health for a node that is too old to report it. The estimate omits how many failures are tolerated, because
-    /// such a node does not report which members are out of sync.
+    /// such a node does not report which members are not participating.
     fn of_older_node(
         own: &NodeStatus,
         members: &[Member],
@@ -246,7 +246,7 @@ impl Member {
         };
         let role = match (self.voter, &says.aside, self.leader) {
             (false, ..) => "joining",
-            (true, Some(_), _) => "out-of-sync",
+            (true, Some(_), _) => "inactive",
             (true, None, true) => "leader",
             (true, None, false) => "follower",
         };
