@@ -1,7 +1,7 @@
 //! Maintains a backup in a local directory: `files` mirrors a snapshot, and `snapshot.json` identifies that snapshot.
 //!
 //! An incremental stream applies only to its base snapshot. While a stream is being applied, `receiving.json` describes it. After
-//! an interruption, `files` is a mix of both snapshots; only the same stream, sent with complete files instead of deltas, can
+//! an interruption, `files` is a mix of both snapshots; only resending that snapshot, with complete files instead of deltas, can
 //! finish it.
 
 mod base;

@@ -1,11 +1,12 @@
-//! Detects local paths into a mount that were passed where a command expects a path from the root of the filesystem.
+//! Catches a common mistake: passing a local path such as `/mnt/shared/a` where a command expects the cluster path `/a`.
 //!
 //! Such a path is rejected with a suggested correction. It is not translated automatically, because the mount may belong to another
 //! cluster and the mounted directory may have been renamed.
 //!
 //! Invariants: a plain relative path is always resolved from the filesystem's root, as scripts expect. So is an absolute path, if
-//! the cluster has a directory with the same path as the mount point. Only mounts with the `fsname` option are ever accessed, so
-//! any other mount can hang without blocking the command.
+//! the cluster has a directory with the same path as the mount point.
+//! Mounts are identified from the mount table, so a hung mount does not block the command. The exception is a mount whose `fsname`
+//! option hides its source; it must be accessed to find out whether it shows the cluster's root.
 
 use std::io::{self, IsTerminal as _};
 use std::os::unix::fs::MetadataExt as _;
