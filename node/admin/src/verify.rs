@@ -135,8 +135,8 @@ mod tests {
         let mut totals = Vec::new();
         add(&mut totals, vec![found(1, 2, 0), found(2, 1, 1)]);
         add(&mut totals, vec![found(2, 3, 1)]);
-        assert_eq!(line(&totals[0]), "node 1: 2 good");
-        assert_eq!(line(&totals[1]), "node 2: 4 good, 2 missing, 2 repaired");
+        assert_eq!(line(&totals[0]), "node 1: 2 healthy");
+        assert_eq!(line(&totals[1]), "node 2: 4 healthy, 2 missing, 2 repaired");
         assert!(State::Damaged > State::Repaired);
     }
 }

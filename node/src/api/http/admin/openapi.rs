@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn every_route_is_described_and_nothing_else() {
         let mut routes = BTreeSet::new();
-        for sources in ["src/api", "http/src"] {
+        for sources in ["src/api", "gateway/src/files"] {
             routes_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join(sources), &mut routes);
         }
         routes.retain(|route| !BARE.contains(&route.as_str()));
