@@ -70,7 +70,7 @@ function Node({ node, own, health, onRemove }) {
   const level = !report ? 'bad' : report.not_participating || report.chunks_missing || !report.has_space || !node.voter ? 'warn' : 'good';
   const isOwn = node.slot === own;
   return html`<article class=${level}>
-    <h3>Node ${node.slot}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${!node.voter && html` <span class="tag">joining</span>`}${isOwn && html` <span class="tag">this node</span>`}</h3>
+    <h3>Node ${node.slot}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${!node.voter && html` <span class="tag">joining</span>`}${report?.not_participating && html` <span class="tag" title=${report.not_participating}>not participating</span>`}${isOwn && html` <span class="tag">this node</span>`}</h3>
     <p class="soft">${isOwn ? node.http_address : html`<a href=${`${location.protocol}//${node.http_address}/`}>${node.http_address}</a>`}</p>
     ${report ? html`<${Facts} rows=${[
         ['Data stored', bytes(report.chunk_bytes_held)],
@@ -179,7 +179,7 @@ export function Dashboard() {
   // Mounts report only to the leader.
   const leader = nodes?.find(node => node.leader)?.report, mounts = leader && !leader.not_participating ? leader.mounts : null;
   const lacksMajority = status.health.state === 'unavailable' && nodes?.some(node => node.voter) && !hasMajority(nodes);
-  const canRemove = !lacksMajority && !silentSince;
+  const canRemove = leader && !leader.not_participating && !lacksMajority && !silentSince;
   return html`<main class=${silentSince && 'silent'}>
     <${HealthBanner} ...${reports} />
     ${lacksMajority && html`<${MajorityAdvice} nodes=${nodes} />`}
