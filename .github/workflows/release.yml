@@ -37,7 +37,7 @@ jobs:
           name=quorumfs-$version-linux-$(uname -m)
           mkdir dist "$name"
           install --strip target/release/quorumfs target/release/quorumfs-node target/release/quorumfs-mount "$name"
-          cp LICENSE README.md CHANGELOG.md "$name"
+          cp -r --parents LICENSE ./*.md node/docs "$name"
           tar czf "dist/$name.tar.gz" "$name"
           cp target/debian/*.deb dist
       - uses: actions/upload-artifact@v5
