@@ -161,12 +161,12 @@ impl<'a> Cluster<'a> {
         command
     }
 
-    /// Starts one node that does not run.
+    /// Starts a stopped node.
     pub fn start_node(&self, slot: usize) {
         self.start_node_by(slot, self.command(slot));
     }
 
-    /// Starts one node that does not run, by this command.
+    /// Starts a stopped node with this command.
     pub fn start_node_by(&self, slot: usize, command: Command) {
         let mut process = self.node(slot).process.lock().expect("no panic under the lock");
         assert!(process.is_none(), "node {slot} runs already");
@@ -220,7 +220,7 @@ impl<'a> Cluster<'a> {
         self.wait_ended(slot, HANG)
     }
 
-    /// Waits until one node ends by itself.
+    /// Waits until a node exits on its own.
     #[track_caller]
     pub fn wait_ended(&self, slot: usize, limit: Duration) -> ExitStatus {
         let mut process = self.node(slot).process.lock().expect("no panic under the lock");
@@ -285,7 +285,7 @@ impl<'a> Cluster<'a> {
             .map_err(|e| format!("/recovery/status of node {slot}: {e} in: {}", reply.text()))
     }
 
-    /// `GET /membership`, asked of one node.
+    /// `GET /membership` of one node.
     pub fn membership(&self, slot: usize) -> Result<Vec<MemberView>, String> {
         #[derive(Deserialize)]
         struct Membership {

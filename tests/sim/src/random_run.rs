@@ -119,7 +119,7 @@ async fn inject_single_faults(plan: &Plan, faults: &Faults<'_>) {
     }
 }
 
-/// Injects two faults at a time, plus the severe one.
+/// Injects two faults at a time, plus the plan's severe fault if it has one.
 async fn inject_faults(plan: &Plan, faults: &Faults<'_>) {
     let end = elapsed() + plan.length;
     let again_and_again = async || {

@@ -32,7 +32,7 @@ impl Mount {
         }
     }
 
-    /// Makes any calls on a path.
+    /// Runs the asynchronous `calls` on a path and waits for the result.
     pub fn at<T>(&self, path: impl Display, calls: impl AsyncFnOnce(&files::Mount, &str) -> T) -> T {
         let path = format!("/{path}");
         let calls = Box::pin(calls(&self.files, path.trim_end_matches('/')));
