@@ -14,27 +14,34 @@ use quorumfs_proto::FsError;
 
 /// A group of puts, such as those of one file: how many are unfinished, and when the last one ended. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Uploads(Arc<Mutex<(usize, Option<Instant>)>>);
+pub(crate) struct Uploads(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    unfinished: usize,
+    ended_at: Option<Instant>,
+}
 
 /// Counts as an unfinished put until it is dropped.
-pub(crate) struct Upload(Uploads);
+pub(crate) struct Upload(Arc<Mutex<State>>);
 
 impl Uploads {
     pub(crate) fn begin(&self) -> Upload {
-        self.0.lock().0 += 1;
-        Upload(self.clone())
+        self.0.lock().unfinished += 1;
+        Upload(Arc::clone(&self.0))
     }
 
     fn last_active(&self) -> Option<Instant> {
-        let (unfinished, ended_at) = *self.0.lock();
-        (unfinished > 0).then(Instant::now).or(ended_at)
+        let state = self.0.lock();
+        (state.unfinished > 0).then(Instant::now).or(state.ended_at)
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        let mut state = self.0.0.lock();
-        *state = (state.0 - 1, Some(Instant::now()));
+        let mut state = self.0.lock();
+        state.unfinished -= 1;
+        state.ended_at = Some(Instant::now());
     }
 }
 
