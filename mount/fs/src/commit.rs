@@ -3,8 +3,8 @@
 //! Invariants: commands that change the data of a file are sent one at a time under its commit lock, so they take effect in the order
 //! of the writes. Packs stay readable in the buffer until their command has completed.
 //!
-//! Data either joins the write-back queue or is committed *directly*. A failed direct commit is not retried: as after a failed
-//! write-back in the kernel, the data is lost and each handle reports the error ([`crate::failures`]).
+//! Data either joins the write-back queue or is committed *directly*. If the data of a direct commit cannot be stored, it is
+//! discarded and each handle reports the error, as after a failed write-back in the kernel ([`crate::failures`]).
 
 mod append;
 
@@ -117,7 +117,7 @@ impl<C: Cluster> Committer<C> {
         }
         self.write_back.commit_queue().await?;
         if self.options.durability == Durability::Close {
-            // Attributes that were set meanwhile are durable with this close.
+            // This close must also commit the attributes that were set meanwhile.
             self.write_back.commit_before(node.inode).await?;
         }
         Ok(true)

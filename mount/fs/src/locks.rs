@@ -506,7 +506,7 @@ impl<C: Cluster> FileLocks<C> {
         });
     }
 
-    /// Returns the state of the locks on a file, when the cluster and this mount agree on it.
+    /// Returns the state of the locks on a file, after reconciling it with the cluster.
     async fn certain_state(&self, file: &LockedFile) -> Result<OwnedMutexGuard<LockState>, FsError> {
         let mut state = file.state_in(self.cluster.session()).await;
         if state.decider == Decider::Unknown {
@@ -542,7 +542,7 @@ impl<C: Cluster> FileLocks<C> {
     /// dropped the pages that it had to drop.
     ///
     /// # Errors
-    /// [`FsError::Io`] if a lock that was taken through it was lost.
+    /// [`FsError::Io`] if a lock that was taken through the handle was lost.
     pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
         let file = self.open.get(handle)?;
         if self.lock_table.has_lost(handle, || self.cluster.session()) {

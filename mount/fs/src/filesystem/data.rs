@@ -52,8 +52,8 @@ impl<C: Cluster> Filesystem<C> {
     /// request.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if it is not open for reading;
-    /// [`FsError::Io`] if no node has a chunk that the file references.
+    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if the handle is not open for
+    /// reading; [`FsError::Io`] if no node has a chunk that the file references.
     pub async fn read(
         &self,
         handle: Handle,
@@ -97,11 +97,13 @@ impl<C: Cluster> Filesystem<C> {
             .await
     }
 
-    /// Writes `data` and returns its length. A write with O_DIRECT is committed before this returns. So is an append, one MiB per
-    /// command, unless it is deferred or may be the first part of a longer append.
+    /// Writes `data` and returns its length. A write with O_DIRECT is committed before this returns. An append is also committed
+    /// first, in commands of up to 1 MiB. The exceptions are deferred appends, and appends that are held because a second part may
+    /// follow.
     ///
     /// # Errors
-    /// [`FsError::NotPermitted`] if it is not open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier writes.
+    /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier
+    /// writes.
     pub async fn write(
         &self,
         handle: Handle,
@@ -189,8 +191,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Takes pages that applications modified through a shared mapping. The kernel writes them back with any handle of the file, even
-    /// one with O_APPEND, and after any close. Never extends the file: bytes beyond its end were truncated meanwhile.
+    /// Buffers pages that applications modified through a shared mapping. The kernel writes them back with any handle of the file,
+    /// even one with O_APPEND, and after any close. Never extends the file: bytes beyond its end were truncated meanwhile.
     pub async fn write_pages(&self, handle: Handle, offset: u64, mut data: Bytes) -> Result<u32, FsError> {
         self.options.writable()?;
         let file = self.locks.file_of_request(handle)?;
@@ -246,7 +248,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Implements fallocate(2). Unless the range is cleared, space is reserved for it, up to the end of the file.
     ///
     /// # Errors
-    /// [`FsError::NotPermitted`] if it is not open for writing; [`FsError::FileTooLarge`]; [`FsError::NoSpace`];
+    /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`]; [`FsError::NoSpace`];
     /// [`FsError::QuotaExceeded`].
     pub async fn allocate(
         &self,

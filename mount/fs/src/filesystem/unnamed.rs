@@ -120,9 +120,9 @@ impl Destination {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the setgid group of `parent`,
-    /// and counts towards a quota once it is linked. It is freed after its last close, or when the session ends, unless
-    /// [`Filesystem::link`] has given it a name.
+    /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the setgid group of `parent`.
+    /// Quotas do not limit it while it has no name; they are charged and enforced at the link. It is freed after its last close, or
+    /// when the session ends, unless [`Filesystem::link`] has given it a name.
     pub async fn tmpfile(
         &self,
         parent: InodeNumber,

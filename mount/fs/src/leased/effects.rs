@@ -12,13 +12,13 @@ pub struct Effects {
     pub names: Vec<(InodeNumber, Name, usize, NameUse)>,
     /// Inodes that are known by number.
     pub inodes: Vec<InodeNumber>,
-    /// The files whose content it changes, once for each operation.
+    /// The files whose data the command changes, once for each operation.
     pub written: Vec<InodeNumber>,
     /// Operations that create directories which are empty after the command.
     pub directories: Vec<usize>,
     /// Deferred operations, whose effects are already in the cache.
     pub deferred: Vec<usize>,
-    /// Whether names are created in directories that the command itself creates or, if they exist, opens.
+    /// Whether the command adds a name to a directory whose number is unknown, because an earlier operation creates or opens it.
     pub in_created: bool,
     /// Whether the first operation is one that the leader may drop.
     has_piggyback: bool,
