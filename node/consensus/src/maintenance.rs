@@ -46,7 +46,7 @@ struct LogRequests {
 
 impl Consensus {
     pub(super) async fn run_maintenance(self) {
-        let (mut requests, mut hand_on) = (LogRequests::default(), Last::default());
+        let (mut requests, mut last_transfer) = (LogRequests::default(), Last::default());
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -60,7 +60,7 @@ impl Consensus {
             }
             self.bound_log(&mut requests).await;
             self.end_streams_that_block_purge(&mut requests);
-            self.transfer_if_slow(&mut hand_on).await;
+            self.transfer_if_slow(&mut last_transfer).await;
         }
     }
 
@@ -144,7 +144,7 @@ impl Consensus {
     }
 
     /// Transfers leadership if this leader's disk is slow, since every call waits for it, and another voter has all entries.
-    async fn transfer_if_slow(&self, hand_on: &mut Last) {
+    async fn transfer_if_slow(&self, last_transfer: &mut Last) {
         let slowest_ms = self.0.log.take_slowest_flush_ms();
         if slowest_ms < self.0.options.slow_flush_ms {
             return;
@@ -154,10 +154,10 @@ impl Consensus {
             return;
         }
         let candidates = self.voters_up_to_date();
-        if candidates.is_empty() || !hand_on.due(TRANSFER_INTERVAL) {
+        if candidates.is_empty() || !last_transfer.due(TRANSFER_INTERVAL) {
             return;
         }
-        match self.hand_on(candidates).await {
+        match self.transfer_to_any(candidates).await {
             Ok(to) => tracing::warn!(slowest_ms, %to, "flushing the log is slow: transferring leadership"),
             Err(error) => {
                 tracing::warn!(slowest_ms, %error, "flushing the log is slow, and leadership cannot be transferred")

@@ -88,7 +88,7 @@ impl Consensus {
     /// Returns this node's status.
     pub fn status(&self) -> ConsensusStatus {
         let metrics = self.metrics();
-        let reason = self.why_aside().or_else(|| self.why_no_space());
+        let reason = self.why_not_participating().or_else(|| self.why_no_space());
         ConsensusStatus {
             id: self.id(),
             role: match metrics.state {
@@ -127,7 +127,7 @@ impl Consensus {
     }
 
     /// Returns why this node is not participating, or `None` if it is a working leader or follower.
-    pub fn why_aside(&self) -> Option<String> {
+    pub fn why_not_participating(&self) -> Option<String> {
         if let Some(trouble) = self.trouble() {
             return Some(trouble);
         }

@@ -39,7 +39,7 @@ impl Succession {
 }
 
 impl Consensus {
-    /// Sets the order in which [`Consensus::hand_on`] tries its candidates: the lowest rank first, unranked nodes last.
+    /// Sets the order in which [`Consensus::transfer_to_any`] tries its candidates: the lowest rank first, unranked nodes last.
     pub fn rank_successors(&self, ranks: BTreeMap<NodeId, usize>) {
         *self.0.succession.ranks.lock() = ranks;
     }

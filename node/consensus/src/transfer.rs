@@ -41,7 +41,7 @@ impl Consensus {
     /// # Errors
     /// [`ConsensusError::Transfer`] if it cannot lead.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), ConsensusError> {
-        self.hand_on([to]).await.map(drop)
+        self.transfer_to_any([to]).await.map(drop)
     }
 
     /// Starts a transfer to the first voter in `candidates` that can lead, and returns its id. The order of
@@ -49,7 +49,7 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ConsensusError::Transfer`] with the refusals if none can lead.
-    pub async fn hand_on(
+    pub async fn transfer_to_any(
         &self,
         candidates: impl IntoIterator<Item = NodeId>,
     ) -> Result<NodeId, ConsensusError> {
@@ -101,7 +101,7 @@ impl Consensus {
         };
         let _ = tokio::time::timeout(LAG_MAX, caught_up).await;
         // An error means that no other voter can lead.
-        if let Ok(to) = self.hand_on(self.voters_up_to_date()).await {
+        if let Ok(to) = self.transfer_to_any(self.voters_up_to_date()).await {
             tracing::info!(%to, "transferring leadership before shutting down");
             let succeeded = async {
                 while self.claims_to_lead() || self.leader().is_none() {
@@ -149,7 +149,7 @@ impl Consensus {
             let mut candidates = self.voters_up_to_date();
             candidates.retain(|voter| may_lead(*voter));
             // An error means that no voter can lead now; others may have caught up at the next attempt.
-            if let Ok(to) = self.hand_on(candidates).await {
+            if let Ok(to) = self.transfer_to_any(candidates).await {
                 tracing::warn!(%to, "transferring leadership, because this node must rebuild its metadata");
                 stepped = SteppedDown::InVain;
             }

@@ -126,7 +126,7 @@ impl From<Stopped> for ContentError {
 impl ContentError {
     /// Whether the error says that the replica is bad. Any other failure to read it (too many open files, no memory, no
     /// permission) says nothing about the replica, which may be the last good one.
-    pub fn is_bad_copy(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             ContentError::Corrupt { .. } => true,
             ContentError::Io { error, .. } => is_medium_error(error),

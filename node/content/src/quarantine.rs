@@ -33,7 +33,7 @@ pub(super) fn set_aside(path: &Path) -> Result<PathBuf, ContentError> {
 }
 
 /// Returns the files in `directory` that were quarantined, now or by an earlier process, by name.
-pub(super) fn files_set_aside(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn quarantined_files(directory: &Path) -> Vec<PathBuf> {
     let is_quarantined = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default();
         name.to_string_lossy().starts_with(QUARANTINE_PREFIX)

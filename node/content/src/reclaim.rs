@@ -93,7 +93,7 @@ impl ContentStore {
     }
 
     /// Rechecks a replica that failed verification. If the replica is bad, or does not have the digest `named`, it is no longer
-    /// held, so that recovery fetches the chunk. Its record is kept until [`ContentStore::forget_aside`], or until the store is
+    /// held, so that recovery fetches the chunk. Its record is kept until [`ContentStore::discard_quarantined`], or until the store is
     /// opened and has another replica. Blocks.
     pub fn quarantine(&self, id: ChunkId, named: Option<Sha256>) -> Result<Quarantined, ContentError> {
         self.writer.fault.check()?;
@@ -105,7 +105,7 @@ impl ContentStore {
         match self.verify(id) {
             Ok((sha256, _)) if named.is_none_or(|named| named == sha256) => return Ok(Quarantined::Healthy),
             Err(ContentError::NotFound { .. }) => return Ok(Quarantined::NotHeld),
-            Err(error) if !error.is_bad_copy() => return Err(error),
+            Err(error) if !error.is_corruption() => return Err(error),
             Ok(_) | Err(_) => {}
         }
         let gone = self.index.quarantine(id, place, QUARANTINE_BYTES_MAX);
@@ -117,7 +117,7 @@ impl ContentStore {
     }
 
     /// Frees the space of quarantined replicas. Blocks.
-    pub fn forget_aside(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
+    pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
         self.writer.fault.check()?;
         let _one_at_a_time = self.reclaim.lock();
         let removed = self.index.take_quarantined(ids);

@@ -79,7 +79,7 @@ impl ContentStore {
             Ok((file_bytes, file)) => self.copy_readable(&file, file_bytes, salt, &mut salvaged)?,
             Err(source) => {
                 let failed = ContentError::io("open", path, source);
-                if !failed.is_bad_copy() {
+                if !failed.is_corruption() {
                     return Err(failed);
                 }
             }

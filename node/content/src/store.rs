@@ -23,7 +23,7 @@ use super::error::{ContentError, Stopped};
 use super::index::{Index, RecordLocation};
 use super::io_thread::IoThread;
 use super::options::{ContentOptions, Unlisted};
-use super::quarantine::{Unreadable, files_set_aside, quarantine_directory};
+use super::quarantine::{Unreadable, quarantine_directory, quarantined_files};
 use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
 use super::scan::{Condition, has_intact_header, open_segment};
 use super::segment::{Segment, drop_cached, parse_file_name};
@@ -134,7 +134,7 @@ impl ContentStore {
         for (sequence, salt, path) in listed {
             next_sequence = sequence + 1;
             let found = match open_segment(path.clone(), sequence, salt) {
-                Err(error) if error.is_bad_copy() => {
+                Err(error) if error.is_corruption() => {
                     unreadable.push(Unreadable { path, salt, error });
                     continue;
                 }
@@ -325,8 +325,8 @@ impl ContentStore {
     }
 
     /// Returns the files that the disk could not read completely and that were quarantined, now or by an earlier process. Blocks.
-    pub fn files_set_aside(&self) -> Vec<PathBuf> {
-        files_set_aside(&self.writer.directory)
+    pub fn quarantined_files(&self) -> Vec<PathBuf> {
+        quarantined_files(&self.writer.directory)
     }
 
     /// Resolves with the reason when the store has stopped: the node must stop.
@@ -445,8 +445,8 @@ fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<List
     let mut attempt = 1;
     let error = loop {
         match list_segments(directory) {
-            Err(error) if error.is_bad_copy() && attempt == LIST_ATTEMPTS_MAX => break error,
-            Err(error) if error.is_bad_copy() => attempt += 1,
+            Err(error) if error.is_corruption() && attempt == LIST_ATTEMPTS_MAX => break error,
+            Err(error) if error.is_corruption() => attempt += 1,
             listed => return Ok((folder, listed?)),
         }
         std::thread::sleep(LIST_PAUSE);

@@ -95,7 +95,7 @@ fn a_segment_that_cannot_be_read_whole_is_set_aside_and_what_can_be_is_kept() {
             held.len()
         );
         held.iter().for_each(|chunk| assert_served(&store, chunk));
-        let aside = store.files_set_aside();
+        let aside = store.quarantined_files();
         assert_eq!(aside.len(), 1, "{what}");
         assert!(!segment.exists() && aside[0].to_string_lossy().contains("unreadable-segment-"));
         // Missing chunks are put again, as recovery does.
@@ -105,7 +105,7 @@ fn a_segment_that_cannot_be_read_whole_is_set_aside_and_what_can_be_is_kept() {
         assert_eq!((report.unreadable_segments, report.chunks), (0, 40), "{what}");
         chunks.iter().for_each(|chunk| assert_served(&store, chunk));
         assert_eq!(
-            store.files_set_aside(),
+            store.quarantined_files(),
             aside,
             "it is named for as long as it is there"
         );
@@ -129,7 +129,7 @@ fn a_segment_with_too_much_that_is_unreadable_is_said_not_to_be_looked_at_to_the
     );
     // The records behind it are still readable in the file that was set aside.
     assert!(!store.holds(chunks[119].id()));
-    let aside = &store.files_set_aside()[0];
+    let aside = &store.quarantined_files()[0];
     find(aside, &chunks[119].payload()[..64]);
 
     let folder = tempfile::tempdir().unwrap();

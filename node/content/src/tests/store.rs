@@ -180,7 +180,7 @@ fn only_what_the_medium_says_of_a_copy_makes_it_a_bad_one() {
         )
     };
     for errno in [libc::EIO, libc::EUCLEAN, libc::ENODATA] {
-        assert!(failed(errno).is_bad_copy(), "{errno}");
+        assert!(failed(errno).is_corruption(), "{errno}");
     }
     for errno in [
         libc::EMFILE,
@@ -189,7 +189,7 @@ fn only_what_the_medium_says_of_a_copy_makes_it_a_bad_one() {
         libc::EACCES,
         libc::ENOENT,
     ] {
-        assert!(!failed(errno).is_bad_copy(), "{errno}");
+        assert!(!failed(errno).is_corruption(), "{errno}");
     }
 }
 

@@ -141,7 +141,7 @@ impl ReadPath {
         };
         match &reason {
             ContentError::NotFound { .. } => {}
-            bad if bad.is_bad_copy() => self.repair.report_corrupt(id, reason.to_string()).await,
+            bad if bad.is_corruption() => self.repair.report_corrupt(id, reason.to_string()).await,
             // The replica is not known to be corrupt, so keep it and read from a peer.
             ContentError::Io { .. } => {
                 warn!(chunk = %id, %reason, "cannot read the local replica; fetching the chunk from a peer")

@@ -101,7 +101,9 @@ impl Relocations {
 
     /// Whether this node leads or follows, and no member is known or claims to be at a new address.
     pub(super) fn is_settled(&self) -> bool {
-        self.consensus.why_aside().is_none() && self.claims.lock().is_empty() && self.moved.lock().is_empty()
+        self.consensus.why_not_participating().is_none()
+            && self.claims.lock().is_empty()
+            && self.moved.lock().is_empty()
     }
 
     /// Returns the members as this node knows them.

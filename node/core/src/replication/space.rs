@@ -431,7 +431,7 @@ impl SpaceMonitor {
         }
         match self
             .consensus
-            .hand_on(with_space.into_iter().map(|(id, _)| id))
+            .transfer_to_any(with_space.into_iter().map(|(id, _)| id))
             .await
         {
             Ok(to) => info!(

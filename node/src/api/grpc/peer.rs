@@ -523,7 +523,10 @@ impl Peer for PeerService {
             return Ok(Response::new(brief));
         }
         // Read these flags first, so that the counts below are at least as recent.
-        let aside = self.node.trouble().or_else(|| parts.consensus.why_aside());
+        let aside = self
+            .node
+            .trouble()
+            .or_else(|| parts.consensus.why_not_participating());
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
         let reading = self.node.reading_of(parts);
         let (now, indicators) = (reading.throughput, reading.indicators);

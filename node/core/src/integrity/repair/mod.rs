@@ -333,7 +333,7 @@ impl Repair {
                 LocalCheck::Healthy(length)
             }
             Err(ContentError::NotFound { .. }) => LocalCheck::Missing,
-            Err(error) if error.is_bad_copy() => LocalCheck::Bad(error.to_string()),
+            Err(error) if error.is_corruption() => LocalCheck::Bad(error.to_string()),
             Err(error) => LocalCheck::Unknown(error.to_string()),
         }
     }
@@ -399,7 +399,7 @@ impl Repair {
             return;
         }
         for ids in [&repaired, &obsolete] {
-            if let Err(error) = self.parts.content.forget_aside(ids) {
+            if let Err(error) = self.parts.content.discard_quarantined(ids) {
                 debug!(%error, "cannot free the space of corrupt replicas");
             }
         }

@@ -79,7 +79,7 @@ impl Repair {
         let (held_chunks, held_bytes) = self.parts.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
         let rate = self.options.bytes_per_s.max(1);
-        let quarantined = self.parts.content.files_set_aside();
+        let quarantined = self.parts.content.quarantined_files();
         let state = self.state.lock();
         let pass = state.pass;
         let left = whole.saturating_sub(cost_bytes(pass.chunks, pass.bytes));

@@ -314,7 +314,7 @@ impl MembershipChanges {
         }
         let mut nearest: Vec<NodeId> = remaining.iter().copied().collect();
         nearest.sort_by_key(|id| self.consensus.lag_of(*id).unwrap_or(u64::MAX));
-        match self.consensus.hand_on(nearest).await {
+        match self.consensus.transfer_to_any(nearest).await {
             Ok(_) => ChangeError::Unavailable(
                 "the leader is being removed and is transferring leadership first".to_string(),
             ),

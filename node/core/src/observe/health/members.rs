@@ -210,7 +210,7 @@ impl HealthMonitor {
             .consensus
             .status()
             .committed
-            .filter(|_| self.consensus.why_aside().is_none());
+            .filter(|_| self.consensus.why_not_participating().is_none());
         let mut committed = self.committed.lock();
         if committed
             .next
@@ -227,7 +227,7 @@ impl HealthMonitor {
     /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns the result.
     pub async fn confirm_leader(&self) {
         let (began, term) = (Instant::now(), self.consensus.term());
-        let failure = match self.consensus.why_aside() {
+        let failure = match self.consensus.why_not_participating() {
             None => self.request_confirmation().await.err(),
             not_participating => not_participating,
         };
@@ -246,7 +246,7 @@ impl HealthMonitor {
 
     /// Returns why commands cannot be committed through this node, or `None` if they can.
     pub fn why_no_leader(&self) -> Option<String> {
-        self.consensus.why_aside().or_else(|| {
+        self.consensus.why_not_participating().or_else(|| {
             let now = self.consensus.status();
             let last = self.confirmation.lock();
             let holds = |last: &&Confirmation| (last.term, last.committed) == (now.term, now.committed);

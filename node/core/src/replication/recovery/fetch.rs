@@ -204,7 +204,8 @@ impl Recovery {
             Err(ContentError::NoSpace) => {
                 // A quarantined replica of this chunk may be occupying the space.
                 let content = self.content.clone();
-                if let Ok(Err(error)) = quorumfs_runtime::blocking(move || content.forget_aside(&[id])).await
+                if let Ok(Err(error)) =
+                    quorumfs_runtime::blocking(move || content.discard_quarantined(&[id])).await
                 {
                     warn!(chunk = %id, %error, "cannot free the space of a corrupt replica");
                 }

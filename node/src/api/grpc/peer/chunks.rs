@@ -85,7 +85,7 @@ pub(super) fn read(
             let range = reads.run(move || content.read(id, offset, length)).await;
             let range = range.unwrap_or_else(|unfinished| Err(unread(unfinished)));
             if let Err(bad) = &range
-                && bad.is_bad_copy()
+                && bad.is_corruption()
             {
                 // The caller asks another node; this replica must be repaired.
                 let reason = bad.to_string();
