@@ -21,7 +21,7 @@ pub(crate) struct Balance(BTreeMap<NodeId, Load>);
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     stored_bytes: u64,
-    /// The bytes of which it was the first holder, which receives them from the client and sends them on.
+    /// The bytes for which this node was the first holder, which receives them from the client and forwards them.
     first_bytes: u64,
 }
 

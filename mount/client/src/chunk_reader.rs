@@ -379,8 +379,8 @@ impl NodeReader {
             }
         };
         answered_after(number).await;
-        // The node reads concurrent requests in any order, and this response may need longer than the limit on the link. It
-        // cannot be behind the response to a request that is sent from now on.
+        // The node serves concurrent requests in any order, and a response may take longer than the limit on a slow link. So also
+        // wait for the response to a request sent after this point, which cannot be queued ahead of this one.
         tokio::join!(
             tokio::time::sleep(limit),
             answered_after(self.asked.load(Ordering::Relaxed))

@@ -83,7 +83,7 @@ impl KeepAlive {
         let mut call = ClientRequest::KeepAlive { session };
         // The retired sockets are closed after the response, when the leader knows a newer connection.
         let _retired = self.mutator.calls.cluster().connector().retired().take();
-        // A release that the handler enables waits until the response is decided.
+        // Releases of unlinked inodes wait until this exchange has been committed.
         let _answering = self.mutator.unlinked_reply.lock().await;
         loop {
             let source = self.statistics.lock().clone();
@@ -121,7 +121,7 @@ impl KeepAlive {
                 .map(|question| &question.inodes[..])
                 .unwrap_or_default();
             let asked = asked.iter().map(|inode| InodeNumber(*inode));
-            // One call of the handler, because it compares the inodes with those of the previous call.
+            // Call the handler only once, because it compares the inodes with those of its previous call.
             let inodes: Vec<InodeNumber> = state.unlinked.iter().copied().chain(asked).collect();
             let free: HashSet<InodeNumber> = if inodes.is_empty() {
                 HashSet::new()

@@ -246,7 +246,7 @@ impl<P: Protocol> LeaderLink<P> {
             let (version, answered) = (stream.view.version, stream.answered);
             let waiting_since = self.calls.detach(&CallError::Ended);
             P::ended(&self.cluster);
-            // An idle client too must show the next leader that it is alive.
+            // Even an idle client must show the next leader that it is alive.
             self.cluster.request_keep_alive();
             // Without this condition, a node that answers one call and refuses the next would be called without a
             // delay.
@@ -365,7 +365,7 @@ impl<P: Protocol> Stream<'_, P> {
         match verdict {
             LinkOutcome::NotLeader { hint } => return Some(End::NotLeader { hint }),
             LinkOutcome::Unavailable { reason } => {
-                // Another node may lead its quorum now.
+                // The other nodes may have elected a new leader.
                 self.is_suspected = true;
                 cluster.report_unresponsive(self.view.version, Instant::now(), &reason);
             }

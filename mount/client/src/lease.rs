@@ -18,8 +18,8 @@ use quorumfs_wire::{CallRequest, LeaseGrant};
 
 use crate::interface::{LeaseHolder, LockHandler, WriteBackHolder};
 
-/// A time of CLOCK_BOOTTIME (clock_gettime(2)): since the start of the machine, including suspension.
-/// `std::time::Instant` stops during suspension, so a lease measured with it would outlast the leader's.
+/// A reading of `CLOCK_BOOTTIME`: the time since boot, including suspend. `std::time::Instant` stops during suspend, so a lease
+/// measured with it would last longer here than on the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootTime(Duration);
 
@@ -29,7 +29,7 @@ impl BootTime {
         BootTime(Duration::from(now.expect("Linux has this clock since 2.6.39")))
     }
 
-    /// Returns the time since the start of the machine.
+    /// Returns the time since boot.
     pub(crate) fn uptime(self) -> Duration {
         self.0
     }
@@ -39,7 +39,7 @@ impl BootTime {
         i64::try_from(self.0.as_nanos()).unwrap_or(i64::MAX)
     }
 
-    /// Returns the given time after the start.
+    /// Returns the moment `uptime` after boot.
     #[cfg(test)]
     pub(crate) fn after(uptime: Duration) -> BootTime {
         BootTime(uptime)
@@ -72,7 +72,7 @@ struct State {
     session: u64,
     lease: SessionLease,
     writes: WriteLeases,
-    /// The numbers of the recalls that are not answered yet.
+    /// The numbers of the recalls that this client has yet to acknowledge.
     answering: HashSet<u64>,
 }
 
@@ -123,8 +123,8 @@ impl Lease {
         state.writes.use_for(number, inode, now)
     }
 
-    /// Records that the recall `number` has arrived. Returns false if it is being answered already: the leader repeats a recall
-    /// for as long as a commit takes.
+    /// Records the arrival of recall `number`. Returns false if it is already being handled; the leader repeats a recall until
+    /// the commit completes.
     pub(crate) fn begin_reply(&self, number: u64) -> bool {
         self.state.lock().answering.insert(number)
     }
@@ -153,7 +153,7 @@ impl Lease {
     /// may be cached, if any.
     pub(crate) fn granted(&self, sent_at: BootTime, grant: &LeaseGrant) -> Option<u64> {
         let length = Duration::from_millis(grant.lease_ms.into());
-        // The clock is read under the lock, so no other grant comes between the two.
+        // Read the clock under the lock, so that grants are recorded in time order.
         let mut state = self.state.lock();
         let now = BootTime::now().0;
         let number = state.lease.granted(sent_at.0, length, grant.term, now);

@@ -118,7 +118,7 @@ impl NodeAddresses {
     /// Takes over the members and the placement that the leader has sent.
     pub(crate) fn learn_view(&mut self, view: &ClusterView) {
         let members = valid_members(&view.members);
-        // A member that has left or moved is no longer where it answered.
+        // Forget the last working address of a member that has left or moved.
         let known = &self.members;
         self.reached.retain(|id, at| {
             let has_moved = |member: &Member| {

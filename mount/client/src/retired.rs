@@ -1,10 +1,10 @@
-//! Keeps the sockets of abandoned call streams open until the leader knows a newer connection.
+//! Keeps abandoned connections open until the leader has seen this session on a newer one.
 //!
-//! The leader interprets a closed connection as the end of this process, and then ends its write leases and locks early. A
-//! running client abandons connections too: when the leader has no quorum, or does not respond. If such a client were then
-//! stopped or partitioned for a few seconds, it would be considered dead.
+//! The leader interprets a closed connection as the exit of this process, and ends its write leases and locks early. But a
+//! running client also abandons connections, when the leader has no quorum or does not respond. If it closed them and was then
+//! paused or partitioned for a few seconds, it would be considered dead.
 //!
-//! Invariant: only the end of the client closes a socket on which the leader may last have heard its session.
+//! Invariant: while the client runs, it never closes the connection on which the leader last saw its session.
 
 use std::io;
 use std::pin::Pin;
@@ -31,7 +31,8 @@ impl RetiredSockets {
     fn add(&self, socket: TcpStream) {
         let mut sockets = self.0.lock();
         if sockets.len() >= SOCKETS_MAX {
-            // The leader knows one from the start of an outage or from its end, and none of the failed attempts in between.
+            // The leader last saw the session either before the outage or near its end, so the sockets in the middle are safe to
+            // close.
             sockets.remove(SOCKETS_MAX / 2);
         }
         sockets.push(socket);

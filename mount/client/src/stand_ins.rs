@@ -20,7 +20,7 @@ use crate::connector::Purpose;
 
 /// The silence after which a stand-in on a fast link is considered stalled. It needs up to a second to get around a stalled peer.
 const STALL_TIME: Duration = Duration::from_millis(1_200);
-/// A stand-in is given up when it has answered nothing for this many times as long as a later put took on another one.
+/// A stand-in is abandoned once its silence exceeds this multiple of the time that a later put took on another stand-in.
 const OVERTAKEN_FACTOR: u32 = 4;
 /// Interval at which a put that takes long is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);

@@ -209,7 +209,7 @@ async fn ask(network: &PeerNetwork, channel: &mut Option<AppendChannel>, vote: V
             Some(VoterReply::StillLeads)
         }
         (Err(StreamAppendError::HigherVote(_)), _) => Some(VoterReply::Superseded),
-        // openraft sees the cause in the responses to its own requests.
+        // A conflict confirms nothing. openraft detects it through its own requests.
         (Err(StreamAppendError::Conflict(_)), _) => None,
     }
 }

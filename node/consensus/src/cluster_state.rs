@@ -11,7 +11,7 @@ use super::types::{TypeConfig, VoterId, member};
 use super::voters::VoterSets;
 
 impl Consensus {
-    /// Returns a copy: a borrow that is held would block openraft.
+    /// Returns a copy of openraft's metrics, because holding a borrow would block openraft.
     pub(super) fn metrics(&self) -> RaftMetrics<TypeConfig> {
         self.0.watched.borrow_watched().clone()
     }
@@ -21,7 +21,7 @@ impl Consensus {
         self.0.id.0
     }
 
-    /// Returns the id of its cluster.
+    /// Returns the cluster's ID.
     pub fn cluster(&self) -> ClusterId {
         self.0.cluster
     }
@@ -76,8 +76,8 @@ impl Consensus {
         self.voter_sets().newest()
     }
 
-    /// Returns the number of committed entries that `member` lacks; `None` if this node does not lead or has not heard
-    /// of the member.
+    /// Returns the number of committed entries that `member` lacks, or `None` if this node is not the leader or does not
+    /// replicate to it.
     pub fn lag_of(&self, member: NodeId) -> Option<u64> {
         let metrics = self.metrics();
         let matched = *metrics.replication.as_ref()?.get(&VoterId(member))?;

@@ -50,7 +50,7 @@ impl Cutoff {
     }
 }
 
-/// The entries that a stream's follower has and needs.
+/// The position of a follower that has fallen behind the cutoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overtaken {
     /// The follower has all entries up to this one, or more.
@@ -68,8 +68,7 @@ pub struct Position {
     acknowledged: AtomicU64,
     /// Whether entries were sent, besides requests without entries.
     has_entries: AtomicBool,
-    /// The time until which the stream may continue with requests without entries, after the log has passed the
-    /// follower.
+    /// The deadline for a stream of empty appends whose follower is behind the cutoff.
     deadline: OnceLock<Instant>,
     cutoff: watch::Receiver<u64>,
 }
@@ -84,7 +83,7 @@ impl Position {
             // A request without reference to the log.
             None => return,
         };
-        // Only the first request shows what the follower has: the later ones follow entries that were only sent.
+        // Only the first request shows which entries the follower has. Later requests follow entries that may still be in flight.
         let first = |current| (current == u64::MAX).then_some(previous);
         let _ = self
             .acknowledged

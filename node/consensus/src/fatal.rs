@@ -24,8 +24,8 @@ pub struct FatalError {
 }
 
 impl FatalError {
-    /// Whether only this node's state is lost, while the log, and with it the vote, is intact: the metadata is corrupt, or an
-    /// entry cannot be applied to it. The node can rebuild the state if other nodes have it.
+    /// Whether only the metadata is lost, because it is corrupt or an entry cannot be applied to it. The log and the vote are
+    /// intact, so the node can rebuild the metadata from its peers.
     pub fn costs_state(&self) -> bool {
         let fault = self.source.downcast_ref::<StorageFault>();
         fault.is_some_and(|fault| fault.is_corruption() || matches!(fault, StorageFault::Inconsistent { .. }))

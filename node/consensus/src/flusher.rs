@@ -191,7 +191,7 @@ impl Flusher {
                 Ok(_) => oldest = None,
                 // The fatal signal was raised where the error occurred; the code that runs the node logs it and exits.
                 Err(FlushError::Fatal(_)) => return,
-                // Logged once, in `flush`. The pause comes before the next attempt.
+                // `flush` has logged the error. Wait before the next attempt.
                 Err(FlushError::NoSpace(_)) => std::thread::sleep(Duration::from_millis(TICK_MS)),
             }
         }

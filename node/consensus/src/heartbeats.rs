@@ -21,7 +21,7 @@ use super::types::{TypeConfig, Vote};
 
 /// Maximum round trip of a heartbeat whose acknowledgement counts.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
-/// The time after its arrival for which an acknowledgement stands in for others. TCP needs this long if it loses a packet twice.
+/// How long an acknowledgement may substitute for later ones. TCP needs this long to recover from losing the same packet twice.
 const FRESH_FOR: Duration = Duration::from_millis(600);
 /// The time after a late acknowledgement for which a link counts as slow.
 const SLOW_FOR: Duration = Duration::from_secs(10);

@@ -90,8 +90,8 @@ impl Consensus {
         }
     }
 
-    /// Requests a snapshot when the log has grown by many bytes since the last, and purges whole files behind it. If
-    /// the disk is full and the reserve used up, it does so as soon as that frees space, and as much as possible.
+    /// Requests a snapshot when the log has grown enough since the last one, and purges the files that a snapshot covers. If the
+    /// reserve is used up, does both as soon as they can free any space.
     async fn bound_log(&self, requests: &mut LogRequests) {
         let raft = &self.0.raft;
         let taken = self.0.watched.borrow_watched().snapshot;

@@ -209,7 +209,7 @@ impl PeerNetwork {
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
         let channel = idle.lock().pop();
         let Some((answer, channel)) = self.append_in(channel, request).await else {
-            // The others have most likely lost their connection too.
+            // The other idle channels have probably lost their connection too.
             idle.lock().clear();
             return unanswered();
         };

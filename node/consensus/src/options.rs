@@ -69,7 +69,7 @@ pub struct ConsensusOptions {
     pub cluster: ClusterId,
     /// Directory of the log.
     pub directory: PathBuf,
-    /// Whether this incarnation has had a log: then an empty log is a lost one.
+    /// Whether this incarnation has had a log before. If so, an empty log means that it was lost.
     pub had_log: bool,
     /// Set if this node's metadata is lost or unusable. The node then keeps its log and votes, but applies nothing. The value is
     /// the last known position of the lost metadata, which an empty placeholder store takes over.

@@ -51,11 +51,11 @@ pub fn missed_truncation(log: &LogMemory, state: &Position) -> Result<Option<Log
         applied: applied.to_string(),
     };
     match log.log_id(applied.index) {
-        // Another leader committed the applied entry in its place: the log's entry and all after it never were committed.
+        // A newer leader committed a different entry at this index, so the logged entry and all later ones were never committed.
         Some(logged) if logged < applied => Ok(Some(applied)),
         Some(logged) if logged > applied => Err(contradiction(logged.to_string())),
         Some(_) => Ok(None),
-        // The log ends before it: the missing entries were applied, and the log continues after them.
+        // The log lacks the applied entry. That is harmless unless the log ends earlier with an entry of a newer term.
         None => match log.last_log_id() {
             Some(last) if last.index < applied.index && last > applied => {
                 Err(contradiction(last.to_string()))

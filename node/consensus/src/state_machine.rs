@@ -88,7 +88,7 @@ pub struct StateMachine {
 /// How long work may take.
 #[derive(Clone, Copy)]
 enum Wait {
-    /// It reads pages that are mostly in memory.
+    /// The work is short, and reads mostly cached pages.
     InPlace,
     /// Long enough that other tasks must continue meanwhile.
     Blocking,
@@ -393,7 +393,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if batch.is_empty() {
                 continue;
             }
-            // Moving the runtime to another thread costs more than a few commands do.
+            // Moving the runtime's other tasks to another thread costs more than applying a few commands.
             let slow = batch.len() > QUICK_ENTRIES_MAX || bytes > QUICK_CONTENT_BYTES_MAX;
             let wait = if slow || !self.flusher.has_room() {
                 Wait::Blocking

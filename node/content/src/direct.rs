@@ -47,7 +47,7 @@ impl DirectFile {
     /// consists of whole pages, in memory and in the file, is written from where it is; the others are copied.
     pub fn write<'a>(&mut self, at: u64, parts: impl Iterator<Item = &'a [u8]>) -> io::Result<()> {
         self.buffer.resize(self.start, 0);
-        // Each part that is not copied, with the length of the buffer at its turn.
+        // The parts that are written without copying, each with the buffer position at which it belongs.
         let mut in_place = Vec::new();
         for part in parts {
             let bounds = [part.as_ptr().addr(), part.len(), self.buffer.len() - self.start];

@@ -49,7 +49,7 @@ const RESERVE_PART_OF_CAPACITY: u64 = 16;
 #[derive(Clone, Debug)]
 pub struct OpenSegment {
     pub segment: Arc<Segment>,
-    /// The one open file description that is flushed: another one would not report a failure that this one has
+    /// The only open file description that is flushed, because a newly opened one would miss a write error that was already
     /// reported.
     pub file: Arc<File>,
     /// The position of the next record.

@@ -107,7 +107,7 @@ impl LinkMeter {
         others.into_iter().any(|other| other.outpaces(own))
     }
 
-    /// Whether `time` for a MiB is slow, and this link is known to be much faster.
+    /// Whether taking `time` per MiB counts as slow, and this link is known to be much faster.
     pub fn outpaces(&self, time: Duration) -> bool {
         let (state, time_s) = (self.0.lock(), time.as_secs_f64());
         let is_known = state.recent().is_some_and(|measured| !measured.is_lower_bound);

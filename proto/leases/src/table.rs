@@ -68,7 +68,7 @@ struct Session {
     valid_from: u64,
     /// Grants since `valid_from`, ended ones included.
     grants: usize,
-    /// How many of them an open [`RecallScope::All`] concerns.
+    /// The number of grants that an open [`RecallScope::All`] covers.
     grants_recalled: usize,
     open: BTreeMap<u64, OpenRecall>,
 }
@@ -235,11 +235,10 @@ impl LeaseTable {
         true
     }
 
-    /// Returns the length of the lease that `session` gets with a decided response to a call that arrived at `arrived`; zero for
-    /// none.
+    /// Returns the length of the lease to send with the response to a call that arrived at `arrived`, or zero for none.
     ///
-    /// If no quorum has confirmed the leader for the call, `unconfirmed_for` is what the session had left of its lease when it
-    /// sent the call. The lease is not extended then.
+    /// If the call was served without a quorum check, `unconfirmed_for` is the lease time that remained when it was sent, and the
+    /// lease is not extended.
     pub fn lease_with_reply(
         &mut self,
         session: SessionId,

@@ -315,7 +315,7 @@ impl WalDirectory {
         if let Some(&last) = sequences.last()
             && self.start_of(last)?.is_none()
         {
-            // Its creation was interrupted, unless it has more than its start.
+            // The file's creation was interrupted, unless it contains later batches.
             let path = self.file_path(last);
             let bytes = std::fs::read(&path).map_err(io_error("read log file", &path))?;
             if let Some(offset) = frame::scan(&bytes, last).corrupt_below_watermark {

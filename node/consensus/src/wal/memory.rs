@@ -15,8 +15,8 @@ use std::sync::Arc;
 use super::footprint::resident_bytes;
 use crate::types::{CommittedLeader, Entry, LogId, Vote};
 
-/// Weight of an entry besides its bytes on disk, for bounds on the log's length. Its slot takes a tenth of this, so
-/// that a log of small entries reaches its bound before its index takes much memory.
+/// The extra weight of each entry in limits on the log's length. It is about ten times the size of an index slot, so that a log
+/// of small entries reaches its limit before the index takes much memory.
 const ENTRY_WEIGHT_BYTES: u64 = 512;
 /// An index with fewer slots is not shrunk.
 const SLOTS_KEPT: usize = 4096;
@@ -335,8 +335,8 @@ impl LogMemory {
         self.files.values().filter(beyond).map(|file| file.bytes).sum()
     }
 
-    /// Returns the highest index, at most `snapshot`, up to which whole files can be purged so that the rest weighs at
-    /// least `keep_bytes`, not counting what is beyond `snapshot`.
+    /// Returns the highest index, at most `snapshot`, up to which whole files can be purged while keeping at least `keep_bytes`
+    /// (by weight) of the files that the snapshot covers.
     pub fn purgeable(&self, snapshot: u64, keep_bytes: u64) -> Option<u64> {
         let mut covered: Vec<(u64, u64)> = Vec::new();
         for file in self.files.values() {

@@ -238,7 +238,7 @@ impl WalWriter {
         let committed = self.shared.memory.lock().committed;
         let (mut batch, mut places) = self.encode(operations, committed);
         let room = self.open.capacity_bytes.saturating_sub(self.open.offset);
-        // Not on a full disk, which has no space for another file.
+        // The entry limit is ignored on a full disk, which has no space for another file.
         let is_full = self.entries >= self.file_entries_max
             && self.shared.counters.reserve_held.load(Ordering::Relaxed);
         if is_full && !places.is_empty() || batch.len() as u64 + END_BYTES > room {
@@ -345,7 +345,7 @@ impl WalWriter {
         (batch.finish(), places)
     }
 
-    /// Leaves the file and begins the next, for operations whose first entry is `first_entry`.
+    /// Finishes the current file and starts the next. `first_entry` is the first entry of the waiting operations.
     fn next_file(&mut self, bytes_min: u64, first_entry: Option<u64>) -> Result<(), WalError> {
         let sequence = self.open.sequence + 1;
         let next = loop {

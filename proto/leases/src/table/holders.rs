@@ -106,8 +106,8 @@ impl LeaseTable {
         self.writes.holders.remove(&session);
     }
 
-    /// Compares the leases that are `recorded` in the state at the index `as_of` with those that are held. Returns the sessions whose
-    /// record has more, each with the leases that must stay in it.
+    /// Compares the leases `recorded` at index `as_of` with those still held. Returns each session whose record includes returned
+    /// leases, with the leases that its record must keep.
     pub fn trim_records(
         &mut self,
         recorded: &[(SessionId, Vec<InodeNumber>)],

@@ -92,7 +92,8 @@ impl Reserves {
                 continue;
             }
             let taken = reserve.map(Reserve::total).unwrap_or_default();
-            // Half, so that the holder can commit a whole queue before it is recalled, and others find space too.
+            // Grant half of the remainder, so that the holder can commit a full queue without being recalled, and other sessions
+            // get a share.
             let half = room
                 .left
                 .with(taken, |left, taken| left.saturating_sub(taken) / 2);

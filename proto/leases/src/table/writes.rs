@@ -273,8 +273,8 @@ impl LeaseTable {
         self.next_recall
     }
 
-    /// Returns a recall that takes no lease back, and has `session` commit all that it defers. For a holder of write leases it stays
-    /// open until it is answered.
+    /// Returns a recall that makes `session` commit its deferred changes but keep its leases. If the session holds write leases,
+    /// the recall stays open until it is acknowledged.
     pub fn request_to_commit(&mut self, session: SessionId, now: Time) -> Recall {
         let scope = RecallScope::Writes(Vec::new());
         if self.has_write_leases(session) {
