@@ -71,7 +71,7 @@ enum ReadError {
     /// The node has no replica and could not fetch one.
     NotFound,
     /// The replica or the response is corrupt.
-    Damaged(String),
+    Corrupt(String),
     /// The request is invalid; other nodes would refuse it too.
     Invalid(String),
     /// The node did not respond, or could not serve the read.
@@ -83,7 +83,7 @@ enum ReadError {
 struct Round {
     nodes: usize,
     not_found: usize,
-    damaged: usize,
+    corrupt: usize,
 }
 
 impl Round {
@@ -91,9 +91,9 @@ impl Round {
     fn error(&self, elapsed: Duration) -> Option<FsError> {
         let timed_out = elapsed >= Duration::from_millis(RETRY_MS_MAX);
         // A chunk that f + 1 nodes hold cannot be missing on a majority.
-        if self.not_found > self.nodes / 2 || (timed_out && self.not_found > 0 && self.damaged == 0) {
+        if self.not_found > self.nodes / 2 || (timed_out && self.not_found > 0 && self.corrupt == 0) {
             Some(FsError::Stale)
-        } else if timed_out && self.damaged > 0 {
+        } else if timed_out && self.corrupt > 0 {
             Some(FsError::Io)
         } else {
             None
@@ -175,8 +175,8 @@ impl ChunkReader {
                         return Ok(bytes);
                     }
                     Err(ReadError::NotFound) => round.not_found += 1,
-                    Err(ReadError::Damaged(reason)) => {
-                        round.damaged += 1;
+                    Err(ReadError::Corrupt(reason)) => {
+                        round.corrupt += 1;
                         tracing::warn!(chunk = %id, node = reader.address, reason, "a node returned a corrupt replica of a chunk; trying the next node");
                     }
                     Err(ReadError::Invalid(reason)) => {
@@ -351,7 +351,7 @@ impl NodeReader {
         match &result {
             Ok(_) => self.health.lock().answered(now.duration_since(sent_at), now),
             Err(ReadError::Failed(_)) => self.health.lock().failed(now),
-            Err(ReadError::NotFound | ReadError::Damaged(_) | ReadError::Invalid(_)) => {}
+            Err(ReadError::NotFound | ReadError::Corrupt(_) | ReadError::Invalid(_)) => {}
         }
         result
     }
@@ -412,7 +412,7 @@ fn good_reply(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
     match answer.status() {
         ChunkStatus::Ok => Ok(answer),
         ChunkStatus::NotFound => Err(ReadError::NotFound),
-        ChunkStatus::Corrupt => Err(ReadError::Damaged(answer.detail)),
+        ChunkStatus::Corrupt => Err(ReadError::Corrupt(answer.detail)),
         ChunkStatus::Invalid => Err(ReadError::Invalid(answer.detail)),
         status => {
             let reason = format!("{}: {}", status.as_str_name(), answer.detail);
@@ -428,10 +428,10 @@ fn requested_range(
     length: u32,
 ) -> Result<(Bytes, Option<ChunkRange>), ReadError> {
     let range =
-        ChunkRange::try_from(answer).map_err(|malformed| ReadError::Damaged(malformed.to_string()))?;
+        ChunkRange::try_from(answer).map_err(|malformed| ReadError::Corrupt(malformed.to_string()))?;
     match range.exactly(offset, length) {
         Some(bytes) => Ok((bytes, Some(range))),
-        None => Err(ReadError::Damaged(format!(
+        None => Err(ReadError::Corrupt(format!(
             "the response has {} bytes from offset {}, not {length} from {offset}",
             range.payload().len(),
             range.offset()
@@ -467,26 +467,26 @@ mod tests {
 
     #[test]
     fn a_damaged_or_short_answer_is_no_answer() {
-        let damaged = |mut answer: GetChunkResponse, change: fn(&mut GetChunkResponse)| {
+        let corrupt = |mut answer: GetChunkResponse, change: fn(&mut GetChunkResponse)| {
             change(&mut answer);
-            matches!(requested_range(answer, 4096, 100), Err(ReadError::Damaged(_)))
+            matches!(requested_range(answer, 4096, 100), Err(ReadError::Corrupt(_)))
         };
         let good = answer(4096, vec![1; 4096]);
         assert!(requested_range(good.clone(), 4096, 100).is_ok());
-        assert!(damaged(good.clone(), |a| a.block_crcs[0] ^= 1));
-        assert!(damaged(good.clone(), |a| a.block_crcs.clear()));
-        assert!(damaged(good.clone(), |a| a.payload = Bytes::from(vec![2; 4096])));
-        assert!(damaged(good.clone(), |a| a.offset = 8192));
-        assert!(damaged(good, |a| a.offset = 4095));
-        assert!(damaged(answer(4096, vec![1; 99]), |_| {}));
+        assert!(corrupt(good.clone(), |a| a.block_crcs[0] ^= 1));
+        assert!(corrupt(good.clone(), |a| a.block_crcs.clear()));
+        assert!(corrupt(good.clone(), |a| a.payload = Bytes::from(vec![2; 4096])));
+        assert!(corrupt(good.clone(), |a| a.offset = 8192));
+        assert!(corrupt(good, |a| a.offset = 4095));
+        assert!(corrupt(answer(4096, vec![1; 99]), |_| {}));
     }
 
     #[test]
     fn a_round_is_judged_by_what_a_quorum_can_know() {
-        let round = |nodes, not_found, damaged| Round {
+        let round = |nodes, not_found, corrupt| Round {
             nodes,
             not_found,
-            damaged,
+            corrupt,
         };
         let (soon, late) = (Duration::ZERO, Duration::from_millis(RETRY_MS_MAX));
         assert_eq!(round(3, 3, 0).error(soon), Some(FsError::Stale));

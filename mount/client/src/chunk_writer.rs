@@ -128,7 +128,7 @@ impl ChunkWriter {
     }
 
     async fn put_through_leader(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        let mut damaged = 0;
+        let mut corrupt = 0;
         loop {
             let answer = if chunk.payload().len() >= BULK_BYTES_MIN {
                 self.bulk.call(chunk.request()).await
@@ -141,7 +141,7 @@ impl ChunkWriter {
             match response.status() {
                 ChunkStatus::Ok => return Ok(()),
                 ChunkStatus::NoSpace => return Err(FsError::NoSpace),
-                ChunkStatus::Corrupt if damaged < CORRUPT_MAX => damaged += 1,
+                ChunkStatus::Corrupt if corrupt < CORRUPT_MAX => corrupt += 1,
                 status => {
                     tracing::warn!(
                         chunk = %chunk.id(),

@@ -21,7 +21,7 @@ const NEXT_ATTEMPT: Duration = Duration::from_secs(15);
 /// How long snapshots are rejected if installing them would drop chunks that do not fit on the disk. This gives the other holders
 /// time to create new replicas. It is limited because the node needs the snapshot to learn of the deletes that would free its
 /// space.
-const PATIENCE: Duration = Duration::from_secs(300);
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The result of saving data from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,11 +110,11 @@ impl SpaceRefusals {
         let now = Instant::now();
         // Old refusals say nothing about what other nodes hold now.
         let first = match self.first_and_last {
-            Some((first, last)) if last.elapsed() < PATIENCE => first,
+            Some((first, last)) if last.elapsed() < REFUSAL_TIME_MAX => first,
             _ => now,
         };
         self.first_and_last = Some((first, now));
-        first.elapsed() >= PATIENCE
+        first.elapsed() >= REFUSAL_TIME_MAX
     }
 
     /// Records that a snapshot was accepted.

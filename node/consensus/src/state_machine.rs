@@ -116,8 +116,10 @@ impl StateMachine {
     ) -> Result<StateMachine, codec::DecodeError> {
         let position = metadata.position();
         let (_, membership) = decode_position(&position)?;
-        let set_effects_through = &meters.effects.through_index;
-        set_effects_through.store(position.index, Ordering::Release);
+        meters
+            .effects
+            .through_index
+            .store(position.index, Ordering::Release);
         Ok(StateMachine {
             metadata,
             flusher,

@@ -319,7 +319,7 @@ impl WalDirectory {
             let path = self.file_path(last);
             let bytes = std::fs::read(&path).map_err(io_error("read log file", &path))?;
             if let Some(offset) = frame::scan(&bytes, last).corrupt_below_watermark {
-                return Err(damaged(&path, offset));
+                return Err(corrupt(&path, offset));
             }
             ending.unfinished = sequences.pop();
         }
@@ -337,7 +337,7 @@ impl WalDirectory {
                 None => None,
                 Some(&next) => match self.start_of(next)? {
                     Some(start) => Some(start.previous_bytes),
-                    None => return Err(damaged(&self.file_path(next), 0)),
+                    None => return Err(corrupt(&self.file_path(next), 0)),
                 },
             };
             let path = self.file_path(sequence);
@@ -368,10 +368,10 @@ impl WalDirectory {
             return Err(unknown(&path, format!("records of kind {kind}")));
         }
         if let Some(offset) = found.corrupt_below_watermark {
-            return Err(damaged(&path, offset));
+            return Err(corrupt(&path, offset));
         }
         if sealed_bytes.is_some_and(|sealed| found.end as u64 != sealed) {
-            return Err(damaged(&path, found.end));
+            return Err(corrupt(&path, found.end));
         }
         memory.files.insert(
             sequence,
@@ -512,7 +512,7 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalEr
     move |error| WalError::Io { doing, path, error }
 }
 
-fn damaged(file: &Path, offset: usize) -> WalError {
+fn corrupt(file: &Path, offset: usize) -> WalError {
     WalError::CorruptBelowWatermark {
         file: file.to_path_buf(),
         offset: offset as u64,
