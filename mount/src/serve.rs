@@ -510,7 +510,6 @@ fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Dur
         durability,
         synchronous: request.synchronous(),
         // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options instead.
-        read_only: false,
         access_times: true,
         root,
         snapshots_name: request.options.snapshots_name.clone(),

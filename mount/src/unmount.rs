@@ -29,7 +29,8 @@ const PREFIX: &[u8] = b"umount.";
 /// new ones, so that applications that exit before the unmount leave nothing uncommitted.
 pub(crate) const LEAVING: &CStr = c"user.quorumfs.leaving";
 
-/// Reading this attribute of a mount's root commits everything, including the data of open files.
+/// Reading this attribute of a mount's root commits everything, including the data of open files. It leaves pending error
+/// reports to their applications, and ignores `timeout=`, because a timeout must not discard the data of other applications.
 pub(crate) const SYNC: &CStr = c"user.quorumfs.sync";
 
 /// Time after which the user is told why the command is waiting.
@@ -73,7 +74,7 @@ impl UnmountRequest {
     pub fn run(&self) -> anyhow::Result<()> {
         let path = self.directory.display();
         if !self.force && !self.lazy {
-            commit(&self.directory, LEAVING).with_context(|| format!("{path} is still mounted"))?;
+            commit(&self.directory, &[LEAVING]).with_context(|| format!("{path} is still mounted"))?;
         }
         let mut flags = MntFlags::UMOUNT_NOFOLLOW;
         flags.set(MntFlags::MNT_DETACH, self.lazy);
@@ -99,7 +100,7 @@ pub fn remount(directory: &Path, flags: MsFlags) -> anyhow::Result<()> {
     ensure!(is_ours, "cannot remount {path}: it is not a QuorumFS mount point");
     let read_only = flags.contains(MsFlags::MS_RDONLY);
     if read_only {
-        commit(&directory, SYNC).with_context(|| format!("{path} was not remounted"))?;
+        commit(&directory, &[SYNC, LEAVING]).with_context(|| format!("{path} was not remounted"))?;
     }
     let unchanged = None::<&str>;
     match nix::mount::mount(
@@ -110,7 +111,9 @@ pub fn remount(directory: &Path, flags: MsFlags) -> anyhow::Result<()> {
         unchanged,
     ) {
         // Applications may have written more between the first commit and the remount.
-        Ok(()) if read_only => commit(&directory, SYNC).with_context(|| format!("{path} is now read-only")),
+        Ok(()) if read_only => {
+            commit(&directory, &[SYNC, LEAVING]).with_context(|| format!("{path} is now read-only"))
+        }
         Ok(()) => Ok(()),
         Err(Errno::EBUSY) => bail!(
             "{path} has files that are open for writing or deleted but in use; `fuser -vm {path}` lists the processes"
@@ -120,8 +123,8 @@ pub fn remount(directory: &Path, flags: MsFlags) -> anyhow::Result<()> {
     }
 }
 
-/// Makes the mount process commit, by reading `attribute`, and waits for the result.
-fn commit(directory: &Path, attribute: &CStr) -> anyhow::Result<()> {
+/// Makes the mount process commit, by reading `attributes`, and waits for the result.
+fn commit(directory: &Path, attributes: &[&CStr]) -> anyhow::Result<()> {
     let (_committing, committed) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         if committed.recv_timeout(NOTICE_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
@@ -131,7 +134,7 @@ fn commit(directory: &Path, attribute: &CStr) -> anyhow::Result<()> {
         }
     });
     let committed = match File::open(directory) {
-        Ok(root) => {
+        Ok(root) => attributes.iter().try_for_each(|attribute| {
             // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
             let read =
                 unsafe { libc::fgetxattr(root.as_raw_fd(), attribute.as_ptr(), std::ptr::null_mut(), 0) };
@@ -140,31 +143,39 @@ fn commit(directory: &Path, attribute: &CStr) -> anyhow::Result<()> {
                 // An older mount process does not know the attribute, and reports failures through fsync instead.
                 _ => root.sync_all(),
             }
-        }
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            if sync_as_owner(directory) != Some(true) {
+        }),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_as_owner(directory)
+            .unwrap_or_else(|| {
                 eprintln!("cannot confirm that pending writes are committed; check the mount's log");
-            }
-            Ok(())
-        }
+                Ok(())
+            }),
         Err(error) => Err(error),
     };
-    committed.map_err(|error| anyhow!(
-            "some writes could not be committed: {error}. The mount's log lists the files, and says which of them were saved in \
-             /{RECOVERY_DIRECTORY}. Run the command again; if the disks are full, free some space first"
-))
+    committed.map_err(|error| {
+        anyhow!(
+            "some writes could not be committed: {error}. The mount's log lists the files, and says \
+             which of them were saved in /{RECOVERY_DIRECTORY}. Run the command again; if the disks \
+             are full, free some space first"
+        )
+    })
 }
 
-/// Syncs a user's private mount, which even root cannot open, as that user. Returns whether the sync succeeded, if it could start.
-fn sync_as_owner(directory: &Path) -> Option<bool> {
+/// Syncs a user's private mount, which even root cannot open, as that user. Returns `None` if that is not permitted either.
+fn sync_as_owner(directory: &Path) -> Option<io::Result<()>> {
     let mounts = mount_table::read().ok()?;
     let id = |name| topmost(&mounts, directory)?.option(name)?.parse().ok();
     let mut sync = Command::new("sync");
     sync.arg(directory)
         .env_clear()
+        .env("PATH", "/usr/bin:/bin")
         .uid(id("user_id")?)
         .gid(id("group_id")?);
-    Some(sync.output().ok()?.status.success())
+    let output = sync.output().ok()?;
+    match String::from_utf8_lossy(&output.stderr).trim() {
+        _ if output.status.success() => Some(Ok(())),
+        message if message.ends_with("Permission denied") => None,
+        message => Some(Err(io::Error::other(message))),
+    }
 }
 
 #[cfg(test)]

@@ -88,7 +88,7 @@ impl<C: Cluster> FuseAdapter<C> {
                         fs.write_back().prepare_to_leave().await?
                     }
                     name if is_root && name == SYNC.to_bytes() => {
-                        spawn_commit(async move { fs.flush_all().await }).await?
+                        spawn_commit(async move { fs.commit_all().await }).await?
                     }
                     name if name == quota_text::ATTRIBUTE.as_bytes() => {
                         return Ok(quota_text::format(&fs.quota(inode).await?).into());

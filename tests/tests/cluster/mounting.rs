@@ -69,10 +69,7 @@ fn ro_and_noatime_reach_the_filesystem() {
         scripts/cluster.sh up --nodes 1
         atime_after_read() {
             file=$RANDOM$RANDOM; echo text >$sample/$file; touch -a -d @1000 $sample/$file
-            cat $m/$file >/dev/null; getfattr -n user.quorumfs.sync $m >/dev/null
-            # Access times recall no leases, so another change must refresh the cached attributes.
-            chmod 600 $sample/$file; sync $sample
-            stat -c %X $sample/$file
+            cat $m/$file >/dev/null; stat --cached=never -c %X $m/$file
         }
         keeps() { [ "$(atime_after_read)" = 1000 ]; }
         updates() { [ "$(atime_after_read)" -gt 1000 ]; }
