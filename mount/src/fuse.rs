@@ -5,7 +5,7 @@
 //! - Every request gets exactly one reply. A panic drops the reply, which then sends EIO; the thread survives.
 //! - The kernel caches names and attributes only while leases cover them (`kernel_caches`). It keeps a file's pages only if the
 //!   reply to OPEN says that they are still valid, and drops them when it sees a different size.
-//! - FORGET and BATCH_FORGET are ignored. Counting lookups would cost memory forevery cached inode, but only unlinked inodes
+//! - FORGET and BATCH_FORGET are ignored. Counting lookups would cost memory for every cached inode, but only unlinked inodes
 //!   matter, and `inode_use` queries the kernel about those.
 
 mod adapter;

@@ -46,7 +46,7 @@ fn run(command: &mut Command, path: &Path) -> io::Result<()> {
     let cannot_run = |error| format!("cannot run {PROGRAM}: {error}; install the fuse3 package");
     let output = command.env("LC_ALL", "C").arg("--").arg(path).output();
     let output = output.map_err(|error| io::Error::other(cannot_run(error)))?;
-    // The exit code is 1 forevery failure, so EBUSY shows only in the message.
+    // The exit code is 1 for every failure, so EBUSY shows only in the message.
     match String::from_utf8_lossy(&output.stderr).trim() {
         _ if output.status.success() => Ok(()),
         message if message.ends_with("esource busy") => Err(io::Error::from_raw_os_error(libc::EBUSY)),

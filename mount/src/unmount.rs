@@ -1,4 +1,4 @@
-//! Unmounts or remounts after all pending changes are committed. The kernel waits for this on neither occasion.
+//! Unmounts or remounts after all pending changes are committed, because the system calls themselves do not wait for that.
 //!
 //! umount(8), and thus systemd, calls this code as `umount.fuse.quorumfs`. With `-l` or `-f` it does not wait; the mount process
 //! then keeps running until it has committed everything.

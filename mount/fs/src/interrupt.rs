@@ -115,7 +115,7 @@ impl Callers {
 
     async fn is_terminating(&self, caller: Caller, since: Instant) -> bool {
         let _polling = self.polling.lock().await;
-        // Reading `/proc` may wait for a request, so it must not run on a thread that serves requests.
+        // Reading `/proc/TID/stat` may wait for a request, so it must not run on a thread that serves requests.
         match quorumfs_runtime::blocking(move || caller::signal_state(caller.thread)).await {
             Ok(SignalState::Fatal) => true,
             Ok(SignalState::TerminationRequested) => {

@@ -51,7 +51,7 @@ impl Times {
 }
 
 impl NameTimes {
-    /// Returns how long the kernel may keep a name in `directory` that a lease covers for `covered`.
+    /// Returns how long the kernel may cache a name in `directory`. `covered` is the remaining time of its lease.
     pub fn keep(&mut self, directory: INodeNo, covered: Duration, now: Instant) -> Duration {
         if covered.is_zero() {
             return covered;
