@@ -24,7 +24,7 @@ pub(super) struct Counted {
 impl Counted {
     /// Returns `None` for an unlinked inode: deleting a file must free quota immediately, even if the file is still open.
     pub(super) fn of(record: &InodeRecord) -> Option<Counted> {
-        (record.attributes.links > 0).then(|| Counted {
+        (record.attributes.links > 0).then_some(Counted {
             towards: record.quota_directory,
             bytes: record.attributes.allocated_bytes,
         })

@@ -277,9 +277,9 @@ impl LeaseView {
                 continue;
             }
             if is_kept {
-                self.attributes.insert(inode, attributes.clone())
+                self.attributes.insert(inode, attributes.clone());
             } else {
-                drop(self.attributes.remove(&inode))
+                self.attributes.remove(&inode);
             }
         }
     }

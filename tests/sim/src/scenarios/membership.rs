@@ -200,15 +200,18 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
         view["removal"]
     );
     let says = |view: &Value, what: &str| view["removal"].as_str().is_some_and(|text| text.contains(what));
-    assert!(says(&view, "must") && says(&view, "repeat the request"), "{view}");
-    assert!(says(&ask(&cluster, leader, "/membership"), "must"));
+    assert!(
+        says(&view, "are needed") && says(&view, "repeat the request"),
+        "{view}"
+    );
+    assert!(says(&ask(&cluster, leader, "/membership"), "are needed"));
     // An invalid request does not replace the pending removal.
     let refused = cluster
         .http(leader)
         .post("/membership/remove", format!(r#"{{"slots": [{}]}}"#, leaving[0]))
         .expect(&[409]);
     assert!(refused.text().contains("4 voters"), "{}", refused.text());
-    assert!(says(&ask(&cluster, leader, "/membership"), "must"));
+    assert!(says(&ask(&cluster, leader, "/membership"), "are needed"));
 
     away.iter().for_each(|slot| cluster.start_node(*slot));
     let start = Instant::now();
