@@ -268,9 +268,9 @@ fn check_length(payload: &Bytes) -> Result<(), BadChunk> {
 /// The location of a chunk's data when a command first references the chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkBody {
-    /// On the disks of f + 1 voters, where the client put them before it sent the command (P2).
+    /// On the disks of f + 1 voters, where the client put the data before it sent the command (P2).
     Stored,
-    /// In the command. Each node moves them to its chunk store when it applies the command.
+    /// In the command. Each node moves the data to its chunk store when it applies the command.
     Inline(Bytes),
 }
 

@@ -9,7 +9,7 @@ use crate::name::Name;
 /// has responded ([`crate::ClientRequest::ReturnLeases`]) or its lease has expired.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Recall {
-    /// The per-session sequence number of the recall, which the response repeats.
+    /// The number of the recall, which the acknowledgement repeats. The leader numbers recalls across all sessions.
     pub number: u64,
     /// The log index of the change. Replies that show these inodes at an earlier index are also stale.
     pub index: u64,
@@ -22,7 +22,7 @@ pub struct Recall {
 pub enum RecallScope {
     /// These inodes.
     Inodes(Vec<RecalledInode>),
-    /// All leases granted so far, because the leader's lease table is full.
+    /// All leases granted so far, because the session has nearly used up its share of the leader's lease table.
     All,
     /// The write leases on these inodes: the session must commit its deferred changes. An empty list means that a snapshot is about
     /// to be taken, and that the session must commit everything its applications have written.

@@ -122,7 +122,7 @@ impl Lock {
         (self.session, self.owner) == (other.session, other.owner)
     }
 
-    /// Whether only one of the two can be held.
+    /// Whether the two locks cannot be held at the same time.
     pub fn conflicts_with(&self, other: &Lock) -> bool {
         !self.has_owner_of(other)
             && self.owner.meets(other.owner)

@@ -39,7 +39,7 @@ impl Outcome {
         )
     }
 
-    /// Returns the attributes of `inode` after the command, if the command changed it.
+    /// Returns the attributes of `inode` after the command, if the command used it and it still exists.
     pub fn attributes_of(&self, inode: InodeNumber) -> Option<&Attributes> {
         self.touched.iter().find(|attributes| attributes.inode == inode)
     }

@@ -25,7 +25,8 @@ use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
 use crate::node_addresses::NodeAddresses;
 
-/// Maximum number of concurrent queries of one client; further ones wait. This number of small responses fills a connection.
+/// Maximum number of concurrent queries of one client; further ones wait. This many are enough to saturate a connection, even with
+/// small responses.
 pub(crate) const QUERIES_MAX: usize = 256;
 /// Maximum number of concurrent calls that open, keep alive and close sessions.
 const SESSION_CALLS_MAX: usize = 4;
@@ -88,7 +89,7 @@ impl Protocol for Calls {
         }
         match codec::decode::<Recall>(&response.recall) {
             Ok(recall) => link.take_recall(&recall),
-            // The leases expire.
+            // The recall stays unacknowledged, so the leader waits for the leases to end.
             Err(error) => tracing::error!(%error, "cannot decode a recall of leases"),
         }
         true
@@ -99,9 +100,9 @@ impl Protocol for Calls {
         cluster.lease().granted(sent_at, response.lease.as_ref()?)
     }
 
-    /// The next stream may lead to another leader, which does not know of any read leases and lets all clients wait until they
-    /// have expired. So everything that was learned under them is forgotten immediately. The write leases stay in force at the
-    /// leader until this client has committed its deferred changes and returned them.
+    /// The next stream may lead to a new leader, which does not know the existing read leases and makes all clients wait until they
+    /// have expired. To shorten that wait, everything cached under them is dropped immediately. The write leases stay in force at
+    /// the leader until this client has committed its deferred changes and returned the leases.
     fn ended(cluster: &Arc<Cluster>) {
         cluster.nodes(NodeAddresses::forbid_stand_ins);
         let lease = cluster.lease();
@@ -224,7 +225,7 @@ impl LeaderLink<Calls> {
             }
             RecallScope::IdleWrites(inodes) => {
                 let idle = lease.give_up_idle_writes(number, inodes);
-                // An idle directory may lead to new inodes with deferred changes.
+                // An idle directory may still contain new inodes whose changes are deferred.
                 let queue = lease.queue().filter(|_| !idle.is_empty());
                 let committed = OptionFuture::from(queue.map(|queue| queue.commit_for_idle(&idle)));
                 committed.map(|_| idle).boxed()

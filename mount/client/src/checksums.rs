@@ -1,8 +1,9 @@
 //! Computes the checksums of bulk chunks in batches, on a thread outside the runtime.
 //!
-//! Without instructions for SHA-256 a chunk takes several milliseconds, which is more than all the other work on it, and would delay
-//! every transfer and call on the same thread. A batch costs little more than one chunk there. So a chunk is hashed as late as possible,
-//! just before it is sent, together with the chunks that have been created meanwhile. No chunk waits for others to be created.
+//! On a CPU without SHA-256 instructions, hashing a chunk takes several milliseconds. That exceeds all other work on the chunk, and
+//! would delay every transfer and call on the same thread. Such a CPU hashes a batch in little more time than one chunk. So a chunk
+//! is hashed as late as possible, just before it is sent, together with the chunks created meanwhile. No chunk waits for others to
+//! be created.
 //!
 //! Only speed depends on this module: a chunk whose checksums are missing computes them when they are needed.
 

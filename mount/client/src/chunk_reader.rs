@@ -160,7 +160,7 @@ impl ChunkReader {
                 let fetched = tokio::select! {
                     biased;
                     fetched = reader.fetch(session, id, offset, length, &self.files) => fetched,
-                    // Only once, because the slow node may have the only replica.
+                    // A read abandons a slow node only once, because that node may have the only replica.
                     () = reader.outpaced_by(&readers[place + 1..]), if !has_left_slow_node => {
                         has_left_slow_node = true;
                         Err(ReadError::Failed(String::from("another node is much faster")))
@@ -248,7 +248,7 @@ struct NodeReader {
     /// The number of requests so far, and the number of the latest one that was answered.
     asked: AtomicU64,
     answered: AtomicU64,
-    /// When the files of this node could not be read here.
+    /// When reading this node's files directly last failed.
     without_files: Mutex<Option<Instant>>,
 }
 

@@ -431,8 +431,8 @@ impl Client {
     }
 }
 
-/// The futures are boxed. Each has several kilobytes, which every request of the kernel would otherwise copy, even one that is answered
-/// from a cache.
+/// The futures are boxed. Each is several kilobytes in size, and would otherwise be copied for every kernel request, even for a
+/// cache hit.
 impl crate::interface::Cluster for Client {
     type Chunk = FreshChunk;
 
@@ -534,7 +534,7 @@ impl crate::interface::Cluster for Client {
     }
 }
 
-/// Merges the two kinds of errors of a call.
+/// Flattens the client's own error, such as a timeout, and the cluster's error into one result.
 fn covered<T>(done: Result<Covered<Result<T, FsError>>, FsError>) -> Covered<Result<T, FsError>> {
     done.unwrap_or_else(|error| Covered::by_nothing(Err(error)))
 }

@@ -62,7 +62,7 @@ pub(crate) struct Cluster {
     /// Triggers an early keep-alive, because the leader requested one or may not know that this client is alive.
     keep_alive_wanted: Notify,
     clock: LeaderClock,
-    /// Measure all puts, and all reads over the network.
+    /// The link meters: one for all puts, and one for all reads over the network.
     pub(crate) uploads: LinkMeter,
     pub(crate) downloads: LinkMeter,
     /// When puts and reads last made progress, however slowly.
@@ -223,8 +223,8 @@ impl Cluster {
         self.leader.borrow().version
     }
 
-    /// Reports that the leader of `version` does not lead (any more), or that its connection broke; calls wait since
-    /// `since`. `hint` is the leader's address as known to another node. Starts a search.
+    /// Reports that the leader of `version` no longer leads, or that its connection broke, and starts a search. `since` is when
+    /// calls began to wait. `hint` is the leader's address according to another node.
     pub(crate) fn report_lost(&self, version: u64, hint: Option<String>, since: Instant) {
         let mut state = self.state.lock();
         if version != self.leader_version() || matches!(state.phase, Phase::Searching { .. }) {

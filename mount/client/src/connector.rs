@@ -35,7 +35,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 const FRAME_BYTES_MAX: u32 = 256 << 10;
-/// Local addresses that are kept. An abandoned attempt to connect may end after the attempt that replaced it.
+/// Maximum number of remembered local addresses. The newest alone is not enough, because an abandoned connection attempt may
+/// complete after the attempt that replaced it.
 const LOCAL_ADDRESSES_MAX: usize = 8;
 /// First and longest delay between attempts, before jitter. Jitter adds up to the same time again, so that no delay
 /// exceeds 500 ms and clients that lost the same leader do not retry in step.

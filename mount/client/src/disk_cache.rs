@@ -100,7 +100,7 @@ impl DiskCache {
         Ok(cache)
     }
 
-    /// Reads `length` bytes of the chunk at `offset`, if all of them are kept.
+    /// Reads `length` bytes of the chunk at `offset`, if all of them are cached.
     pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
         self.files.get(&id)?;
         let path = path_of(&self.folder, id);
@@ -119,7 +119,7 @@ impl DiskCache {
         }
     }
 
-    /// Keeps the blocks of `range`, unless the disk is too slow.
+    /// Caches the blocks of `range`, unless too many writes are already pending.
     pub(crate) fn keep(self: &Arc<Self>, id: ChunkId, range: ChunkRange) {
         let Ok(permit) = Arc::clone(&self.writes).try_acquire_owned() else {
             return;
@@ -246,7 +246,7 @@ fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes>
         .clone()
         .map(|block| header.number(CRCS_AT + 4 * block))
         .collect();
-    // A checksum of 0 marks a missing block. The one block in four billion that really has it is never cached.
+    // A checksum of 0 marks a missing block. One block in four billion really has that checksum, and is always a cache miss.
     if end > header.length() || crcs.contains(&0) {
         return Err(ErrorKind::NotFound.into());
     }

@@ -181,7 +181,7 @@ impl KeepAlive {
             match mutator.mutate(command, &[]).await.value {
                 Ok(_) if has_more => mutator.calls.cluster().request_keep_alive(),
                 Ok(_) => {}
-                // A later keep-alive names them again.
+                // The response to a later keep-alive lists these inodes again, so the release is retried.
                 Err(error) => {
                     tracing::warn!(%error, "cannot release unlinked inodes; a later keep-alive tries again")
                 }

@@ -73,7 +73,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         false
     }
 
-    /// Takes leases and clock from the response to a request that was sent at `sent_at`.
+    /// Updates the leases and the clock estimate from the response to a request that was sent at `sent_at`.
     fn learn(_response: &Self::Response, _cluster: &Cluster, _sent_at: BootTime) -> Self::Learned {
         Self::Learned::default()
     }
@@ -284,7 +284,7 @@ struct Stream<'a, P: Protocol> {
     view: LeaderView,
     /// Whether [`Cluster::confirm`] was called for this view.
     confirmed: bool,
-    /// Whether [`Cluster::report_unresponsive`] was called since.
+    /// Whether this stream currently suspects the leader, and has reported that ([`Cluster::report_unresponsive`]).
     is_suspected: bool,
     /// Whether the latest response was that the leader cannot decide.
     is_refusing: bool,
@@ -344,7 +344,8 @@ impl<P: Protocol> Stream<'_, P> {
         let (cluster, calls) = (&self.link.cluster, &self.link.calls);
         if let Some(pending_from) = answer.pending_from() {
             calls.note_progress(pending_from);
-            // The pings of an idle connection add up to a report now and then.
+            // A report counts only while calls are outstanding, because the pings of an idle connection occasionally trigger one
+            // too.
             if !self.is_refusing && calls.silent_since().is_some() {
                 P::progressed(cluster);
             }

@@ -220,7 +220,7 @@ impl Lease {
         }
     }
 
-    /// Returns the session and the remaining time of its leases, without using them.
+    /// Returns the session and the remaining time of its leases, without marking them as used.
     pub(crate) fn remaining(&self) -> (SessionId, Duration) {
         let state = self.state.lock();
         let held = state.lease.held(BootTime::now().0);

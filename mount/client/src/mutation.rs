@@ -65,7 +65,7 @@ impl Abandoned {
         *self.0.borrow() > 0
     }
 
-    /// Counts one more until the returned guard is dropped.
+    /// Counts one more abandoned mutation until the returned guard is dropped.
     fn add(&self) -> AbandonedGuard {
         self.0.send_modify(|count| *count += 1);
         AbandonedGuard(self.clone())
@@ -93,7 +93,7 @@ enum Settled {
 }
 
 impl Mutator {
-    /// Applies `command`; `stored` are the chunks that it names and that were put before.
+    /// Applies `command`; `stored` are the chunks that it references and that have already been put.
     ///
     /// # Errors
     /// As [`crate::Client::mutate`].
@@ -218,7 +218,8 @@ impl PendingMutation {
                 lease,
             } = reply;
             let reason = match (reply, given_up) {
-                // This result may come from the leader's check of free space before the log, and is then not recorded.
+                // The leader may have rejected the command for lack of space before logging it. The lane then has no recorded
+                // result, so the mutation must be voided.
                 (ClientResponse::Outcome(Err(FsError::NoSpace)), None) => FsError::NoSpace,
                 (ClientResponse::Outcome(verdict), given_up) => {
                     debug!(target: "requests", sends, refusal = verdict.as_ref().err().map(display), "answered");

@@ -115,7 +115,7 @@ impl NodeAddresses {
         self.allows_stand_ins = false;
     }
 
-    /// Takes over the members and the placement that the leader has sent.
+    /// Adopts the members and the placement that the leader has sent.
     pub(crate) fn learn_view(&mut self, view: &ClusterView) {
         let members = valid_members(&view.members);
         // Forget the last working address of a member that has left or moved.

@@ -1,7 +1,7 @@
 //! Sends bulk chunks to one of their holders, the *stand-in*, which replicates them in place of the leader.
 //!
-//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. A stand-in that fails, stalls or
-//! is much slower than the others is given up for all its chunks, and avoided for [`AVOID_TIME`].
+//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. If a stand-in fails, stalls or is
+//! much slower than the others, the client abandons all puts to it and avoids it for [`AVOID_TIME`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
 use crate::connector::Purpose;
 
-/// The silence after which a stand-in on a fast link is considered stalled. It needs up to a second to get around a stalled peer.
+/// The silence after which a stand-in on a fast link is considered stalled. A healthy stand-in needs up to a second to bypass a
+/// stalled peer.
 const STALL_TIME: Duration = Duration::from_millis(1_200);
 /// A stand-in is abandoned once its silence exceeds this multiple of the time that a later put took on another stand-in.
 const OVERTAKEN_FACTOR: u32 = 4;

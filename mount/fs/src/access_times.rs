@@ -80,7 +80,7 @@ impl AccessTimes {
         self.0.lock().files.remove(&inode);
     }
 
-    /// Takes all times if there are enough for a command, or the oldest was added `age` ago.
+    /// Takes all pending updates if there are enough for a command, or if the oldest has waited for `age`.
     fn take(&self, age: Duration) -> Vec<(InodeNumber, Timestamp)> {
         let mut times = self.0.lock();
         let is_old = times.since.is_some_and(|since| since.elapsed() >= age);

@@ -63,7 +63,7 @@ impl<C: Cluster> DirtyData<C> {
         let mut totals = self.totals.lock();
         totals.bytes = totals.bytes - state.charged_bytes + footprint_bytes;
         if state.is_clean() {
-            // A late commit may still have the state of an earlier open of the file, while that of a new one is listed.
+            // A late commit may still hold the state of an earlier open of the file, while the state of a newer open is listed.
             if state.charged_bytes > 0 {
                 totals.nodes.remove(&node.inode);
             }
@@ -167,7 +167,7 @@ impl<C: Cluster> DirtyData<C> {
             let put = async move {
                 let _upload = upload;
                 let bytes = payload.len() as u64;
-                // Before the wait, so that it can be hashed together with earlier chunks.
+                // Create the chunk before waiting, so that it can be hashed together with earlier chunks.
                 let chunk = cluster.new_chunk(payload, place);
                 let in_turn = async {
                     OptionFuture::from(earlier).await;
@@ -177,7 +177,7 @@ impl<C: Cluster> DirtyData<C> {
                     Ok(())
                 };
                 match limit {
-                    // The wait for its turn counts.
+                    // The timeout includes the time that the put waits for its turn.
                     Some(limit) => {
                         let done = cluster.put_progress().timeout(limit, in_turn).await;
                         done.unwrap_or(Err(FsError::TimedOut))?;

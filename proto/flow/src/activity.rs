@@ -18,7 +18,7 @@ pub struct Activity(Arc<Shared>);
 struct Shared {
     state: Mutex<State>,
     advanced: Notify,
-    /// Advances whenever this one does.
+    /// The parent record, which advances whenever this record does.
     whole: Option<Activity>,
 }
 
@@ -72,7 +72,7 @@ impl Activity {
         self.add_bytes(STEP_BYTES);
     }
 
-    /// Returns a number that grows with each progress.
+    /// Returns a counter that increases whenever progress is made.
     pub fn steps(&self) -> u64 {
         self.0.state.lock().steps
     }

@@ -1,7 +1,8 @@
 //! Opens TCP connections over links that lose packets.
 //!
-//! The kernel repeats a lost SYN after a second, which is too late for a failover, and a busy slow link loses many. So further attempts
-//! are started beside the first. Each begins with another address of the host, in case one of them drops everything.
+//! The kernel retransmits a lost SYN after a second, which is too late for a failover, and a busy slow link loses many SYNs. So
+//! further attempts run concurrently with the first. Each begins with a different address of the host, in case one address drops
+//! all packets.
 
 use std::io;
 use std::net::SocketAddr;

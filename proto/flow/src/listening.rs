@@ -16,9 +16,11 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-/// Writes wait in any case when this much is kept. A peer has one ping outstanding, which costs one frame.
+/// Maximum number of buffered bytes; at this limit, writes always wait. A peer has only one ping outstanding, for which one frame
+/// must be buffered.
 const KEPT_BYTES_MAX: usize = 512 << 10;
-/// The time within which a read and a write belong to the same poll of the user. A mistake costs a copy.
+/// A read and a write within this time are assumed to belong to the same poll of the caller. A wrong guess only costs a memory
+/// copy.
 const SAME_POLL: Duration = Duration::from_millis(5);
 
 /// A stream whose writes do not keep its user from reading.
@@ -27,7 +29,7 @@ pub(crate) struct Listening<S> {
     stream: S,
     /// The time of the latest read, if it had to wait.
     listened_at: Option<Instant>,
-    /// Bytes that were accepted, and of which `sent` have been written to the stream.
+    /// Bytes that were accepted from the caller. The first `sent` of them have been written to the stream.
     kept: Vec<u8>,
     sent: usize,
     is_full: bool,

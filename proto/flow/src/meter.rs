@@ -67,7 +67,7 @@ impl State {
             .map_or(0.0, |since| since.elapsed().as_secs_f64())
     }
 
-    /// The time for a MiB, which is at least as long as the current transfer has taken so far.
+    /// Returns the estimated seconds per MiB: at least the time that the current transfer has taken so far.
     fn s_per_mib(&self) -> f64 {
         self.pending_s()
             .max(self.recent().map_or(0.0, |measured| measured.s_per_mib))

@@ -65,7 +65,7 @@ impl ReceiveWindow {
             return;
         };
         let window = window_for(self.peak, sample.min_round_trip);
-        // A path that has become long gets its limit lifted.
+        // Lift the limit if the round trip has become too long for a wired path.
         if std::mem::replace(&mut self.is_limited, window.is_some()) || self.is_limited {
             self.socket
                 .limit_receive_window(window.unwrap_or(WINDOW_BYTES_MAX));

@@ -1,9 +1,9 @@
 //! Searches for the smallest window with which a connection keeps its throughput.
 //!
-//! A round trip also includes the queues in which the acknowledgements wait. In the middle of a chain these are the queues that
-//! the connections before and after it have built, and its window would shrink for them until its own link is half idle. Round
-//! trips cannot show whose queue it is, but the throughput can: a window that only fills its own queue can shrink without any
-//! loss.
+//! A round trip also includes the time that acknowledgements spend in queues. For a connection in the middle of a replication
+//! chain, those queues are built by the connections before and after it. A window based on round trips alone would shrink in
+//! response until its own link is half idle. Round trips cannot show which connection causes a queue, but throughput can: a window
+//! that only fills its own queue can shrink without losing throughput.
 //!
 //! This module does no I/O: the time is an argument.
 
@@ -40,7 +40,7 @@ impl Trimming {
         }
     }
 
-    /// Records `acknowledged` bytes, and returns the size that follows `window`.
+    /// Records `acknowledged` bytes, and returns the new window size. `window` is the current size.
     pub(crate) fn adjust(
         &mut self,
         window: usize,

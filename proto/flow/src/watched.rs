@@ -55,7 +55,8 @@ impl<S> Watched<S> {
         silence_max: Duration,
         arrivals: Activity,
     ) -> Watched<S> {
-        // Both only improve latency, and they fail if the peer has already reset the connection.
+        // Errors are ignored: both options only improve latency, and setting them fails if the peer has already reset the
+        // connection.
         let _ = stream.set_nodelay(true);
         let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
         let socket = RemoteSocket::of(&stream);

@@ -25,7 +25,7 @@ pub struct SessionLease {
     term: u64,
     until: Time,
     number: u64,
-    /// The end of everything that was granted under earlier numbers.
+    /// When the last of the leases with earlier numbers expires.
     earlier_until: Time,
 }
 
@@ -90,8 +90,8 @@ const IDLE: Duration = Duration::from_millis(600);
 
 /// The write leases of a session: the inodes whose changes it may defer. The leader bounds their number.
 ///
-/// They can be used only while the read lease is held under which they were granted. So a mount that has lost contact stops deferring
-/// long before it can be evicted.
+/// A write lease can be used only while the session still holds the read lease that it came with. So a mount that has lost contact
+/// stops deferring long before it can be evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "comparable", derive(Hash))]
 pub struct WriteLeases {

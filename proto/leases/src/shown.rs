@@ -35,7 +35,7 @@ impl ShownInodes {
         ShownInodes::These(touched.chain(outcome.changed_snapshots()).collect())
     }
 
-    /// Whether all are among `inodes`.
+    /// Whether all revealed inodes are among `inodes`.
     pub fn are_among(&self, inodes: &[InodeNumber]) -> bool {
         matches!(self, ShownInodes::These(shown) if shown.iter().all(|inode| inodes.contains(inode)))
     }

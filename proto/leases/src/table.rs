@@ -1,4 +1,4 @@
-//! The leases that the leader has granted, and the recalls that are not answered yet.
+//! The leases that the leader has granted, and the recalls that have not been acknowledged yet.
 //!
 //! A node keeps one table. While it does not lead, the table only records changes.
 //!
@@ -81,7 +81,7 @@ struct OpenRecall {
 }
 
 impl Session {
-    /// Creates a recall that the session has not answered yet.
+    /// Creates a recall, which stays open until the session acknowledges it.
     fn open(&mut self, number: u64, index: u64, scope: RecallScope, now: Time) -> Recall {
         let recall = Recall { number, index, scope };
         let open = OpenRecall {
@@ -304,7 +304,7 @@ impl LeaseTable {
     pub fn recall_all_if_full(&mut self, session: SessionId, now: Time) -> Option<Recall> {
         let share = self.share_max();
         let holder = self.sessions.get_mut(&session)?;
-        // Some space is left, so that leases are granted while the recall is on its way.
+        // Recall at three quarters of the share, so that leases can still be granted while the recall is in flight.
         if holder.grants < share / 4 * 3 || holder.epoch != holder.valid_from {
             return None;
         }
@@ -316,7 +316,8 @@ impl LeaseTable {
         Some(holder.open(number, self.through, RecallScope::All, now))
     }
 
-    /// Records that `by` changed inodes with the entry at `index`, which nobody can see yet. Returns the recalls to send.
+    /// Records that the session `by` changed inodes in the log entry at `index`, which is not visible yet. Returns the recalls to
+    /// send.
     pub fn changed(
         &mut self,
         index: u64,
@@ -400,7 +401,7 @@ impl LeaseTable {
         Some(holder.open(number, index, RecallScope::Inodes(inodes), now))
     }
 
-    /// Records that `session` has answered a recall, and has given up the directories `released`, too.
+    /// Records that `session` has acknowledged a recall, and has also given up its leases on the directories in `released`.
     pub fn returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
         self.writes_returned(session, number, released);
         let Some(holder) = self.sessions.get_mut(&session) else {
@@ -435,7 +436,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the recalls that `session` has not answered, to be sent again on a new stream.
+    /// Returns the recalls that `session` has not acknowledged, to be sent again on a new stream.
     pub fn open_recalls(&self, session: SessionId) -> Vec<Recall> {
         let holder = self.sessions.get(&session);
         let open = holder.into_iter().flat_map(|holder| holder.open.values());

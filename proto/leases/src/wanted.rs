@@ -24,9 +24,9 @@ pub struct WantedWrites {
     pub directories: Vec<InodeNumber>,
     /// Files with such a change.
     pub files: Vec<InodeNumber>,
-    /// Whether it creates directories.
+    /// Whether the command creates directories.
     pub new_directories: bool,
-    /// Whether it creates a file that the client has not deferred, as in a shared directory. Its `close` can still be deferred.
+    /// Whether the command creates a file synchronously, as in a shared directory. The file's `close` can still be deferred.
     pub new_files: bool,
 }
 

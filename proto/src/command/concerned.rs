@@ -6,7 +6,8 @@ use crate::ids::InodeNumber;
 use crate::name::Name;
 
 impl Operation {
-    /// Whether the operation works on the inode that one of its names refers to, and does not merely fail if there is one.
+    /// Whether the operation acts on an existing inode that it finds by name. Merely failing because the name exists does not
+    /// count.
     fn finds_by_name(&self) -> bool {
         match self {
             Operation::Create { existing, .. } | Operation::Link { existing, .. } => {

@@ -43,7 +43,7 @@ type Rewrite = fn(http::Request<Body>) -> http::Request<Body>;
 /// A channel that can carry the result of [`request`], and every other request.
 pub type Channel = MapRequest<tonic::transport::Channel, Rewrite>;
 
-/// The body of a request while it passes tonic's codec. Extensions must be `Clone`.
+/// The body of a request while it bypasses tonic's codec. Extensions must be `Clone`.
 #[derive(Clone)]
 struct Detached(Arc<Mutex<Option<Body>>>);
 

@@ -7,9 +7,9 @@ use quorumfs_proto::statistics::{
 
 use crate::messages;
 
-/// Maximum number of verbs accepted from a client.
+/// Maximum number of request types accepted from a client.
 const VERBS_MAX: usize = 64;
-/// Maximum size of the name of a verb.
+/// Maximum size of the name of a request type.
 const VERB_BYTES_MAX: usize = 32;
 /// Maximum number of failed tasks accepted from a client.
 const TASKS_MAX: usize = 16;

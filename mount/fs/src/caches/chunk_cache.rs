@@ -1,4 +1,4 @@
-//! Bytes of chunks, with a limit in bytes.
+//! An in-memory cache of chunk data, limited by its total size.
 //!
 //! For a sequential reader a chunk is fetched and cached whole (from its start to the last byte that the file uses); for a random
 //! reader in blocks of [`BLOCK_FETCH_BYTES`]. Each entry is an allocation of its own, so its weight is the memory it takes.

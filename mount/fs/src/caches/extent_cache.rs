@@ -164,8 +164,8 @@ impl ExtentCache {
         self.update_count();
     }
 
-    /// Applies a command of this mount that wrote `extents` (later ones over earlier ones) and alone changed the
-    /// content from version `after - 1` to `after`. A cache of another version is cleared.
+    /// Applies a command of this mount that wrote `extents`; where they overlap, the later one wins. The command must be the only
+    /// change between content versions `after - 1` and `after`. A cache of any other version is cleared.
     pub fn patch(&mut self, after: u64, extents: &[Extent]) {
         if self.version >= after {
             return; // A reply that includes the change arrived first.

@@ -46,8 +46,8 @@ impl Default for PageVersions {
 }
 
 impl PageVersions {
-    /// Records an open at `version`. Returns `None` if cached pages are of that version; otherwise they must be
-    /// dropped, and [`PageVersions::dropped`] be called with the number once a request confirms it.
+    /// Records an open at `version`. Returns `None` if the cached pages have that version. Otherwise the kernel must drop them, and
+    /// the caller passes the returned ID to [`PageVersions::dropped`] once a request confirms the drop.
     pub fn opened(&self, inode: InodeNumber, version: u64) -> Option<DropId> {
         let mut state = self.state.lock();
         if let Some(known) = state.files.get(&inode)

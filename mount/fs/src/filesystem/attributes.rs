@@ -188,8 +188,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(found)
     }
 
-    /// If the attribute is an access ACL that mode bits can express, and the inode has no extended attributes, returns that mode. `cp
-    /// -p` sets such an ACL on every file, and unlike an ACL, a mode change can be deferred.
+    /// Returns the equivalent mode if the attribute is an access ACL that mode bits can express, and the inode has no extended
+    /// attributes. `cp -p` sets such an ACL on every file, and unlike an ACL, a mode change can be deferred.
     async fn mode_for_acl(
         &self,
         inode: InodeNumber,

@@ -27,8 +27,8 @@ impl LeaseTable {
         holder.is_some_and(|holder| !holder.leases.is_empty())
     }
 
-    /// Records that the cluster has begun to work on a put or a command of `session`. Returns whether the session is a holder;
-    /// only then [`LeaseTable::end_work`] must follow.
+    /// Records that the cluster has begun to work on a put or a command of `session`. Returns whether the session is a holder. The
+    /// caller must call [`LeaseTable::end_work`] later if, and only if, it is.
     pub fn begin_work(&mut self, session: SessionId) -> bool {
         let holder = self.writes.holders.get_mut(&session);
         holder.map(|holder| holder.in_flight += 1).is_some()
@@ -82,7 +82,8 @@ impl LeaseTable {
         recalls
     }
 
-    /// Recalls all write leases of `session`, unless that was done before. It gets no new ones until it has answered.
+    /// Recalls all write leases of `session`, unless that was done before. It gets no new ones until it has acknowledged the
+    /// recall.
     pub(super) fn recall_holder(&mut self, session: SessionId, now: Time) -> Option<Recall> {
         let holder = self.writes.holders.get_mut(&session)?;
         holder.is_draining = true;

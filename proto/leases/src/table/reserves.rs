@@ -4,9 +4,9 @@
 //! together with an allowance, and never has more than that in its write-back queue.
 //!
 //! Invariant: the unused part of a quota covers all allowances below it and all other commands in flight. A command that would
-//! break this waits until the holders have returned their leases. A commit of deferred changes that breaks it recalls them before
-//! its response, so that no queue is refilled. The log does not record allowances, so a new leader assumes the maximum for each
-//! inherited holder.
+//! violate this invariant waits until the holders have returned their leases. If a commit of deferred changes violates it, the
+//! leader recalls the leases before it responds, so that no queue is refilled. The log does not record allowances, so a new leader
+//! assumes the maximum for each inherited holder.
 
 use quorumfs_proto::lease::{Allowance, Recall};
 use quorumfs_proto::quota::Quota;

@@ -48,7 +48,7 @@ pub(super) struct Holder {
     pub(super) open: BTreeMap<u64, OpenRecall>,
     /// Whether all its leases were recalled. It gets no new ones until it has returned them.
     pub(super) is_draining: bool,
-    /// The time with a quorum since its last progress.
+    /// Time since the holder last made progress, counted only while the leader has a quorum.
     pub(super) silent_for: Duration,
     /// The holder's commands and puts in progress. Time spent on them does not count as silence.
     pub(super) in_flight: u32,
@@ -164,7 +164,7 @@ impl LeaseTable {
         valid.map(|grant| grant.session)
     }
 
-    /// Grants `session` a write lease on `inode`, whose state at the index `as_of` it gets together with a read lease.
+    /// Grants `session` a write lease on `inode`. The same response gives it the inode's state at index `as_of`, and a read lease.
     ///
     /// `recorded_at` is the index of the log entry that has recorded the lease; without one, only a lease that the session holds
     /// already is granted again. `quota_spaces` are the quotas that count the inode, with the index of the state that they show.
@@ -212,7 +212,7 @@ impl LeaseTable {
         holder.leases.insert(inode, write);
     }
 
-    /// Ends leases of `session`, and with the last one its allowances.
+    /// Ends the write leases of `session` on `inodes`. Its allowances end with its last lease.
     pub(super) fn remove_writes(&mut self, session: SessionId, inodes: &[InodeNumber]) {
         let Some(holder) = self.writes.holders.get_mut(&session) else {
             return;
@@ -232,8 +232,7 @@ impl LeaseTable {
         }
     }
 
-    /// Records that `session` has answered the recall `number`, if that is one of write leases, and has given up `released` as
-    /// well.
+    /// If the recall `number` concerns write leases, records that `session` has acknowledged it and has also given up `released`.
     pub(super) fn writes_returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
         let Some(holder) = self.writes.holders.get_mut(&session) else {
             return;
@@ -299,7 +298,7 @@ impl LeaseTable {
         }
     }
 
-    /// Creates a recall of write leases of `session` that stays open until it is answered.
+    /// Creates a recall of write leases of `session` that stays open until it is acknowledged.
     pub(super) fn open_write_recall(&mut self, session: SessionId, scope: RecallScope, now: Time) -> Recall {
         let recall = self.new_recall(scope);
         let holder = self.writes.holders.entry(session).or_default();

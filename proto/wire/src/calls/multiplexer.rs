@@ -56,7 +56,7 @@ impl From<&Status> for CallError {
 
 /// Returns the message of `status` with the messages of its sources, which name the cause of a "transport error".
 pub fn describe(status: &Status) -> String {
-    // tonic's words for a response that is not gRPC: it came from the REST port of a node, or from another server.
+    // tonic's error messages for a response that is not gRPC, such as one from a node's REST port or from another server.
     let foreign = ["grpc-status header missing", "invalid compression flag"];
     if foreign.iter().any(|words| status.message().contains(words)) {
         return String::from("it speaks HTTP, not gRPC; use the gRPC port of the node, such as 3030");

@@ -7,8 +7,8 @@
 //!   it moves work of more than about 100 µs to other threads. The response gets the call id of its request.
 //! - An admitted request is processed even if the client disconnects. A request that waits for admission at that time is dropped.
 //!
-//! A stream costs one task, a call one entry in the queue of responses: a task for each call would add a hand-over to every call.
-//! A panic in a call ends that call, without a response.
+//! A stream costs one task, and a call costs one entry in the response queue. A task per call would add a task switch to every
+//! call. A panic in a call ends that call without a response.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
