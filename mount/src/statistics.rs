@@ -1,4 +1,4 @@
-//! Counts the kernel's requests by verb.
+//! Counts the kernel's requests by type ([`Verb`]).
 //!
 //! Users read the statistics from the extended attribute [`ATTRIBUTE`] of the mount's root, and the cluster receives them with
 //! the keep-alives. Recording a request costs a few atomic additions (see [`quorumfs_measure`]).

@@ -82,7 +82,8 @@ pub struct InodeState<Put> {
     pub privileges_sent: Privileges,
     /// Time at which the oldest unsealed byte was written.
     pub dirty_since: Option<Instant>,
-    /// The session that held, and has released, a lock while the dirty data was written. No other session may commit that data.
+    /// The session under whose lock the dirty data was written, if that lock has been released. No other session may commit that
+    /// data.
     pub locked_in: Option<SessionId>,
     pub queued: Option<Queued>,
     /// The sequence of the last pack that was added to the write-back queue.

@@ -354,7 +354,7 @@ impl<C: Cluster> FileLocks<C> {
             None => state.held.take(lock),
         }
         if let Err(interrupted) = check_interrupted().await {
-            // The caller does not know that it has the lock.
+            // The caller was interrupted and will never learn that the lock was granted, so undo the grant.
             state.held = before;
             self.give_back(file, &mut state).await;
             return Err(interrupted);

@@ -41,7 +41,7 @@ const UNLEASED_PAGES_MS: u64 = 5;
 
 /// The kernel's cache of file pages. All calls may block until reads in progress have completed.
 pub trait PageCache: Send + Sync {
-    /// Drops the pages of `inode` from the one with the byte `from` on.
+    /// Drops the page of `inode` that contains the offset `from`, and all later pages.
     fn drop_from(&self, inode: InodeNumber, from: u64);
     /// Drops the page of `inode` with the byte `at`.
     fn drop_page_at(&self, inode: InodeNumber, at: u64);

@@ -170,7 +170,7 @@ impl<File> WriteBackQueue<File> {
         now.max(self.last_at.plus_nanoseconds(1))
     }
 
-    /// Records that the newest entry was decided on `view`.
+    /// Records that the outcome of the newest entry was predicted from `view`.
     pub(crate) fn based_on(&mut self, view: &LeaseView) {
         self.clears = view.clears();
     }
@@ -219,8 +219,8 @@ impl<File> WriteBackQueue<File> {
         self.unclosed.remove(&inode);
     }
 
-    /// Whether the queue can take an entry that was decided on `view` and adds `growth`. It may hold `entries_max` entries, which may
-    /// grow the filesystem by `allowance`.
+    /// Whether the queue can take an entry that was predicted from `view` and adds `growth`. The queue may hold `entries_max`
+    /// entries, which together may grow the filesystem by `allowance`.
     pub(crate) fn accepts(
         &mut self,
         view: &LeaseView,

@@ -110,8 +110,8 @@ impl<C: Cluster> Snapshots<C> {
         Ok(())
     }
 
-    /// Whether the mount itself takes the user `uid` past `directory`: an ancestor of the mounted directory that the user cannot
-    /// search.
+    /// Whether the mount lets the user `uid` bypass `directory`, that is, whether `directory` is an ancestor of the mounted
+    /// directory that the user cannot search.
     async fn is_bypassed(
         &self,
         directory: InodeNumber,

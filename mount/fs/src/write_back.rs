@@ -431,7 +431,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Records that the entries up to `through` may have taken effect, if `error` leaves that open.
+    /// Records that the entries up to `through` may have taken effect, if `error` leaves their outcome unknown.
     fn note_sent(&self, through: u64, error: FsError) -> FsError {
         if error.is_undecided() {
             self.leases.lock().queue.note_sent(through);

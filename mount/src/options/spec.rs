@@ -1,7 +1,7 @@
 //! The filesystem to mount: `HOST:PORT[,HOST:PORT…][:/subdir]`.
 //!
 //! This is the form of fstab's first field for network filesystems; `quorumfs://HOST:PORT[,…][/subdir]` means the same.
-//! Names are not resolved here: a host that does not exist is found when connecting.
+//! Names are not resolved here, so a nonexistent host is detected only when connecting.
 
 use quorumfs_proto::Name;
 

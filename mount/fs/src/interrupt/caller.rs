@@ -49,7 +49,8 @@ pub(super) enum SignalState {
     Fatal,
 }
 
-/// Returns the effect of the pending signals of `thread`; `None` if it does not exist or cannot be read.
+/// Returns the effect of the pending signals of `thread`; [`SignalState::None`] if the thread does not exist or its status cannot
+/// be read.
 pub(super) fn signal_state(thread: u32) -> SignalState {
     let read = |file: &str| fs::read_to_string(format!("/proc/{thread}/{file}")).ok();
     let Some(status) = read("status") else {

@@ -19,7 +19,8 @@ pub(crate) struct Numbers {
 }
 
 impl Numbers {
-    /// Whether more must be reserved; true once, until [`Numbers::reserved`].
+    /// Returns whether the caller must reserve more numbers. After returning true, it returns false until [`Numbers::reserved`] is
+    /// called.
     pub(super) fn begin_reserving(&mut self) -> bool {
         let is_needed = self.free.len() < NUMBERS_MIN
             && !self.is_reserving

@@ -17,8 +17,8 @@ use crate::send::{Entries, Part};
 use crate::{Cluster, OpenInode};
 
 impl<C: Cluster> WriteBack<C> {
-    /// Tries to commit the queue and `operation` together. `None` means that the operation had no effect; an error, that this is
-    /// unknown.
+    /// Tries to commit the queue and `operation` together. `None` means that the operation had no effect. An error means that its
+    /// outcome is unknown.
     pub(crate) async fn piggyback(
         self: &Arc<Self>,
         operation: &Operation,

@@ -39,7 +39,7 @@ impl From<FsError> for Unknown {
 
 /// An inode that the operation has read.
 struct Loaded {
-    /// `None` if the operation makes it.
+    /// The attributes before the operation; `None` if the operation creates the inode.
     before: Option<Attributes>,
     after: Attributes,
 }

@@ -48,7 +48,7 @@ type Stored = (InodeNumber, String);
 /// The inodes that one incident has created in the recovery directory.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// The counterparts of directories; that of the root is the directory of the incident.
+    /// The counterpart of each original directory. The root's counterpart is the incident's top-level directory.
     mirrors: HashMap<InodeNumber, Stored>,
     /// The file that is being copied, and its copy.
     copy: Option<(InodeNumber, Stored)>,
@@ -294,9 +294,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    /// Creates `inode` in `parent` as `name`, or as `name.
-    /// N
-    /// ` if that is taken. A `statement` of a deferred creation gives its number.
+    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. For a deferred creation, `statement` is its
+    /// deferral marker, which supplies the inode number.
     async fn create_beside(
         &self,
         (parent, path): &Stored,
@@ -351,7 +350,8 @@ fn name_by_number(kind: &str, inode: InodeNumber) -> Result<Name, FsError> {
     Name::new(format!("{kind}-{inode}"))
 }
 
-/// Returns the value of an attempt, or `None` if the next attempt needs a new directory. An error calls for a pause first.
+/// Returns the value of an attempt, or `None` if the next attempt needs a new directory. After an error, the caller must pause
+/// before it retries.
 fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Result<Option<T>, FsError> {
     match result {
         Ok(value) => Ok(Some(value)),

@@ -1,4 +1,5 @@
-//! Handles entries that the cluster rejects, which requires an eviction of this mount and a conflicting change by another.
+//! Handles entries that the cluster rejects. That happens only if this mount was evicted and another mount made a conflicting
+//! change.
 //!
 //! Applications were told that the entry succeeded and may have acted on that; `gzip`, for example, has removed its input. Therefore:
 //! - Later entries in the queue do not remove, replace or overwrite anything.
@@ -38,7 +39,7 @@ impl Incident {
         self.through > 0
     }
 
-    /// Ends the incident if the entries up to `decided` are all of its entries.
+    /// Ends the incident once all its entries are decided. `decided` is the number of the last decided entry.
     pub(super) fn end_after(&mut self, decided: u64) {
         if self.is_open() && decided >= self.through {
             *self = Incident::default();
@@ -219,8 +220,8 @@ impl<C: Cluster> WriteBack<C> {
         Ok(true)
     }
 
-    /// Whether the cluster is as `change` would leave it: another mount has removed the same name, or the change took effect when it
-    /// `was_sent` before.
+    /// Whether the cluster already has the state that `change` would produce: another mount has removed the same name, or an
+    /// earlier attempt (`was_sent`) took effect.
     async fn is_in_effect(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
         let [_, operation] = &change.operations;
         let inode_of = async |(parent, name): (Target, &Name)| match parent.number() {
