@@ -137,7 +137,7 @@ fn run_recovery(settings: RecoverSettings) -> ExitCode {
     });
     match done {
         Ok(report) => {
-            // Fails if the reader has gone, which does not undo the recovery.
+            // Printing fails if the output pipe is closed, which does not undo the recovery.
             let _ = std::io::Write::write_all(&mut std::io::stdout(), report.to_string().as_bytes());
             ExitCode::SUCCESS
         }

@@ -9,7 +9,7 @@ use crate::arguments::DurabilityChange;
 use crate::node::Node;
 use crate::output::say;
 
-/// The response of `GET /durability`. A node of an earlier version sends only the durability.
+/// The response of `GET /durability`. An older node sends only the durability mode.
 #[derive(Deserialize, Serialize)]
 struct Settings {
     durability: Durability,

@@ -433,7 +433,7 @@ impl Settings {
     }
 }
 
-/// Checks a list of addresses, each of which may occur once.
+/// Checks a list of addresses, which must not contain duplicates.
 fn joined(field: &'static str, addresses: Vec<String>) -> Result<Vec<String>, ConfigError> {
     let addresses: Vec<String> = addresses.into_iter().map(|m| m.trim().to_string()).collect();
     for (at, address) in addresses.iter().enumerate() {

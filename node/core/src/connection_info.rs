@@ -133,8 +133,8 @@ pub fn connection_of(extensions: &Extensions) -> Option<Connection> {
     plain.or_else(protected).cloned()
 }
 
-/// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` shows the progress of what the
-/// calls wait for.
+/// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` tracks the progress of the
+/// work that the stream's calls are waiting for.
 pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -> Option<Reports<A>> {
     let connection = connection_of(request.extensions()).filter(|_| wants_notices(request))?;
     Some(Reports::new(connection.arrivals, work))

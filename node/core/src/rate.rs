@@ -28,7 +28,7 @@ impl Pacer {
         }
     }
 
-    /// Takes `bytes` at `now`; returns the time to wait before they may be used.
+    /// Charges `bytes` against the limit at `now`, and returns how long the caller must wait before processing them.
     pub fn take(&mut self, now: Instant, bytes: u64) -> Duration {
         let earliest = now.checked_sub(Duration::from_millis(SLACK_MS)).unwrap_or(now);
         let begin = self.next.map_or(now, |next| next.max(earliest));
@@ -45,7 +45,7 @@ pub struct RateMeter {
 }
 
 impl RateMeter {
-    /// Records `bytes` done at `now`.
+    /// Records that `bytes` were processed at `now`.
     pub fn add(&mut self, now: Instant, bytes: u64) {
         match self.steps.back_mut() {
             Some((at, sum)) if now.saturating_duration_since(*at) < Duration::from_millis(RATE_STEP_MS) => {

@@ -9,7 +9,7 @@ use quorumfs_node_core::node::Node;
 use quorumfs_proto::Member;
 use tracing::warn;
 
-/// Interval at which a node without a log checks whether it has one.
+/// Interval at which a new node checks whether its log has been initialized.
 const TOOK_PART_INTERVAL_MS: u64 = 250;
 
 /// Bootstraps the cluster if this node's log is empty. Every initial member does this, with the same result.

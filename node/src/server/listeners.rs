@@ -31,8 +31,8 @@ use quorumfs_node_gateway::connections::{self, Limits, Tls};
 use quorumfs_node_gateway::files::{self, ClientHandle, RestState};
 use quorumfs_runtime::tls::Certificates;
 
-/// Flow-control windows of the service: with the defaults, 1 MiB messages reach half the throughput (measured). A
-/// client's stream of chunks may fill its window independently of other load, so it is no larger than necessary.
+/// Flow-control windows of the service: with the defaults, 1 MiB messages reach half the throughput (measured). A client's stream
+/// of chunks may fill its window regardless of other load, so the window is no larger than necessary.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 

@@ -31,7 +31,7 @@ impl std::fmt::Display for Unusable {
 
 /// A tar member's reference to an earlier version of its file.
 pub(super) struct Base {
-    /// The path in the stream of the earlier snapshot.
+    /// The path that the file had in the earlier snapshot's stream.
     pub(super) path: Vec<u8>,
     size: u64,
     mtime_s: i64,

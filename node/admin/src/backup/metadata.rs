@@ -48,8 +48,8 @@ impl Metadata {
         Ok(metadata)
     }
 
-    /// Returns the mode for the local copy. Only root can preserve ownership, so other users drop the setuid and setgid bits;
-    /// otherwise the file would run as the user who makes the backup.
+    /// Returns the mode for the local copy. Only root can preserve ownership, so the setuid and setgid bits are cleared for other
+    /// users; otherwise the file would run as the user who makes the backup.
     pub(super) fn mode_for(&self, is_root: bool) -> Option<u32> {
         self.mode.map(|mode| if is_root { mode } else { mode & 0o1777 })
     }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 pub struct Number<const DEFAULT: u64, const MIN: u64, const MAX: u64>(pub u64);
 
 impl<const DEFAULT: u64, const MIN: u64, const MAX: u64> Number<DEFAULT, MIN, MAX> {
-    /// The number, or the default where none was given.
+    /// Returns the configured number, or the default if the setting was omitted.
     pub fn of(given: Option<Self>) -> u64 {
         given.map_or(DEFAULT, |Number(value)| value)
     }

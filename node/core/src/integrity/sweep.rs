@@ -81,7 +81,7 @@ pub struct Sweeper {
     queue: Mutex<Vec<ChunkId>>,
     added: Notify,
     freed: Mutex<Freed>,
-    /// How often dead chunks were left to a complete pass.
+    /// Number of times that dead chunks were left for a full pass to find.
     missed: AtomicU64,
 }
 
@@ -104,7 +104,7 @@ struct Misses {
 #[derive(Default)]
 struct Passes {
     progress: Progress,
-    /// Start of the last complete pass, and the counts of misses at that time.
+    /// Start of the last full pass, and the counts of misses at that time.
     complete: Option<(Instant, Misses)>,
 }
 
@@ -130,7 +130,7 @@ impl Sweeper {
         })
     }
 
-    /// Called when these chunks lost their last reference.
+    /// Records that these chunks have lost their last reference.
     pub fn dead(&self, ids: &[ChunkId]) {
         let mut queue = self.queue.lock();
         let room = QUEUE_CHUNKS_MAX - queue.len();
@@ -215,7 +215,7 @@ impl Sweeper {
             });
             let moved = match rewritten.await {
                 Ok(Ok(rewritten)) => rewritten,
-                // Rewriting needs space for a moment, so a full disk must be emptied in another way.
+                // Compaction temporarily needs extra space, so it cannot free anything on a full disk.
                 Ok(Err(ContentError::NoSpace)) => Rewritten::default(),
                 Ok(Err(error)) => {
                     warn!(%error, "cannot rewrite sparse segments");
@@ -276,7 +276,7 @@ impl Sweeper {
             ids.retain(|id| content.contains(*id));
             ids
         });
-        // The next complete pass finds chunks that a panic leaves.
+        // If this panics, the next full pass finds the remaining chunks.
         let came_late = held.await.unwrap_or_default();
         let count = came_late.len() as u64;
         self.discard(came_late).await;

@@ -105,7 +105,8 @@ impl LeaderCalls {
         leases.note_use(session, names.iter().map(|(directory, _)| *directory));
         let deferred = command.deferred_inodes();
         let is_deferred = !deferred.is_empty();
-        // A command that holds names waits for deferred changes, so those skip the name locks; otherwise the two would deadlock.
+        // A command that holds name locks waits for deferred changes, so deferred changes skip those locks; otherwise the two would
+        // deadlock.
         let _used = if is_deferred {
             None
         } else {

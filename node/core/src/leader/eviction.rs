@@ -57,7 +57,7 @@ impl Evictor {
 
     async fn check(&self, step: Duration, trims: bool) -> Result<(), Failure> {
         let view = self.read_path.metadata.view()?;
-        // A session that is missing here may have been opened since.
+        // A session that is missing from the view does not count as ended, because it may have been opened since.
         let has_ended = |session| matches!(view.session(session), Ok(Some(record)) if record.ended.is_some());
         let holders = self.leases.pass_time(step, has_ended);
         // Something other than this cluster may have filled the disks.

@@ -87,7 +87,7 @@ pub fn quota_spaces_of_all(view: &View, inodes: &[InodeNumber]) -> Vec<QuotaSpac
     spaces
 }
 
-/// Returns what the quotas of these directories have left.
+/// Returns the remaining quota of each of these directories.
 pub fn spaces(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaSpace> {
     let own = |directory: &InodeNumber| {
         let innermost = quota_spaces_of(view, *directory).into_iter().next();
@@ -96,7 +96,7 @@ pub fn spaces(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaSpace> {
     quotas.iter().filter_map(own).collect()
 }
 
-/// Returns an upper bound of what `command` adds to a quota, the files that it moves or links there included.
+/// Returns an upper bound on the usage that `command` adds to a quota, including files that it moves or links into the tree.
 pub fn growth_max(view: &View, command: &Command) -> Allowance {
     let mut growth = command.growth_max();
     for operation in &command.operations {

@@ -82,7 +82,7 @@ impl ReadPath {
         Ok((answer, as_of, shown))
     }
 
-    /// Returns when this node is confirmed as leader and has applied everything that was acknowledged before the call.
+    /// Waits until this node is confirmed as leader and has applied everything that was acknowledged before the call.
     ///
     /// # Errors
     /// [`Refusal`] if it cannot be confirmed.

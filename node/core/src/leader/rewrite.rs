@@ -42,7 +42,8 @@ use quorumfs_metadata::{
 const CHECK_INTERVAL_MS: u64 = 2_000;
 /// Bytes of data rewritten per second in the background.
 const REWRITE_BYTES_PER_S: u64 = 8 << 20;
-/// Fixed cost of a command, in bytes of that rate: it bounds the number of commands for runs of tiny extents.
+/// Fixed number of bytes that each command is charged against the rate limit. This bounds the number of commands for runs of tiny
+/// extents.
 const COMMAND_COST_BYTES: u64 = 256 << 10;
 /// Number of fragmented files listed at a time.
 const FILES_PER_ROUND_MAX: usize = 64;
@@ -64,7 +65,7 @@ const DEFERRED_FILES_MAX: usize = 4096;
 const SESSION_LIFE_MS: u64 = 10_000;
 /// Extents of a run read concurrently.
 const READS_CONCURRENT_MAX: usize = 16;
-/// Maximum time spent on one mutation before its client is told to ask again.
+/// Maximum time spent on one mutation before its client is told to retry.
 const COMBINE_MS_MAX: u64 = 20_000;
 /// The human-readable description of the session.
 const DESCRIPTION: &str = "rewriting of fragmented files";
@@ -77,7 +78,7 @@ pub struct Rewriter {
     read_path: Arc<ReadPath>,
     sessions: Arc<SessionTracker>,
     session: tokio::sync::Mutex<Option<Arc<OwnSession>>>,
-    /// Locked while extents are combined for a mutation: one at a time.
+    /// Ensures that extents are compacted for only one mutation at a time.
     combining: tokio::sync::Mutex<()>,
     pace: Mutex<Pacer>,
 }
@@ -125,7 +126,7 @@ impl Rewriter {
         })
     }
 
-    /// Applies a mutation of a client, and combines extents for it if necessary.
+    /// Applies a client's mutation, compacting extents first if necessary.
     pub async fn mutate(&self, mutation: Mutation) -> ClientResponse {
         let may_be_too_fragmented = mutation
             .command

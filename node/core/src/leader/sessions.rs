@@ -66,7 +66,7 @@ struct Contact {
     ended_at: Option<Instant>,
     /// Asks the session for a keep-alive.
     nudges: mpsc::WeakSender<()>,
-    /// The last held inode about which the session was asked.
+    /// The last unlinked inode that the session was queried about.
     asked: InodeNumber,
 }
 
@@ -410,7 +410,7 @@ impl SessionTracker {
             let decided = self.propose(LogBody::UnlinkedReplies { answers }).await;
             let decided = decided.map_err(Refusal::from);
             for sender in waiting {
-                // A client that has disconnected sends the response again.
+                // This fails if the client has disconnected, in which case it will resend its reply about the unlinked inodes.
                 let _ = sender.send(decided.clone());
             }
             self.freeable.notify_one();

@@ -297,7 +297,7 @@ impl WritePath {
         self.stamps.told()
     }
 
-    /// Opens a session; `key` is its key, if it has one.
+    /// Opens a session. If `key` is given, it is stored to authenticate the session's client.
     pub async fn open_session(
         &self,
         session: SessionId,

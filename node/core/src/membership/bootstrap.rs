@@ -32,7 +32,7 @@ use crate::replication::rpc;
 use quorumfs_metadata::level;
 use quorumfs_transport::{Purpose, Transport};
 
-/// Interval at which the members are asked.
+/// Interval at which the members are polled.
 const ASK_INTERVAL_MS: u64 = 300;
 /// Interval at which the members are asked whether they still belong to the same cluster.
 const STRANGER_INTERVAL_MS: u64 = 5_000;

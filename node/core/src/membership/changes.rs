@@ -60,7 +60,7 @@ pub enum IfSilent {
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Another node leads.
+    /// This node is not the leader. The value is the leader, if one is known.
     #[error("this node is not the leader")]
     NotLeader(Option<Member>),
     /// The change is not allowed.
@@ -407,8 +407,8 @@ fn slots_of(ids: &BTreeSet<NodeId>) -> Vec<u16> {
     ids.iter().map(|id| id.slot).collect()
 }
 
-/// Returns the voter set after promoting the learners in `whole`, or `None` if it is unchanged. A learner replaces the earlier
-/// incarnation in its slot. Learners in new slots are added as long as the number of voters stays odd.
+/// Returns the voter set after promoting the caught-up learners listed in `whole`, or `None` if the set is unchanged. A learner
+/// replaces the earlier incarnation in its slot. Learners in new slots are added as long as the number of voters stays odd.
 fn next_voters(voters: &BTreeSet<NodeId>, whole: &[NodeId]) -> Option<BTreeSet<NodeId>> {
     let mut next = voters.clone();
     let mut added = Vec::new();

@@ -34,7 +34,7 @@ pub enum IdentityError {
         what: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The operating system's error.
         error: std::io::Error,
     },
     /// Another process uses the directory.

@@ -16,7 +16,7 @@ use crate::replication::rpc;
 use quorumfs_consensus::{Consensus, ConsensusError, SteppedDown};
 use quorumfs_transport::{Purpose, Transport};
 
-/// Interval at which the leader is asked.
+/// Interval between requests for the leader's permission.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// Request timeout. It includes the time that the leader waits for its followers.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -26,7 +26,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(6);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two log messages when the reason to wait changes.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of nodes asked in one round.
+/// Maximum number of nodes contacted in one round.
 const ASKED_MAX: usize = 16;
 
 /// Why the node discards its state.

@@ -158,7 +158,7 @@ impl Relocations {
                     info!(%node, grpc, http, "the cluster has recorded a node's new addresses");
                 }
             }
-            // Tried again with the next round.
+            // The next round retries the change.
             Err(error) => warn!(%error, "cannot record the new addresses of nodes yet"),
         }
     }
@@ -175,7 +175,7 @@ fn note(moved: &mut BTreeMap<NodeId, Addresses>, recorded: &[Member], found: &[M
     });
 }
 
-/// Returns the problem if a member responds at its recorded address and elsewhere.
+/// Returns a warning if a member responds both at its recorded address and at another one.
 fn twin(recorded: &[Member], found: &[Member]) -> Option<String> {
     let (here, there) = recorded
         .iter()
@@ -193,7 +193,7 @@ fn twin(recorded: &[Member], found: &[Member]) -> Option<String> {
     ))
 }
 
-/// Compares the members of the settings with the recorded ones.
+/// Compares the configured members with those recorded in the cluster.
 fn outdated(configured: &[String], recorded: &[Member]) -> Option<String> {
     let is: BTreeMap<u16, &str> = recorded
         .iter()

@@ -53,7 +53,7 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The result of verifying a replica on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaCheck {
-    /// The replica has the SHA-256 of the metadata.
+    /// The replica matches the SHA-256 recorded in the metadata.
     Healthy,
     /// There is no replica.
     Missing,
@@ -184,7 +184,7 @@ impl PeerChunks {
         links
     }
 
-    /// Returns for how long fetches from `member` have waited while no byte arrived from it.
+    /// Returns how long pending fetches from `member` have gone without receiving any data.
     pub fn fetch_silence(&self, member: &Member) -> Duration {
         self.streams(member)
             .map_or(Duration::MAX, |streams| streams.fetch.silence())

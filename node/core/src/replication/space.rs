@@ -32,7 +32,7 @@ use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Freeing, MetadataStore};
 use quorumfs_transport::{Peer, Purpose, Transport};
 
-/// Interval at which the disk is checked and nodes are asked.
+/// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL_MS: u64 = 500;
 /// While the cluster is idle and every node has this much free space, a node is polled only when its report reaches this age. The
 /// health monitor usually fetches a new report before then.
@@ -42,7 +42,8 @@ const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
 const REPLY_AGE_MS_MAX: u64 = 5_000;
 /// Maximum time that a write waits for deleted files to release their space. A partitioned mount can delay the release.
 const FREEING_TIME_MAX: Duration = Duration::from_secs(5);
-/// The same limit for deleted files that are still open. The kernel notifies a mount only after the last `close` has returned.
+/// The corresponding limit for deleted files that are still open. The kernel notifies a mount only after the last `close` has
+/// returned.
 const CLOSING_TIME_MAX: Duration = Duration::from_secs(2);
 const FREEING_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Free space for data, above the reserve for deletes, below which a node is full.
@@ -51,7 +52,7 @@ const SPACE_BYTES_MIN: u64 = 4 << 20;
 const OTHER_GROWTH_BYTES: u64 = 80 << 20;
 /// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
 const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
-/// Free space above which a full node accepts data again; larger, so that the state does not flap.
+/// Free space above which a full node accepts data again. It exceeds [`SPACE_BYTES_MIN`], so that the state does not flap.
 const RESUME_BYTES: u64 = 16 << 20;
 
 /// Disk space of one node.
@@ -100,11 +101,11 @@ pub struct SpaceMonitor {
     /// Bytes of data that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
     peers: Mutex<HashMap<NodeId, (Instant, NodeSpace)>>,
-    /// When this node began to ask the others as leader.
+    /// When this node began to poll its peers as leader.
     leading_since: Mutex<Option<Instant>>,
     /// The last report of a leader, on a follower.
     leader_report: Mutex<Option<LeaderReport>>,
-    /// Ends the idle state of a leader.
+    /// Wakes an idle leader, so that it polls its peers.
     asked: tokio::sync::Notify,
 }
 
@@ -304,7 +305,7 @@ impl SpaceMonitor {
         })
     }
 
-    /// Evaluates the reports; `kept_free_bytes` of each node do not count.
+    /// Evaluates the reports, treating `kept_free_bytes` on each node as unavailable.
     fn quorum_space_now(&self, kept_free_bytes: u64) -> QuorumSpace {
         let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
         self.quorum_space_by(|space| space.has_more_than(kept_free_bytes, accepted_bytes))

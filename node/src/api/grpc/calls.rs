@@ -84,7 +84,7 @@ pub(super) async fn answer(
                 metrics.mounts.closed(session);
             } else if let Some(statistics) = request.statistics {
                 let mut description = description_of(node, session).unwrap_or_default();
-                // Every mount that can defer changes safely sets this field, even a read-only one.
+                // Every version that is able to defer changes safely also sets this field, even on a read-only mount.
                 if !request.accepts_partial_listings {
                     description.push_str(OUTDATED_MOUNT);
                 }

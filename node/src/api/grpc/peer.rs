@@ -507,7 +507,7 @@ impl Peer for PeerService {
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
         let parts = self.admit(&request)?;
         let space = parts.space.own();
-        // No version reads the field `node`, which would be a third of this frequent message.
+        // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
         let brief = wire::NodeStatusResponse {
             capacity_bytes: space.capacity_bytes,
             available_bytes: space.available_bytes,

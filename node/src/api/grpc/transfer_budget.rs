@@ -56,7 +56,7 @@ pub struct StreamBudget<Q> {
     bytes: fn(&Q) -> u32,
 }
 
-/// Admits a request when its bytes fit; they count until the response has been sent.
+/// Admits a request when its bytes fit in the budget. The bytes are charged until the response has been sent.
 impl<Q: Sync + 'static> Admission<Q> for StreamBudget<Q> {
     type Permit = Option<OwnedSemaphorePermit>;
 
@@ -81,7 +81,7 @@ pub struct PutBudget {
 impl PutBudget {
     async fn enter_outbox(&self, request: &PutChunkRequest) -> Option<OutboxPlace> {
         let parts = self.node.parts()?;
-        // A stand-in shares the load with the other nodes, and a single node forwards nothing.
+        // A stand-in needs no outbox because it shares the load with the other nodes. A single-node cluster forwards nothing.
         if request.as_stand_in
             || request.payload.len() < BULK_BYTES_MIN
             || parts.consensus.members().len() == 1

@@ -159,7 +159,7 @@ impl Repair {
         })
     }
 
-    /// Called when this node's replica of `id` was found to be corrupt. On return, the replica is no longer served, and another is
+    /// Reports that this node's replica of `id` is corrupt. On return, the replica is no longer served, and another is
     /// being fetched.
     pub async fn report_corrupt(self: &Arc<Self>, id: ChunkId, reason: String) {
         let repair = Arc::clone(self);

@@ -68,7 +68,7 @@ pub enum FileState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyState {
-    /// The replica has the SHA-256 in the metadata.
+    /// The replica matches the SHA-256 recorded in the metadata.
     Healthy,
     /// The node has no replica.
     Missing,
@@ -139,7 +139,7 @@ pub struct FileResult {
     pub size: u64,
     /// The state of the file.
     pub state: FileState,
-    /// Offset up to which data was verified; less than `size` if the file has more chunks than one request takes.
+    /// Offset up to which data was verified; less than `size` if the file has more chunks than one request can verify.
     pub verified_to: u64,
     /// The result of each member.
     pub nodes: Vec<NodeResult>,
@@ -263,7 +263,7 @@ impl Repair {
                     }
                 }
             };
-            // A corrupt replica is not held, so a held replica is a new one; it was checked when it arrived.
+            // A corrupt replica no longer counts as held, so a held replica must be its replacement, which was verified on arrival.
             for (id, held) in open.into_iter().zip(held) {
                 repaired.insert(id, held);
             }
@@ -384,7 +384,7 @@ fn file_result(
             }
             let is_good = state == CopyState::Healthy || repaired;
             node.repaired += u64::from(repaired);
-            // A corrupt replica that other nodes should hold has been removed and is not replaced.
+            // If the chunk is assigned to other nodes, its corrupt replica has been removed and needs no replacement.
             not_healthy += u64::from(!matches!(state, CopyState::Healthy | CopyState::Elsewhere));
             not_repaired += u64::from(belongs && !is_good);
             good += u64::from(is_good);

@@ -28,7 +28,7 @@ pub struct Stretch {
 }
 
 impl Stretch {
-    /// The stretch of all chunks.
+    /// The range that covers all chunks.
     pub const ALL: Stretch = Stretch {
         after: None,
         before: None,

@@ -28,7 +28,7 @@ impl Distances {
         self.busy_until = Some(now + LOAD_MEMORY);
     }
 
-    /// Takes the shortest recent round trip to each reachable peer.
+    /// Updates the estimates from the shortest recent round trip to each reachable peer.
     pub fn update(&mut self, now: Instant, measured: BTreeMap<NodeId, Duration>) {
         if self.busy_until.is_none_or(|end| now >= end) {
             self.round_trips.clear();

@@ -14,7 +14,7 @@ use quorumfs_proto::NodeId;
 
 /// Time for which a node must be better than the leader without interruption.
 const PERSISTENCE: Duration = Duration::from_secs(30);
-/// A round trip is clearly shorter than another if it is shorter by this factor and also by this time.
+/// A round trip is clearly shorter than another if it is shorter both by this factor and by this absolute margin.
 const GAIN_FACTOR_MIN: u32 = 2;
 const GAIN_MIN: Duration = Duration::from_millis(3);
 /// Bounds of the time between two automatic transfers by the same node.

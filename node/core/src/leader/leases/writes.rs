@@ -241,7 +241,7 @@ impl Leases {
             .await;
     }
 
-    /// Records that the cluster works on a put or a command of `session`.
+    /// Records that a put or a command of `session` is in progress.
     pub fn begin_work(&self, session: SessionId) -> Work<'_> {
         let is_holder = self.state.lock().table.begin_work(session);
         Work {
@@ -281,7 +281,7 @@ impl Leases {
         holders
     }
 
-    /// Ends the write leases of `session`, whose eviction is in the state at the index `as_of`.
+    /// Ends the write leases of `session`, whose eviction has been applied as of log index `as_of`.
     pub fn evict(&self, session: SessionId, as_of: u64) {
         {
             let mut state = self.state.lock();

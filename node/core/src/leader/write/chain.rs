@@ -2,8 +2,8 @@
 //!
 //! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each link carries each byte
 //! once. The peer with the smallest backlog comes first, which puts slow peers at the end. Small chunks go directly to every peer,
-//! and so does a single chunk on a fast and idle link if the first peer to respond completes the quorum, because that has the lowest
-//! latency.
+//! which has the lowest latency. A single bulk chunk does too, if the link is fast and idle and one peer is enough to complete the
+//! quorum.
 //!
 //! Invariants:
 //! - A node counts as a holder only after it has confirmed the chunk to the head itself.
@@ -333,7 +333,7 @@ impl Replica {
         let _ = of.events.send((node, Event::Ended(result)));
     }
 
-    /// Says that neither the client nor the next node of the chain should wait for this replica.
+    /// Signals that neither the client nor the next node of the chain should wait for this replica.
     fn report_lag(&self) {
         if self.relaying.send_replace(Relaying::Broken) != Relaying::Broken {
             // Fails if the chunk is on a quorum already.
@@ -437,7 +437,7 @@ impl Replica {
         self.push(&[]).await
     }
 
-    /// Returns when `relay` is not going to deliver the chunk.
+    /// Waits until `relay` has stopped forwarding the chunk, fails to respond, or is much slower than a direct push would be.
     async fn chain_break(&self, relay: &mut Relay) {
         let known = relay.state.wait_for(|state| *state != Relaying::Pending);
         let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);

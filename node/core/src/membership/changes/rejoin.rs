@@ -12,7 +12,7 @@ use tracing::info;
 
 use super::{ChangeError, MembershipChanges};
 
-/// Time after one node gets permission during which no other node does. Two nodes that stopped together would both find the majority
+/// Minimum time between granting permission to two different nodes. Two nodes that stopped together would both find the majority
 /// gone, and would have stopped for nothing.
 const REJOIN_SPACING: Duration = Duration::from_secs(20);
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 /// Above this offset a clock is skewed.
 const SKEWED_US_MIN: u64 = 1_000_000;
-/// A skewed clock is good again below this offset, so that its state does not flap.
+/// A skewed clock counts as synchronized again below this lower offset, so that its state does not flap.
 const STRAIGHT_US_MAX: u64 = 500_000;
 /// After this many failed rounds in a row the last estimate is discarded (as in chrony and ntpd).
 const FAILED_ROUNDS_MAX: u32 = 8;

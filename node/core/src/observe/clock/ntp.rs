@@ -1,8 +1,8 @@
 //! The NTP client: resolves server names and sends one query to each address per round.
 //!
-//! The servers may be public, so the client follows RFC 4330 (section 10) and RFC 5905 (section 7.4). Rounds are at least 64 s apart.
-//! A responsive server is kept without resolving its name again. A server that denies service is never queried again, and a
-//! rate-limit response halves the query rate.
+//! The servers may be public, so the client follows RFC 4330 (section 10) and RFC 5905 (section 7.4). Rounds are 64 s apart by
+//! default. A responsive server is kept without resolving its name again. A server that denies service is never queried again, and
+//! a rate-limit response halves the query rate.
 //!
 //! `sntpc` implements the protocol. It rejects unsolicited responses, unsynchronized servers (leap indicator 3, stratum 16, excessive
 //! root distance) and kiss-of-death packets (stratum 0). This module supplies the timeouts and the clock. That clock reads the wall
@@ -68,7 +68,7 @@ enum NoSample {
 }
 
 impl Server {
-    /// Returns the estimate of the sample that is the most certain now.
+    /// Returns an estimate based on the sample with the smallest uncertainty at `now`.
     fn estimate(&self, now: Instant) -> Option<Estimate> {
         let estimates = self.samples.iter().map(|sample| Estimate {
             server: label(&self.name, self.address),

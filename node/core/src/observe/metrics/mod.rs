@@ -232,7 +232,7 @@ impl Metrics {
             .collect()
     }
 
-    /// Returns the durations of the commands of the last seconds.
+    /// Returns the commit latencies of the last few seconds.
     fn commits_lately(&self) -> HistogramSnapshot {
         self.commit_window
             .lock()

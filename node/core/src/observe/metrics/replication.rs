@@ -20,7 +20,7 @@ pub enum ReplicaPlace {
 pub struct Replication {
     /// Chunks sent by clients; bytes of those that reached a quorum; time to the quorum.
     pub to_quorum: CallCounter,
-    /// Time until all assigned nodes had a chunk, in nanoseconds. Chunks with a failed replica are excluded.
+    /// Time until a chunk was on all assigned nodes, in nanoseconds. Chunks with a failed replica are excluded.
     pub to_all: Distribution,
     /// Replicas made on this node.
     pub own_replicas: CallCounter,

@@ -317,7 +317,7 @@ pub struct CachesReport {
 /// Space on disk.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct SpaceReport {
-    /// Bytes of this node's filesystem.
+    /// Capacity of this node's local filesystem, in bytes.
     pub capacity_bytes: u64,
     /// Bytes available for file data on that filesystem.
     pub available_bytes: u64,

@@ -96,7 +96,7 @@ pub struct Setting {
     pub chunk_write: LatencyMeasurement,
     /// Time of a query for names or attributes, at the leader.
     pub metadata_read: LatencyMeasurement,
-    /// Time to read a range of a chunk, at the node that is asked.
+    /// Time to read a range of a chunk, at the node that serves the read.
     pub content_read: LatencyMeasurement,
     /// Bytes on all disks for each byte of data.
     pub space_factor: Measurement,

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A chunk is in flight to a peer at most once: a repeated push joins the running transfer.
-//! - The queue to a peer holds what its link carries in [`QUEUE_TIME`]. A push beyond that fails immediately
+//! - The queue to a peer holds as much as its link can carry in [`QUEUE_TIME`]. A push beyond that fails immediately
 //!   ([`PushError::QueueFull`]), so that a slow peer does not delay writes that can reach a quorum without it; the peer then gets the
 //!   chunk by recovery.
 
@@ -32,9 +32,9 @@ pub const STALL_TIME: Duration = Duration::from_millis(500);
 const QUEUE_TIME: Duration = Duration::from_secs(2);
 const QUEUE_BYTES_MIN: usize = 8 << 20;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The throughput below which a second replica of a chunk delays the first by more than a relay would: about 100 Mbit/s.
+/// Below this throughput (about 100 Mbit/s), pushing a chunk to two peers concurrently adds more delay than relaying it.
 const SLOW_LINK_BYTES_PER_S: u64 = 12 << 20;
-/// The minimum cost of a push, so that the queue also bounds their number.
+/// The minimum number of bytes charged for a push, so that the queue also bounds the number of pushes.
 const COST_BYTES_MIN: usize = 8 << 10;
 const CALLS_MAX: usize = QUEUE_BYTES_MAX / COST_BYTES_MIN;
 

@@ -1,7 +1,7 @@
 //! Fetches missing chunks concurrently, with limits on their number, bytes in flight and rate.
 //!
-//! A fetched chunk is verified against the length and SHA-256 of the metadata before it is stored. The order of the nodes rotates;
-//! nodes that did not respond recently are asked last.
+//! A fetched chunk is verified against the length and SHA-256 recorded in the metadata before it is stored. The first node to try
+//! varies by chunk, and nodes that recently failed to respond are tried last.
 //!
 //! Recovery yields to clients: while this node or its source transfers bulk data for them, it fetches one MiB at a time and then
 //! pauses three times as long as that took.

@@ -55,9 +55,9 @@ pub enum WalkReason {
     Start,
     /// The metadata was replaced by a Raft snapshot.
     SnapshotInstalled,
-    /// The queue of effects to recovery was full.
+    /// The queue that notifies recovery of applied entries overflowed.
     EffectsDropped,
-    /// The chunk store lost chunks that are not known by ID.
+    /// The chunk store lost chunks whose IDs are unknown.
     ContentLost,
     /// There were too many missing or excess chunks to track.
     MoreMissing,
@@ -303,7 +303,7 @@ impl Ledger {
         }
     }
 
-    /// Ends a walk that counted `named` in a view with [`NamedChange`] `at`.
+    /// Ends a walk. `named` has the totals of the referenced chunks, and `at` is the [`NamedChange`] of the view that was walked.
     pub fn end_walk(&mut self, named: Totals, at: NamedChange) {
         self.last_walk = Some((named, at));
     }
@@ -334,7 +334,7 @@ impl Ledger {
     }
 
     /// Returns the first `max` missing chunks that another node may have, and for which `predicate` holds. If not all missing chunks
-    /// are tracked, returns the first `max` of all, because the others may match.
+    /// are tracked, returns the first `max` tracked chunks unfiltered, because an untracked chunk may match.
     pub fn obtainable_where(&self, predicate: impl Fn(ChunkId) -> bool, max: usize) -> BTreeSet<ChunkId> {
         let matching = self
             .missing

@@ -17,7 +17,7 @@ use super::Recovery;
 use super::ledger::WalkReason;
 use crate::replication::peers::HELD_IDS_MAX;
 
-/// Interval at which other nodes are asked while data is held by the log.
+/// Interval at which peers are polled while this node has inline data only in its log.
 const ASK_INTERVAL_MS: u64 = 1_000;
 /// Chunks in one query.
 const BATCH_CHUNKS: usize = 4096;

@@ -7,8 +7,8 @@
 //!
 //! No state is kept across restarts: fetched chunks are held, and the walk at the start finds the others.
 //!
-//! [`ledger`] records the missing chunks, `fetch` fetches them, `excess` deletes excess replicas. `log_release` releases inline data
-//! that did not fit on the disk from the log. `arrivals` receives the chunks that other nodes push.
+//! [`ledger`] records the missing chunks, `fetch` fetches them, `excess` deletes excess replicas. `log_release` lets the log drop
+//! inline data that did not fit in the chunk store. `arrivals` receives the chunks that other nodes push.
 
 mod arrivals;
 mod excess;
@@ -52,7 +52,7 @@ const ARRIVAL_GRACE_MS: u64 = 1_500;
 const PASS_INTERVAL_MS: u64 = 30_000;
 /// Chunks compared in one step.
 const PAGE_CHUNKS: usize = 4096;
-/// Time for which a status waits for applied effects to be processed.
+/// Maximum time that a status request waits for applied effects to be processed.
 const CATCH_UP_MS_MAX: u64 = 5_000;
 
 /// Fetches missing chunks and deletes excess replicas.
@@ -88,7 +88,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Creates a recovery that fetches at most `bytes_per_s`; it does nothing before [`Recovery::start`].
+    /// Creates the component with a fetch rate limit of `bytes_per_s`. It is idle until [`Recovery::start`].
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,

@@ -21,16 +21,16 @@ pub enum OfferError {
     /// No file refers to the chunk; new data is put through the leader.
     #[error("no file refers to this chunk")]
     NotNamed,
-    /// The data does not have the SHA-256 in the request.
+    /// The data does not match the SHA-256 given in the request.
     #[error("the data does not have the SHA-256 in the request")]
     WrongDigest,
-    /// The data differs from the metadata.
+    /// The data does not match the chunk's record in the metadata.
     #[error("the data does not match the chunk's length and SHA-256 in the metadata")]
     OtherContent,
     /// The disk is full.
     #[error("no space left for file data")]
     NoSpace,
-    /// The disk or the metadata failed; with the reason.
+    /// A disk or metadata operation failed. The value is the reason.
     #[error("{0}")]
     Failed(String),
 }

@@ -167,8 +167,8 @@ impl Recovery {
         }
     }
 
-    /// Like [`Recovery::status`], after everything applied before the call was processed (or a few seconds have
-    /// passed), and with the names of files.
+    /// Like [`Recovery::status`], but includes file names, and first waits up to a few seconds for recovery to process all entries
+    /// applied before the call.
     pub async fn status_now(self: &Arc<Self>) -> RecoveryStatus {
         self.caught_up().await;
         let recovery = Arc::clone(self);
@@ -187,7 +187,7 @@ impl Recovery {
         named.await.unwrap_or_else(|_| self.status())
     }
 
-    /// Waits until everything applied before the call was processed and no walk is due, at most [`CATCH_UP_MS_MAX`].
+    /// Waits until recovery has processed all entries applied before the call and no walk is due. Gives up after [`CATCH_UP_MS_MAX`].
     async fn caught_up(&self) {
         let sent = self.consensus.effects_sent_and_dropped().0;
         let pending = || {

@@ -87,7 +87,7 @@ pub(super) fn read(
             if let Err(bad) = &range
                 && bad.is_corruption()
             {
-                // The caller asks another node; this replica must be repaired.
+                // The caller will try another node, but this replica must still be repaired.
                 let reason = bad.to_string();
                 quorumfs_runtime::spawn(async move { repair.report_corrupt(id, reason).await });
             }

@@ -332,7 +332,7 @@ where
                     Ok(Ok(Some(response))) => return Ok(response),
                     Ok(Ok(None)) => {
                         reason = "leadership is changing".to_string();
-                        // The time in which a node processed the request does not count as time without a leader.
+                        // Time that a node spent processing the request does not count towards the timeout for finding a leader.
                         deadline = deadline_max.min(deadline + sent_at.elapsed());
                     }
                     Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
