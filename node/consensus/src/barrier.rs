@@ -38,7 +38,7 @@ const CHANNEL_IDLE_MAX: Duration = Duration::from_secs(2);
 
 type Waiter = oneshot::Sender<Result<(), BarrierError>>;
 
-/// The waiting callers. The API layers bound their number.
+/// The callers that are waiting for the next round. The API layers bound their number.
 pub struct Barrier {
     /// `None` after the node has begun to shut down.
     waiting: Mutex<Option<Vec<Waiter>>>,
@@ -227,7 +227,7 @@ impl Consensus {
             barrier.rounds.fetch_add(1, Ordering::Relaxed);
             let result = self.barrier_round(&mut confirmers).await;
             for waiter in waiting {
-                // A caller that has gone does not receive the result.
+                // The send fails if the caller has stopped waiting, which is harmless.
                 let _ = waiter.send(result.clone());
             }
         }

@@ -19,7 +19,7 @@ use super::types::TypeConfig;
 /// Timeout for an empty append to a follower that is behind the cutoff. Waiting longer would delay the pending purge.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The entry up to which followers must have the log. Clones share it.
+/// The log index that a follower must have reached to keep its replication stream. Clones share the value.
 #[derive(Clone, Debug)]
 pub struct Cutoff(Arc<watch::Sender<u64>>);
 
@@ -55,7 +55,7 @@ impl Cutoff {
 pub struct Overtaken {
     /// The follower has all entries up to this one, or more.
     pub acknowledged: u64,
-    /// The entry up to which followers must have the log.
+    /// The log index that the follower should have reached.
     pub upto: u64,
     /// Whether entries were sent.
     pub has_entries: bool,
@@ -64,9 +64,9 @@ pub struct Overtaken {
 /// The progress of one stream.
 #[derive(Debug)]
 pub struct Position {
-    /// The follower is known to have all entries up to this one: those before the first request, or more.
+    /// The follower is known to have all entries up to this index. It starts at the entry before the stream's first request.
     acknowledged: AtomicU64,
-    /// Whether entries were sent, besides requests without entries.
+    /// Whether any request on this stream has carried entries.
     has_entries: AtomicBool,
     /// The deadline for a stream of empty appends whose follower is behind the cutoff.
     deadline: OnceLock<Instant>,
@@ -80,7 +80,7 @@ impl Position {
         let previous = match request.prev_log_id {
             Some(log_id) => log_id.index,
             None if has_entries => 0,
-            // A request without reference to the log.
+            // The request refers to no log position, so it says nothing about the follower's progress.
             None => return,
         };
         // Only the first request shows which entries the follower has. Later requests follow entries that may still be in flight.

@@ -31,7 +31,7 @@ pub struct Elections(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Votes that were saved since there was a leader.
+    /// The number of votes saved since this node last had a leader.
     without_leader: u32,
     /// `None` if this node may campaign.
     pause: Option<Pause>,

@@ -1,4 +1,4 @@
-//! The errors of starting the consensus, deciding commands, confirming leadership and changing members.
+//! Errors from starting Raft, proposing commands, confirming leadership and changing the membership.
 
 use openraft::errors::{Fatal, InitializeError};
 use quorumfs_content::ContentError;
@@ -115,7 +115,7 @@ impl FatalError {
     }
 }
 
-/// Why a command was not decided, as far as this node knows.
+/// Why a proposed command has no result on this node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Another node leads.
@@ -124,7 +124,7 @@ pub enum ProposeError {
         /// The leader, if known.
         leader: Option<Member>,
     },
-    /// The command cannot be decided now, or this node does not know its result: it may still take effect.
+    /// The command cannot be committed now, or this node does not know its result: it may still take effect.
     #[error("{reason}")]
     Unavailable {
         /// A human-readable reason.

@@ -31,12 +31,12 @@ use super::unstored::Unstored;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{MetadataStore, Position, StorageFault};
 
-/// Interval at which the thread looks for work.
+/// Interval at which the thread checks for work.
 const TICK_MS: u64 = 250;
 /// While the disk is full, the overlay may grow to this many times its bound: the deletes that free space must be
 /// applied.
 const FULL_DISK_OVERLAYS: u64 = 4;
-/// Chunks stored from the log between two flushes.
+/// Maximum number of chunks that are copied from the log to the chunk store between two flushes.
 const UNSTORED_BATCH: usize = 128;
 /// Name of the marker file which says that redb may reference chunks that exist only in the log.
 const UNSTORED_MARK: &str = "unstored";
@@ -79,7 +79,7 @@ pub struct Flusher {
     age_max: Duration,
     overlay_bytes_max: u64,
     unstored_mark: PathBuf,
-    /// Locked by one flush, or the installation of a snapshot, at a time.
+    /// Serializes flushes and snapshot installations.
     serial: Mutex<()>,
     work: Mutex<Work>,
     /// Notified when there is work; used with `work`.
@@ -90,7 +90,7 @@ pub struct Flusher {
 }
 
 impl Flusher {
-    /// Starts the thread. `directory` is the log's. Blocking.
+    /// Starts the thread. `directory` is the log's directory. Blocking.
     pub fn start(
         metadata: Arc<MetadataStore>,
         content: Arc<ContentStore>,
@@ -258,7 +258,7 @@ impl Flusher {
         std::mem::take(&mut self.work.lock().has_stored_late)
     }
 
-    /// Returns up to `max` chunks after `after` that only the log has on this node, with the entries that brought them.
+    /// Returns up to `max` chunks after `after` that exist only in this node's log, each with the index of its log entry.
     pub fn unstored_after(&self, after: Option<(u64, ChunkId)>, max: usize) -> Vec<(u64, ChunkId)> {
         self.work.lock().unstored.after(after, max)
     }
@@ -268,7 +268,7 @@ impl Flusher {
         self.work.lock().unstored.purge_limit(upto)
     }
 
-    /// Stores recorded chunks from the log, as far as there is space.
+    /// Copies the chunks recorded in [`Unstored`] from the log to the chunk store, while there is space.
     fn store_unstored(&self) -> Result<(), FatalError> {
         // An installation purges the log, which is read here.
         let _serial = self.serial.lock();
@@ -316,7 +316,7 @@ impl Flusher {
         }
     }
 
-    /// Writes the mark before redb passes recorded chunks, and removes it when the record is empty.
+    /// Writes the marker file before redb advances past a chunk recorded in [`Unstored`], and removes the file when none is left.
     fn mark_unstored(&self) -> Result<(), FlushError> {
         let wanted = self.work.lock().unstored.count() > 0;
         let marked = self.unstored_mark.exists();
@@ -383,7 +383,7 @@ impl Flusher {
         &self.content
     }
 
-    /// Calls `install` while nothing is being flushed, and empties the record, which belongs to the old state.
+    /// Calls `install` while nothing is being flushed, and clears [`Unstored`], which describes the old state.
     pub fn instead_of_flushing<T>(&self, install: impl FnOnce() -> T) -> T {
         let _serial = self.serial.lock();
         let result = install();
@@ -396,7 +396,7 @@ impl Flusher {
 enum Stored {
     /// The chunk store has it, not yet flushed.
     Here,
-    /// The log no longer has it: a snapshot that is about to be installed has stored it.
+    /// The log no longer has the chunk, which was saved in preparation for installing a snapshot.
     Gone,
     /// There is no space.
     OutOfSpace,
@@ -411,7 +411,7 @@ fn unstored_in_log(
     let view = metadata.view()?;
     let mut unstored = Unstored::default();
     for index in log.range() {
-        // Entries that redb has not passed are applied again.
+        // Entries after redb's position are replayed, so they need no check here.
         if index > view.index() {
             break;
         }

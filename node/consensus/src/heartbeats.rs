@@ -37,7 +37,7 @@ fn unanswered() -> Reply {
 pub struct LivenessEpoch(Arc<Mutex<Option<Instant>>>);
 
 impl LivenessEpoch {
-    /// From now on a peer is reported as alive only after it has answered a heartbeat that is sent after this call.
+    /// From now on a peer is reported as alive only after it has responded to a heartbeat that is sent after this call.
     pub fn raise(&self) {
         *self.0.lock() = Some(Instant::now());
     }

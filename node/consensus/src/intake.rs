@@ -34,7 +34,7 @@ pub struct Intake {
     log: LogStore,
     /// Requests are admitted while at most this many bytes await the disk, provided that the log has its reserve.
     waiting_bytes_max: u64,
-    /// Bytes of entries that no stream has answered yet.
+    /// The total size of the admitted entries that still await a response, across all streams.
     taken_bytes: Arc<AtomicU64>,
 }
 
@@ -54,8 +54,8 @@ pub struct Stream {
 }
 
 impl Intake {
-    /// Creates the intake of `log`, whose files have `file_bytes`. Half a file of bytes may wait, so that the reserve, one file,
-    /// has space for them.
+    /// Creates the intake for `log`, whose files are `file_bytes` long. Requests are admitted while at most half that many bytes
+    /// wait for the disk, so that they fit into the reserve, which is one file.
     pub fn new(log: LogStore, file_bytes: u64) -> Intake {
         Intake {
             log,
@@ -92,7 +92,7 @@ impl Intake {
 }
 
 impl Replies {
-    /// Records that the oldest message has been answered: its entries are on disk (or refused).
+    /// Records that the oldest request has received its response: its entries are on disk, or were rejected.
     pub fn answered(&self) {
         let bytes = self.unanswered.lock().pop_front().unwrap_or(0);
         self.taken_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -108,7 +108,7 @@ impl Drop for Replies {
 }
 
 impl Stream {
-    /// Waits until `request`, which has `bytes`, is admitted. Returns false if the response side is gone.
+    /// Waits until `request`, whose size is `bytes`, is admitted. Returns false if the response side is gone.
     pub async fn admit(&self, request: &AppendEntriesRequest<TypeConfig>, bytes: u64) -> bool {
         let bytes = if request.entries.is_empty() { 0 } else { bytes };
         loop {

@@ -109,7 +109,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The unit of admission; the smallest command takes one.
 const ADMISSION_UNIT_BYTES: usize = 1 << 10;
 
-/// This node's part in the consensus. Clones share it.
+/// A handle to this node's Raft instance. Clones share the instance.
 #[derive(Clone)]
 pub struct Consensus(Arc<Inner>);
 
@@ -128,7 +128,7 @@ struct Inner {
     intake: Intake,
     metadata: Arc<MetadataStore>,
     flusher: Arc<Flusher>,
-    /// Ends streams for which the log was kept too long.
+    /// Ends the replication streams that have blocked a log purge for too long.
     cutoff: Cutoff,
     fatal: FatalSignal,
     admission: Arc<Semaphore>,
@@ -144,11 +144,11 @@ struct Inner {
     /// Whether commands that take space are admitted.
     has_room: AtomicBool,
     meters: Arc<Meters>,
-    /// Whether rows of this node contradict each other.
+    /// Whether a read has found inconsistent metadata rows, so that an audit is needed.
     suspects: AtomicBool,
     /// The state at the last audit entry, until the audit takes it.
     audited: Arc<Mutex<Option<View>>>,
-    /// Locked while one snapshot is received; the times of refusals for lack of space.
+    /// Held while a snapshot is being received. Records when snapshots were rejected for lack of space.
     receiving: tokio::sync::Mutex<SpaceRefusals>,
     options: ConsensusOptions,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -344,8 +344,8 @@ impl Consensus {
         }
     }
 
-    /// openraft stops by itself when storage fails or it panics; that must be noticed. It is polled, because waiting forevery
-    /// change of its metrics would add work to each call, and a panic does not change them.
+    /// Detects that openraft has stopped, which it does after a storage failure or a panic. This task polls, because waking on
+    /// every change of openraft's metrics would add work to each call, and a panic does not change the metrics.
     async fn note_stop(self) {
         loop {
             match self.0.raft.with_raft_state(|_| ()).await {
@@ -424,7 +424,7 @@ impl Consensus {
         });
         let decided = tokio::select! {
             decided = decided => decided,
-            // The command may be decided, but is not applied here: a retry gets the result from another leader.
+            // The command may be committed, but is not applied here: a retry gets the result from another leader.
             fatal = self.0.fatal.wait() => {
                 return Err(ProposeError::Unavailable {
                     reason: format!("this node must stop: {fatal}"),
@@ -482,8 +482,8 @@ impl Consensus {
         self.0.audited.lock().is_some()
     }
 
-    /// Returns up to `max` chunks after `after` that came inside commands and did not fit on this node's disk, with the
-    /// entries that brought them. Only the log has them on this node, and it cannot be purged beyond them.
+    /// Returns up to `max` inline chunks after `after` that did not fit into the chunk store, each with the index of its log entry.
+    /// On this node they exist only in the log, so those entries must not be purged.
     pub fn kept_by_log(&self, after: Option<(u64, ChunkId)>, max: usize) -> Vec<(u64, ChunkId)> {
         self.0.flusher.unstored_after(after, max)
     }
@@ -499,7 +499,7 @@ impl Consensus {
         self.0.flusher.take_stored_late()
     }
 
-    /// Whether the log has space for commands that take space.
+    /// Whether the log's disk has enough free space to admit commands that increase disk usage.
     pub fn has_room(&self) -> bool {
         self.0.has_room.load(Ordering::Relaxed)
     }
@@ -555,8 +555,8 @@ impl Consensus {
     }
 }
 
-/// Whether `command` can increase the space in use, except for the few hundred bytes of a session: a new client needs a
-/// session to delete files.
+/// Whether `command` can increase disk usage. Opening a session takes a few hundred bytes but does not count, because a new client
+/// needs a session to delete files.
 fn takes_space(command: &LogCommand) -> bool {
     match &command.body {
         LogBody::Call(mutation) => !mutation.command.frees_space(),

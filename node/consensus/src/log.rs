@@ -231,7 +231,7 @@ impl LogStore {
         std::fs::File::open(self.0.directory.path())?.sync_all()
     }
 
-    /// Calls `told` before and after each vote is saved. Only the first call of this counts.
+    /// Registers `told` to be called before and after each vote is saved. Later registrations are ignored.
     pub fn on_vote(&self, told: impl Fn(VoteStep<'_>) + Send + Sync + 'static) {
         let _ = self.0.vote_observer.set(VoteObserver(Box::new(told)));
     }
@@ -516,7 +516,8 @@ where
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let memory = self.0.shared.memory.lock();
-        // The mark may have been written before its entry arrived with a snapshot: then it is ignored.
+        // Ignore a commit mark whose entry is not in the log. The mark may have been written before a snapshot delivered that
+        // entry.
         Ok(memory
             .committed
             .filter(|mark| memory.log_id(mark.index) == Some(*mark)))

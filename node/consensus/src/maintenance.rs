@@ -16,7 +16,7 @@ const PRESSED_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const PURGE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Minimum time between two leadership transfers: if all disks are slow, leadership would move in circles.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
-/// Below this many log files of free space, commands that take space are refused.
+/// Commands that increase disk usage are rejected when the free space is less than the size of this many log files.
 const SPACE_FILES_MIN: u64 = 2;
 
 /// The time of the last action.

@@ -59,7 +59,7 @@ impl Consensus {
         }
     }
 
-    /// Records where these members are reached from now on.
+    /// Records new addresses for these members.
     pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), MembershipError> {
         let nodes: BTreeMap<VoterId, _> = members
             .into_iter()

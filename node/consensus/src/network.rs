@@ -90,7 +90,7 @@ pub struct NetworkFactory {
     traffic: SnapshotTraffic,
     cutoff: Cutoff,
     fatal: FatalSignal,
-    /// Whether the sender's state is unreliable: its log is sent to others, its state is not.
+    /// Whether this node's metadata is unreliable. If so, the node still sends log entries, but no snapshots.
     stood_down: Arc<AtomicBool>,
     pub(super) liveness_epoch: LivenessEpoch,
     pub(super) slow_links: SlowLinks,

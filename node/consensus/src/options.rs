@@ -43,7 +43,8 @@ impl Default for Timings {
 
 /// Receives notifications of applied changes. Must not block.
 pub trait Observer: fmt::Debug + Send + Sync {
-    /// An entry has changed these inodes, and its effect is not visible to readers yet. The session `by` learns of that from its outcome.
+    /// Reports that an entry has changed these inodes, before readers can see the change. The session `by` learns of the change
+    /// from its command's outcome.
     fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode]);
 
     /// The locks on these files have changed, and these sessions must recheck them.
@@ -154,12 +155,12 @@ impl ConsensusOptions {
             election_timeout_min: self.timings.election_ms_min,
             election_timeout_max: self.timings.election_ms_max,
             enable_pre_vote: Some(true),
-            // A node without a state cannot lead.
+            // A node without metadata cannot lead.
             enable_elect: self.log_only.is_none(),
             // A restarted leader has not committed the entries in its log; it campaigns like every voter.
             enable_leader_restore: Some(false),
-            // A leader that reaches no quorum stops its heartbeats long enough for the followers that hear it to elect
-            // another.
+            // A leader that cannot reach a quorum pauses its heartbeats, so that the followers it still reaches can elect a new
+            // leader.
             quorum_loss_probe_interval: Some(2 * self.timings.election_ms_max),
             // A follower whose disk lost acknowledged entries must not stop the leader.
             allow_log_reversion: Some(true),

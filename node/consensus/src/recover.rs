@@ -81,8 +81,7 @@ impl Remains {
         })
     }
 
-    /// Makes `own` the only member, by an entry after all others in the log, which counts as committed from then on.
-    /// Durable when it returns.
+    /// Makes `own` the only member by appending a membership entry and marking it as committed. The change is durable on return.
     pub async fn make_only_voter(self, own: &Member) -> Result<(), ConsensusError> {
         type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
         let ConsensusOptions { directory, wal, .. } = self.options;

@@ -43,8 +43,8 @@ pub enum RescueError {
     Content(#[from] ContentError),
 }
 
-/// Stores the data in the entries of `log` from `first` on that `state` references, and makes everything stored durable.
-/// Blocking.
+/// Copies the inline chunks that `state` references from `log` to the chunk store, starting at entry `first`, and flushes the
+/// store. Blocking.
 pub fn rescue_content(
     content: &ContentStore,
     log: &LogStore,

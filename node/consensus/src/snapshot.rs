@@ -101,7 +101,7 @@ impl SnapshotTraffic {
         self.gate.acquire().await.expect("the gate is never closed")
     }
 
-    /// Whether a new snapshot, behind which the log could be purged, must wait.
+    /// Whether building a new snapshot must be postponed, because it would allow the log to be purged during a transfer.
     pub fn must_wait(&self, log_bytes: u64) -> bool {
         self.gate.available_permits() == 0 && log_bytes < self.hold_log_bytes_max
     }

@@ -60,7 +60,7 @@ pub enum AppliedEffects {
     },
 }
 
-/// The outputs of applying for other parts of the node.
+/// The channels and flags that connect the state machine to the node's other components.
 pub struct Outlets {
     /// Work for recovery and sweep.
     pub effects: mpsc::Sender<AppliedEffects>,
@@ -104,7 +104,7 @@ struct Consequences {
 }
 
 impl StateMachine {
-    /// Creates a state machine of `metadata` as the last process left it.
+    /// Creates a state machine that resumes at the position stored in `metadata`.
     pub fn new(
         metadata: Arc<MetadataStore>,
         flusher: Arc<Flusher>,
@@ -239,8 +239,8 @@ impl StateMachine {
         through.store(index, Ordering::Release);
     }
 
-    /// Runs `work` in a way suited to `wait`. A panic in it would only end openraft's task for the state machine; a
-    /// node that does not apply any more must stop.
+    /// Runs `work` in a way suited to `wait`. A panic in it would only end openraft's task for the state machine; it is made fatal,
+    /// because a node that no longer applies entries must stop.
     fn or_stop(
         &mut self,
         wait: Wait,

@@ -58,16 +58,16 @@ pub struct ConsensusStatus {
     pub effects_dropped: u64,
     /// Rounds of the read barrier since the start; many readers share one.
     pub barrier_rounds: u64,
-    /// Whether commands can be decided, as far as this node can tell.
+    /// Whether commands can be committed, as far as this node can tell.
     pub writable: bool,
     /// The reason if they cannot.
     pub reason: Option<String>,
 }
 
-/// The large parts of the consensus and its state in memory, in bytes.
+/// The main memory consumers of the log and the metadata, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsensusMemory {
-    /// The newest entries of the log, and the index of all.
+    /// The cached log entries and the log's index.
     pub log_bytes: u64,
     /// Metadata that was applied and is not in the database yet.
     pub overlay_bytes: u64,

@@ -86,7 +86,7 @@ impl Consensus {
         if !self.claims_to_lead() {
             return;
         }
-        // The last entry may be a moment old, and the preferred successor should not lose to a voter that answered first.
+        // The last entry may be a moment old, and the preferred successor should not lose to a voter that responded first.
         let preferred = self
             .0
             .succession
@@ -165,7 +165,7 @@ impl Consensus {
     }
 
     /// Checks that this node leads a quorum that does not include `node`, as it would have to if `node` were gone. A voter counts
-    /// if it answers a request sent from now on and has flushed all entries that are committed now, which include everything
+    /// if it responds to a request sent from now on and has flushed all entries that are committed now, which include everything
     /// acknowledged before. A response to a heartbeat alone only shows that a voter is alive, however far behind it is.
     ///
     /// A voter whose metadata is corrupt counts with its log, as in every other vote; a voter whose log is corrupt has stopped

@@ -10,7 +10,7 @@ use quorumfs_proto::{Addresses, NodeId};
 
 use super::types::VoterId;
 
-/// The active configurations, the newest last. Another incarnation of a node is another voter.
+/// The active configurations, the newest last. Each incarnation of a node is a distinct voter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VoterSets(Vec<BTreeSet<NodeId>>);
 

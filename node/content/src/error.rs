@@ -62,7 +62,7 @@ pub enum ContentError {
         /// The version in the segment.
         found: u32,
     },
-    /// The directory cannot be listed, and no other node has its data.
+    /// The directory cannot be listed, and no other node has replicas of its chunks.
     #[error(
         "{error}; no other node has its data, so it is left unchanged: repair the filesystem of {}, or put a copy of the \
          directory in its place",
@@ -100,7 +100,7 @@ pub struct Stopped {
 }
 
 impl Stopped {
-    /// `action` on `path` failed.
+    /// Creates the state for a failure of `action` on `path`.
     pub(super) fn because(action: &str, path: &Path, source: &io::Error) -> Stopped {
         Stopped {
             reason: format!("cannot {action} {}: {source}", path.display()).into(),
@@ -108,7 +108,7 @@ impl Stopped {
         }
     }
 
-    /// `path` was removed.
+    /// Creates the state for the unexpected removal of `path`.
     pub(super) fn gone(path: &Path) -> Stopped {
         Stopped {
             reason: format!("{} was removed while it was in use", path.display()).into(),

@@ -20,7 +20,7 @@ use quorumfs_proto::ChunkId;
 use super::record::{Entry, Layout};
 use super::segment::Segment;
 
-/// Approximate memory of a chunk.
+/// Approximate memory use of one chunk's index entry.
 const ENTRY_BYTES: u64 = 50;
 
 /// The location of a chunk's record.
@@ -176,7 +176,7 @@ impl Index {
         (inner.places.len() as u64, inner.payload_bytes)
     }
 
-    /// Returns its approximate memory.
+    /// Returns the index's approximate memory use, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let inner = self.inner.read();
         (inner.places.len() + inner.aside.len()) as u64 * ENTRY_BYTES

@@ -21,7 +21,7 @@ const FLUSH_BYTES_MAX: usize = 16 << 20;
 
 struct Put {
     chunk: Chunk,
-    // Returned when the put is answered.
+    // The put's share of the queue, which is released when the put completes.
     admission: OwnedSemaphorePermit,
     done: oneshot::Sender<Result<(), ContentError>>,
 }

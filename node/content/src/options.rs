@@ -5,7 +5,7 @@
 pub struct ContentOptions {
     /// Size of a segment in bytes; segments are smaller if the disk has little space.
     pub segment_bytes: u64,
-    /// Bytes of the disk that data leaves free for the log, the metadata and deletions; at most a sixteenth of the disk.
+    /// Bytes of disk space that the store leaves free for the log, the metadata and deletions; at most a sixteenth of the disk.
     pub reserve_bytes: u64,
     /// What to do with a directory that cannot be listed.
     pub unlisted: Unlisted,

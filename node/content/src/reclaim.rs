@@ -66,7 +66,7 @@ struct Marked {
 }
 
 impl Marked {
-    /// Splits the positions into those of records whose space is freed now, and those that wait for the sealing.
+    /// Splits the positions into two lists: records whose space is freed now, and records that wait until the segment is sealed.
     fn split(&self, short_of_space: bool) -> (Vec<u32>, Vec<u32>) {
         let is_large = |position: &u32| {
             let entry = self.table.find(*position).map(|index| self.table.entries[index]);
@@ -141,7 +141,7 @@ impl ContentStore {
                 let (taken, live) = (allocated_bytes(&segment)?, segment.live_bytes());
                 live <= taken / SPARSE_PART && taken - live >= SPARSE_BYTES_MIN
             };
-            // Rewriting a sparse segment frees all its space, but needs some.
+            // Rewriting a sparse segment frees all its space, but needs free space for the copied records first.
             if segment.has_unpunched() && (short_of_space || is_sealed && !is_sparse) {
                 self.punch_waiting(&segment)?;
             }

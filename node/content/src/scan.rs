@@ -160,7 +160,7 @@ struct Scanned {
 pub struct Tolerance {
     unreadable_pages: u64,
     unreadable_pages_max: u64,
-    /// The offset at which there were more; the rest was not read.
+    /// The offset at which the limit was exceeded. The rest of the file was not read.
     gave_up_at: Option<u64>,
 }
 

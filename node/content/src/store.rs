@@ -92,7 +92,7 @@ pub struct FlushCounts {
 pub struct ContentStore {
     pub(super) index: Arc<Index>,
     pub(super) writer: Arc<SegmentWriter>,
-    /// Locked by one discard, quarantine or rewriting at a time.
+    /// Serializes discards, quarantines and segment rewrites.
     pub(super) reclaim: Mutex<()>,
     files: Cache<u32, Arc<File>>,
     io_thread: IoThread,
@@ -316,7 +316,7 @@ impl ContentStore {
         Ok(())
     }
 
-    /// Called if the file of `segment` does not exist: an error unless the store itself has removed it.
+    /// Handles a missing file of `segment`. Stops the store and returns an error, unless the store itself removed the file.
     fn is_gone(&self, segment: &Segment) -> Result<(), ContentError> {
         if segment.is_removed() || !self.index.has_segment(segment) {
             return Ok(());
@@ -335,7 +335,7 @@ impl ContentStore {
         async move { fault.failure().await }
     }
 
-    /// Calls `with` with the location of `id`; again if the chunk has moved meanwhile.
+    /// Calls `with` with the location of `id`, and retries if the chunk has moved meanwhile.
     pub(super) fn with_place<T>(
         &self,
         id: ChunkId,

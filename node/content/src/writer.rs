@@ -42,7 +42,7 @@ const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
 /// A new segment takes at most 1/4 of the free space, so that one segment does not fill a small disk.
 const SEGMENT_PART_OF_SPACE: u64 = 4;
 
-/// The reserve is at most this part of the disk, so that a small disk has space for data too.
+/// The reserve is at most the disk's capacity divided by this number, so that a small disk has space for data too.
 const RESERVE_PART_OF_CAPACITY: u64 = 16;
 
 /// A segment that takes, or has taken, records.
@@ -381,7 +381,7 @@ impl SegmentWriter {
         })
     }
 
-    /// Seals full segments in the appending thread: only if appending is impossible otherwise.
+    /// Seals full segments on the appending thread. Used only when an append cannot proceed otherwise.
     fn seal_full(&self, tail: &mut Tail) -> Result<(), Stopped> {
         // The names of the files must be on disk before their records count as flushed.
         if std::mem::take(&mut tail.directory_changed) {

@@ -49,8 +49,8 @@ pub enum LogBody {
         /// ID of the session.
         session: SessionId,
     },
-    /// One step of freeing unreachable data: the content of an unlinked inode that no session holds, or content that a
-    /// truncation cut off. The leader repeats it while [`super::View::reclaimable`] returns the inode.
+    /// One step of freeing unreachable data: the extents of an unlinked inode that no session holds, or extents left over from a
+    /// truncation. The leader repeats it while [`super::View::reclaimable`] returns the inode.
     ReclaimUnlinked {
         /// The inode number.
         inode: InodeNumber,
@@ -211,8 +211,8 @@ pub enum ApplyResult {
     TooFragmented(TooFragmented),
     /// The session was opened with another key. Nothing was done.
     WrongKey,
-    /// The session has ended, and its lanes show that it did not decide this mutation. Nothing was done, and the
-    /// mutation will never be decided. This result is never stored.
+    /// The session has ended, and its lanes show that this mutation was never applied. Nothing was done, and the mutation will
+    /// never be applied. This result is never stored.
     NeverDecided,
 }
 
@@ -223,7 +223,8 @@ pub struct TooFragmented {
     pub inode: InodeNumber,
     /// Start of the range in the file.
     pub from: u64,
-    /// End of the range (exclusive). If it equals `from`, only extents that truncations cut off are in the way.
+    /// End of the range (exclusive). If it equals `from`, the mutation is blocked only by truncated extents that have not been
+    /// freed yet.
     pub to: u64,
 }
 
@@ -249,7 +250,7 @@ impl Effects {
     }
 }
 
-/// A chunk whose content was inside an entry.
+/// A chunk whose data was carried inline in a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InlineChunk {
     /// The chunk's ID.

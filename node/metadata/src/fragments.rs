@@ -28,7 +28,7 @@ pub(super) const SMALL_EXTENT_BYTES_MAX: u32 = CHUNK_BYTES_MAX / 2;
 const EXAMINED_EXTENTS_MAX: usize = 16 << 10;
 /// The period for which extents are not merged after they first appear in a snapshot.
 const RECENT_FOR: Duration = Duration::from_hours(1);
-/// Fewer extents are not worth a chunk and a command.
+/// Minimum number of extents in a run. Merging fewer is not worth a new chunk and a command.
 const RUN_EXTENTS_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
 /// Neighbouring extents that fit one chunk.

@@ -17,7 +17,7 @@ use super::view::View;
 /// Maximum directory depth: the most components that a path of 4,096 bytes can have.
 const DEPTH_MAX: usize = 2048;
 
-/// A file that refers to one of the chunks asked about.
+/// A file that references one of the requested chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedFile {
     /// Inode number of the file.

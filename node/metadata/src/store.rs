@@ -310,7 +310,8 @@ impl MetadataStore {
             .map_err(StorageFault::io("get the size of the metadata database"))?
             .len();
         let available_bytes = available_bytes(&self.path)?;
-        // Changed pages are copied, at most all of them; new rows need additional pages, which are two thirds full.
+        // redb copies each changed page, in the worst case the entire file. New rows need additional pages, which are two thirds
+        // full.
         let needed_bytes =
             (frozen.row_count() * PAGE_BYTES).min(file_bytes) + frozen.bytes() * 2 + FLUSH_MARGIN_BYTES;
         if available_bytes < needed_bytes {

@@ -49,7 +49,7 @@ pub(super) struct Summary {
     pub(super) inode_count: u64,
     /// Sessions that have not ended, with their chunks' low-water marks.
     pub(super) living: OrdMap<SessionId, u64>,
-    /// For each live session, the index up to which it has replied for unlinked inodes.
+    /// For each live session, the log index up to which it has reported the unlinked inodes that it holds.
     pub(super) marks: MarkTable,
     /// The sessions that were silent at the leader's last check, with the duration in milliseconds.
     pub(super) silences: OrdMap<SessionId, u64>,

@@ -155,7 +155,7 @@ rows_by_number!(
     UnlinkedRecord
 );
 rows_by_number!(
-    /// Inodes with data to free: orphans that no session holds, and files with cut-off extents.
+    /// Inodes with data to free: orphans that no session holds, and files with truncated extents.
     Reclaimable,
     InodeNumber,
     ()
@@ -395,7 +395,7 @@ rows_by_number!(
 );
 
 rows_by_number!(
-    /// How often live sessions were evicted.
+    /// The number of times that each live session was evicted.
     Evictions,
     SessionId,
     u64

@@ -17,7 +17,7 @@ const REMEMBERED_ENTRIES_MIN: u64 = 1000;
 /// The totals of a directory tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of files, without holes. Each name of a file has an equal share of it.
+    /// The total size of the files, excluding holes. A file's size is divided equally among its hard links.
     pub bytes: u64,
     /// The number of entries that are not directories.
     pub files: u64,

@@ -24,11 +24,11 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Endpoint, Uri};
 
-/// The metadata key of the cluster in every request between nodes.
+/// The gRPC metadata key that carries the cluster ID in every request between nodes.
 pub const CLUSTER_KEY: &str = "quorumfs-cluster";
 
-/// The metadata key that names the intended receiver, which other nodes then reject. It is set when the identity of the responder
-/// matters, because a wiped node has a new incarnation at the same address.
+/// The metadata key that names the intended receiver, so that any other node rejects the request. It is set when the identity of
+/// the responder matters, because a wiped node has a new incarnation at the same address.
 pub const NODE_KEY: &str = "quorumfs-node";
 
 /// The interval of pings on an idle connection, and the silence after which a connection is closed. Nodes poll each other every
@@ -147,7 +147,7 @@ impl Transport {
         Ok(self.channel(&self.place_of(member), purpose)?.1)
     }
 
-    /// Like [`Transport::member`], for requests that name their receiver themselves, or may go to another one.
+    /// Like [`Transport::member`], for requests that identify their receiver in the body, or that any node may handle.
     ///
     /// # Errors
     /// If the address is not valid.

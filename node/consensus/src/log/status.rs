@@ -35,7 +35,7 @@ impl LogStore {
         }
     }
 
-    /// Returns its approximate memory.
+    /// Returns the log's approximate memory use, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         self.0.shared.memory.lock().resident_bytes()
     }

@@ -8,7 +8,7 @@ use quorumfs_measure::Distribution;
 #[derive(Debug, Default)]
 pub struct Counters {
     pub flushes: AtomicU64,
-    /// Number of entries in them.
+    /// Number of entries that all flushes have written.
     pub entries_flushed: AtomicU64,
     /// Durations of the flushes, in nanoseconds.
     pub flush_times: Distribution,

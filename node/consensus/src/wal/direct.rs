@@ -207,9 +207,9 @@ impl Ring {
     /// # Safety
     /// `blocks` must not be changed or freed before that, or before the ring is dropped.
     async unsafe fn write(&mut self, file: &File, blocks: &[Block], offset: u64) -> io::Result<()> {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller guarantees that `blocks` stays valid and unchanged.
         while let Err(error) = unsafe { self.submit(file, blocks, offset) } {
-            // The kernel was short of memory for a moment, and has begun nothing.
+            // The kernel was temporarily short of memory, and has not started the write.
             if !matches!(
                 error.kind(),
                 io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
@@ -248,7 +248,7 @@ impl Ring {
             ..Request::default()
         };
         let requests = [&raw const request];
-        // SAFETY: the kernel copies the request; its buffer lives long enough, as the caller promises.
+        // SAFETY: the kernel copies the request; its buffer lives long enough, as the caller guarantees.
         checked(unsafe {
             libc::syscall(
                 libc::SYS_io_submit,

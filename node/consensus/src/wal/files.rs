@@ -43,11 +43,11 @@ const START_BYTES_MAX: u64 = 4096;
 /// Maximum size of an entry that raises the feature level.
 const LEVEL_ENTRY_BYTES_MAX: usize = 64;
 
-/// Size of a file once the disk has no space for a whole one and the reserve is used.
+/// Size of new files once the reserve is used up and the disk has no space for a full-size file.
 const SMALL_FILE_BYTES: u64 = 4 << 20;
 /// Bytes that growth of the log leaves free on the disk for the metadata …
 const LEFT_BYTES_MAX: u64 = 64 << 20;
-/// … but at most this part of the disk.
+/// … but at most the disk's capacity divided by this number.
 const LEFT_PART_OF_CAPACITY: u64 = 32;
 
 /// The purpose of a new file.
@@ -462,8 +462,8 @@ impl Tail {
         }
     }
 
-    /// Makes the last file durable: bytes that were read may never have reached the disk. The last batch is written again
-    /// (the earlier ones were flushed before it was begun), a torn part is cut off, and the file is flushed.
+    /// Makes the last file durable: bytes that were read may never have reached the disk. The last batch is written again (the
+    /// earlier ones were flushed before it was begun), a torn part is truncated, and the file is flushed.
     fn rewrite(&self, path: &Path) -> Result<(), WalError> {
         if self.is_torn {
             tracing::warn!(file = %path.display(), offset = self.end, "the log ended in a torn write, which was cut off");

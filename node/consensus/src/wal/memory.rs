@@ -46,7 +46,7 @@ pub struct FileInfo {
 }
 
 impl FileInfo {
-    /// Returns the weight on disk and, for its entries, in memory: for bounds that apply to both.
+    /// Returns the file's size plus a fixed cost per entry, so that a single limit bounds both disk and memory use.
     pub fn weight_bytes(&self) -> u64 {
         self.bytes + self.entries * ENTRY_WEIGHT_BYTES
     }
@@ -61,7 +61,7 @@ struct Slot {
     written: Written,
 }
 
-// The fields are not an `EntryLocation`, so that the tag fits beside them.
+// The location is stored as separate fields instead of an `EntryLocation`, so that the enum tag fits into the padding.
 #[derive(Clone, Copy, Debug)]
 enum Written {
     /// Operation `ticket` will write this many bytes.
@@ -195,7 +195,7 @@ impl LogMemory {
             .get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// Returns the index of an entry that is missing: the purge mark and the entries do not meet.
+    /// Returns the index of a missing entry, if there is a gap between the purge mark and the first entry.
     pub fn missing_entry(&self) -> Option<u64> {
         let expected = self.purged.map_or(0, |purged| purged.index + 1);
         (!self.slots.is_empty() && self.first > expected).then_some(expected)

@@ -108,7 +108,7 @@ impl Default for WalOptions {
             file_entries_max: 256 << 10,
             // Holds about a second of writes at full speed. A follower that is further behind is served from disk.
             cache_bytes_max: 32 << 20,
-            // Twice the bound of admission, since a follower gets the entries that several leaders in turn admitted.
+            // Twice the admission limit, because a follower may receive entries that successive leaders admitted.
             unflushed_bytes_max: 128 << 20,
             #[cfg(test)]
             flush_delay_ms: std::sync::Arc::default(),

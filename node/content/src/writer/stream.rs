@@ -80,7 +80,8 @@ impl SegmentWriter {
             .iter()
             .flat_map(|(chunk, _, head)| [&head[..], chunk.payload()]);
         {
-            // A mark that is written meanwhile would keep the kernel from dropping its outdated pages.
+            // Block discard marks during the direct write: a mark would dirty a cached page, which the kernel could then not
+            // invalidate.
             let _no_marks = open.segment.state.lock();
             file.write(from - before.len() as u64, std::iter::once(before).chain(parts))
                 .map_err(|source| ContentError::io("append to", &open.segment.path, source))?;

@@ -202,7 +202,7 @@ async fn forward<E>(
             }
         }
         if !matches!(event, BodyEvent::Frame(_)) {
-            // The last event: the source has ended, and only this event is still held.
+            // This is the last event. The source has ended, so waiting for the client holds nothing but this event.
             let _ = progress.wait_for_client(frames.send(event)).await;
             return;
         }

@@ -169,7 +169,7 @@ fn describe(headers: &mut HeaderMap, path: &FilePath, attributes: &Attributes, s
     headers.insert(CONTENT_TYPE, ascii(media_type.to_string()));
     // The type is guessed from the name; browsers must not guess another one from the content.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    // A stored page must not run scripts in the origin of this node, whose endpoints can change the cluster.
+    // An uploaded HTML page must not run scripts in this node's origin, whose endpoints can change the cluster.
     if may_have_scripts(&media_type) {
         headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     }

@@ -75,7 +75,8 @@ fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> 
 }
 
 impl DurabilityChange {
-    /// Returns only the operations that are needed, so that a cluster without the newer settings still accepts a durability.
+    /// Returns only the operations that are needed, so that a cluster without the newer settings still accepts a change of the
+    /// durability mode.
     fn into_operations(self) -> Result<Vec<Operation>, ApiError> {
         let mut operations = Vec::from_iter(self.durability.map(Operation::SetDurability));
         if self.eviction_s.is_some() || self.defer_appends.is_some() {

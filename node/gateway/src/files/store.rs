@@ -76,7 +76,7 @@ pub(super) struct Upload {
 #[derive(Clone, Debug)]
 pub(super) struct Stored {
     pub(super) attributes: Attributes,
-    /// SHA-256 of the content; only for files of at most one chunk, where it is known anyway.
+    /// SHA-256 of the file's data; only for files of at most one chunk, where it is known anyway.
     pub(super) sha256: Option<Sha256>,
     /// Whether the upload created the path rather than replacing a file.
     pub(super) is_new: bool,

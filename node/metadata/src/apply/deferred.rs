@@ -93,7 +93,7 @@ impl Transaction<'_> {
             ..
         } = self.inode(seen.inode)?.attributes;
         let loaded = self.load(seen.inode)?;
-        // A mount predicts the version of a directory, but not how many writes its own data will take.
+        // A mount can predict a directory's version, but not a file's, which depends on how many writes its data takes.
         let version = if kind == FileKind::Directory {
             content_version
         } else {
@@ -141,7 +141,8 @@ impl Transaction<'_> {
         })
     }
 
-    /// Asserts that `command` has used no named inode beyond `recalled`. Another session could have deferred changes of such an inode.
+    /// Asserts that every linked inode that `command` has used is in `recalled`. Otherwise another session could still have
+    /// deferred changes to that inode.
     pub(super) fn assert_recalled(&self, command: &Command, recalled: &[InodeNumber]) {
         // Locks and times of access are never deferred, and setting a quota recalls every lease. A release frees the inodes below a
         // removed tree, whose removal has recalled every lease.

@@ -223,7 +223,7 @@ impl RowWriter {
         if let Some(record) = decided.filter(|record| record.sequence == request.sequence) {
             return Ok(without_effects(ApplyResult::Outcome(record.result)));
         }
-        // A session that has ended still gets earlier results; it gets no new ones.
+        // An ended session can still fetch stored results, but its new mutations are not applied.
         let Some(&low_water) = self.summary.living.get(&request.session) else {
             // The lanes of an ended session stay complete until it is forgotten, and it can never be reopened. This proves that the
             // next mutation of a lane was never applied, however often it was sent.

@@ -101,7 +101,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Returns the locks on a path that have not ended.
+    /// Returns the active locks on a path.
     fn living_locks(&self, path: &[Name], concerning: Concerning) -> Result<Vec<PathLock>, Failure> {
         let locks = self.writer.get::<PathLocks>(&path.to_vec())?.unwrap_or_default();
         let mut locks = self.living(path, locks)?;

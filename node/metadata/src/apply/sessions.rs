@@ -35,7 +35,7 @@ impl RowWriter {
         }
     }
 
-    /// Like [`RowWriter::open_session`], but the session is not queried about inodes that were unlinked before.
+    /// Like [`RowWriter::open_session`], but the session is not queried about inodes that were unlinked before it was opened.
     pub(super) fn open_session_with_key(
         &mut self,
         now: Timestamp,

@@ -161,7 +161,7 @@ pub(crate) struct LaneRecord {
     pub(crate) result: Result<Outcome, FsError>,
 }
 
-/// An inode without a name below feature level 3.
+/// An inode without a name, as tracked below feature level 3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OrphanRecord {
     /// Sessions that may have it open.

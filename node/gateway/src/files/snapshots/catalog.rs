@@ -28,7 +28,7 @@ pub(in crate::files) struct SnapshotView {
     name: String,
     /// The creation time (RFC 3339).
     time: String,
-    /// `manual`, `automatic` or `before_restore`. Only manual snapshots are never deleted automatically.
+    /// `manual`, `automatic` or `before_restore`. Manual snapshots are kept until a user deletes them; the other kinds expire.
     kind: &'static str,
 }
 

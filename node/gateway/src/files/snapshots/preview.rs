@@ -44,7 +44,7 @@ pub(super) struct Preview {
     pub(super) bytes: u64,
     /// The number of entries that would be removed.
     pub(super) removed: u64,
-    /// The first changes.
+    /// The first [`CHANGES_MAX`] changes.
     pub(super) changes: Vec<RestoreChange>,
     /// The bytes that each hard-linked file contributes: its size, counted once, or 0 if an unchanged link to it remains.
     linked_bytes: HashMap<InodeNumber, u64>,
