@@ -485,7 +485,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         let inode = self.cluster_inode(inode);
         self.serve(
             (Verb::Space, request, reply),
-            move |fs| async move { fs.room(inode?).await },
+            move |fs| async move { fs.free_space(inode?).await },
             reply_space,
         );
     }

@@ -178,12 +178,12 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 
     /// Replies to a read of [`ATTRIBUTE`](crate::statistics::ATTRIBUTE).
-    pub(super) fn reply_statistics(&self, space_bytes: u32, reply: ReplyXattr) {
+    pub(super) fn reply_statistics(&self, buffer_bytes: u32, reply: ReplyXattr) {
         let filesystem = &self.filesystem;
         let report = self
             .statistics
             .report(filesystem.cache_statistics(), filesystem.dirty_bytes());
-        reply_xattr(space_bytes)(reply, attribute_value(&report).into());
+        reply_xattr(buffer_bytes)(reply, attribute_value(&report).into());
     }
 
     /// Translates a kernel inode number to the cluster's.

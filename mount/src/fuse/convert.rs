@@ -218,13 +218,13 @@ pub enum XattrFit {
     Data,
 }
 
-/// Chooses the reply for a value of `length` bytes and a buffer of `space_bytes`, where 0 requests the size. Fails with
+/// Chooses the reply for a value of `length` bytes and a buffer of `buffer_bytes`, where 0 requests the size. Fails with
 /// [`FsError::Range`] if the buffer is too small.
-pub fn xattr_fit(length: usize, space_bytes: u32) -> Result<XattrFit, FsError> {
+pub fn xattr_fit(length: usize, buffer_bytes: u32) -> Result<XattrFit, FsError> {
     let length = u32::try_from(length).map_err(|_| FsError::TooBig)?;
-    if space_bytes == 0 {
+    if buffer_bytes == 0 {
         Ok(XattrFit::Size(length))
-    } else if length > space_bytes {
+    } else if length > buffer_bytes {
         Err(FsError::Range)
     } else {
         Ok(XattrFit::Data)

@@ -157,9 +157,9 @@ pub fn reply_ok(reply: ReplyEmpty, (): ()) {
     reply.ok();
 }
 
-/// Replies to GETXATTR or LISTXATTR for a buffer of `space_bytes`.
-pub fn reply_xattr(space_bytes: u32) -> impl FnOnce(ReplyXattr, Bytes) {
-    move |reply, value| match convert::xattr_fit(value.len(), space_bytes) {
+/// Replies to GETXATTR or LISTXATTR for a buffer of `buffer_bytes`.
+pub fn reply_xattr(buffer_bytes: u32) -> impl FnOnce(ReplyXattr, Bytes) {
+    move |reply, value| match convert::xattr_fit(value.len(), buffer_bytes) {
         Ok(XattrFit::Size(size)) => reply.size(size),
         Ok(XattrFit::Data) => reply.data(&value),
         Err(error) => reply.error(errno(error)),

@@ -65,17 +65,17 @@ impl<C: Cluster> FuseAdapter<C> {
         );
     }
 
-    /// Serves getxattr(2) for a buffer of `space_bytes`.
+    /// Serves getxattr(2) for a buffer of `buffer_bytes`.
     pub(super) fn get_attribute(
         &self,
         request: &Request,
         inode: INodeNo,
         name: &OsStr,
-        space_bytes: u32,
+        buffer_bytes: u32,
         reply: ReplyXattr,
     ) {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
-            return self.reply_statistics(space_bytes, reply);
+            return self.reply_statistics(buffer_bytes, reply);
         }
         let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
         let (inode, checked_name) = (self.cluster_inode(inode), convert::xattr_name(name));
@@ -97,7 +97,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 }
                 Ok(Bytes::new())
             },
-            reply_xattr(space_bytes),
+            reply_xattr(buffer_bytes),
         );
     }
 

@@ -121,10 +121,10 @@ impl Stream {
             } else {
                 self.intake.waiting_bytes_max
             };
-            let is_space = self.intake.waiting_bytes() <= waiting_max;
+            let has_space = self.intake.waiting_bytes() <= waiting_max;
             let is_written = bytes > 0 || is_out_of_reserve && self.intake.log.is_new_vote(&request.vote);
             // A failed log reports its failure to the append.
-            if !is_written || is_space || !self.intake.log.is_healthy() {
+            if !is_written || has_space || !self.intake.log.is_healthy() {
                 answers.unanswered.lock().push_back(bytes);
                 self.intake.taken_bytes.fetch_add(bytes, Ordering::Relaxed);
                 return true;

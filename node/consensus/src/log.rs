@@ -338,7 +338,7 @@ impl LogStore {
     }
 
     /// Waits until the queue has space.
-    async fn room(&self) -> io::Result<()> {
+    async fn wait_for_queue_space(&self) -> io::Result<()> {
         loop {
             let room = self.0.shared.room.notified();
             if self.0.shared.memory.lock().unflushed_bytes < self.0.unflushed_bytes_max {
@@ -533,7 +533,7 @@ where
             let bytes = encoded_bytes(&entry)?;
             sized.push((Arc::new(entry), bytes));
         }
-        self.room().await?;
+        self.wait_for_queue_space().await?;
         crate::types::trace_requests(sized.iter().map(|(entry, _)| &**entry), "in the log");
         let bytes = sized.iter().map(|(_, bytes)| u64::from(*bytes)).sum();
         let operation = Operation::Append {

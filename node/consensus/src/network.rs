@@ -432,7 +432,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         if self.shared.stood_down.load(Ordering::Acquire) || self.shared.fatal.raised().is_some() {
             return Err(NetworkError::from_string(
-                "the state of this node is unreliable; it will be rebuilt",
+                "the metadata of this node is unreliable; it will be rebuilt",
             )
             .into());
         }

@@ -304,7 +304,7 @@ impl<'file> Window<'file> {
     /// Enough for the header and block CRCs of a page-aligned record.
     const LEAST_BYTES: u64 = 8 << 10;
     /// Size of the next window after one that was used up.
-    const MOST_BYTES: u64 = 256 << 10;
+    const WINDOW_BYTES_MAX: u64 = 256 << 10;
 
     fn new(file: &'file File, file_bytes: u64, tolerance: &'file mut Tolerance) -> Window<'file> {
         Window {
@@ -324,7 +324,7 @@ impl<'file> Window<'file> {
         if at < self.position || end > held_end {
             let close = at >= self.position && at <= held_end && !self.bytes.is_empty();
             let wanted = if close {
-                Self::MOST_BYTES
+                Self::WINDOW_BYTES_MAX
             } else {
                 Self::LEAST_BYTES
             };

@@ -124,7 +124,7 @@ impl Database {
     }
 
     /// Opens the file at `path` so that nothing is ever written to it.
-    pub(super) fn look_at(
+    pub(super) fn inspect(
         path: &Path,
         cache_bytes: usize,
         corruption: CorruptionSignal,

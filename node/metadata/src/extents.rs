@@ -91,12 +91,12 @@ impl Layers {
 
 impl View {
     /// Returns the total bytes that fallocate has reserved and that have not been written yet.
-    pub fn set_aside_bytes(&self) -> u64 {
+    pub fn reserved_bytes(&self) -> u64 {
         self.summary.reserved_bytes
     }
 
     /// Whether fallocate has reserved all of `range` in the file.
-    pub fn is_set_aside(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
+    pub fn is_reserved(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
         /// A range with more extents than this is treated as not reserved.
         const EXTENTS_MAX: usize = 64;
         let (extents, known_to) = self.layers.extents_within(

@@ -71,9 +71,9 @@ impl MetadataStore {
     ///
     /// # Errors
     /// As [`MetadataStore::open`].
-    pub fn look_at(path: &Path) -> Result<MetadataStore, StorageFault> {
+    pub fn inspect(path: &Path) -> Result<MetadataStore, StorageFault> {
         let options = MetadataOptions::default();
-        let database = Database::look_at(path, options.cache_bytes, CorruptionSignal::default())?;
+        let database = Database::inspect(path, options.cache_bytes, CorruptionSignal::default())?;
         MetadataStore::with(database, path, options)
     }
 
@@ -83,7 +83,7 @@ impl MetadataStore {
     /// # Errors
     /// A [`StorageFault`] that names the unsupported format or feature level.
     pub fn require_known_format(path: &Path) -> Result<(), StorageFault> {
-        match MetadataStore::look_at(path) {
+        match MetadataStore::inspect(path) {
             Err(fault) if fault.needs_newer_version() => Err(fault),
             _ => Ok(()),
         }

@@ -234,7 +234,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the space that statfs(2) reports for `inode`.
-    pub async fn room(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
+    pub async fn free_space(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
         let (space, quotas) = futures::join!(
             self.metadata.ask(Query::space()),
             self.metadata.ask(Query::quotas(inode))

@@ -307,7 +307,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails, none takes effect.
-    pub async fn together(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
+    pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
         self.options.writable()?;
         let _pending = self.unlinked.begin_call();
         let command = Command {

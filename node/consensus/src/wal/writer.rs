@@ -295,7 +295,7 @@ impl WalWriter {
     /// Writes and flushes `batch` at the end of the file. Blocking; waits for space.
     fn flush(&self, batch: &[u8]) -> Result<(), WalError> {
         let path = || self.directory.file_path(self.open.sequence);
-        self.when_space(|| self.open.file.write_all_at(batch, self.open.offset))
+        self.retry_while_full(|| self.open.file.write_all_at(batch, self.open.offset))
             .map_err(io_error("write log file", path()))?;
         let _measured = self.shared.counters.measure_flush();
         #[cfg(test)]
@@ -423,7 +423,7 @@ impl WalWriter {
     }
 
     /// Calls `act`, and repeats it while the disk is full.
-    fn when_space<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    fn retry_while_full<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match act() {
                 Err(error) if error.kind() == ErrorKind::StorageFull => self.wait_for_space(),

@@ -186,7 +186,7 @@ impl DataDirectory {
     }
 
     /// Locks and reads an existing directory. Unlike [`DataDirectory::open`], this modifies nothing.
-    pub fn look_at(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
+    pub fn inspect(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
         // A directory without a lock file, such as a restored backup, is not in use by any node.
         let lock = File::open(path.join(LOCK_FILE)).or_else(|_| File::open(path));
         let lock = take_lock(lock.map_err(io("open data directory", path))?, path)?;

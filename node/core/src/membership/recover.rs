@@ -45,7 +45,7 @@ pub enum Consent {
 /// Fails if a majority is alive, or if the node's log or metadata is corrupt.
 pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String> {
     require_known_formats(&config.data)?;
-    let directory = DataDirectory::look_at(&config.data, config.slot)?;
+    let directory = DataDirectory::inspect(&config.data, config.slot)?;
     let membership = directory.membership().context(
         "this data directory belongs to no cluster yet, so there is nothing to recover. Choose the node with the newest \
          last entry",
@@ -143,7 +143,7 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch their missing data from \
      it. To retire it, use `quorumfs members remove`, which waits until they have that data.\n";
     require_known_formats(&config.data)?;
-    let directory = DataDirectory::look_at(&config.data, config.slot)?;
+    let directory = DataDirectory::inspect(&config.data, config.slot)?;
     let Some(membership) = directory.membership() else {
         return Ok(format!(
             "This data directory belongs to no cluster, so nothing was changed. {READY}"
@@ -187,7 +187,7 @@ fn own_member(config: &Config, directory: &DataDirectory) -> Member {
 
 /// Returns the position of the metadata, if all of it is intact.
 fn position_if_intact(path: &std::path::Path) -> anyhow::Result<Position> {
-    let metadata = MetadataStore::look_at(path)?;
+    let metadata = MetadataStore::inspect(path)?;
     let mut from = None;
     loop {
         from = metadata.check(from, CHECK_BYTES)?.next;

@@ -279,7 +279,7 @@ impl SpaceMonitor {
             return false;
         };
         let is_set_aside = |(inode, range): &(InodeNumber, Range<u64>)| {
-            let found = view.is_set_aside(*inode, range.clone());
+            let found = view.is_reserved(*inode, range.clone());
             matches!(found, Ok(true))
         };
         !written.is_empty()
@@ -290,7 +290,7 @@ impl SpaceMonitor {
     /// Returns the number of bytes that `fallocate` has reserved on each node.
     fn reserved_bytes(&self) -> u64 {
         // The error can be ignored, because corrupt metadata stops the node.
-        let bytes = self.metadata.view().map_or(0, |view| view.set_aside_bytes());
+        let bytes = self.metadata.view().map_or(0, |view| view.reserved_bytes());
         if bytes == 0 {
             return 0;
         }

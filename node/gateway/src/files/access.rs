@@ -92,7 +92,7 @@ impl Access {
 
     /// Applies `operations` atomically, as one command.
     pub(super) async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
-        self.change(|filesystem| async move { filesystem.together(operations).await })
+        self.change(|filesystem| async move { filesystem.apply_atomically(operations).await })
             .await
     }
 

@@ -182,7 +182,7 @@ fn shared_content_lives_until_the_last_file_that_has_it() {
 }
 
 #[test]
-fn space_is_set_aside_until_something_is_written_there() {
+fn space_is_reserved_until_something_is_written_there() {
     let mut node = Node::at_newest_level(1);
     let file = node.entry(create(ROOT, "file", NewKind::File));
     let allocate = |extends, offset, length| Operation::Allocate {
@@ -194,13 +194,13 @@ fn space_is_set_aside_until_something_is_written_there() {
     };
     node.operate(allocate(true, 0, 50)).unwrap();
     assert_eq!(node.attributes(file).allocated_bytes, 50);
-    let is_set_aside = |node: &Node, range| node.view().is_set_aside(file, range).unwrap();
-    assert!(is_set_aside(&node, 0..50) && !is_set_aside(&node, 40..60));
+    let is_reserved = |node: &Node, range| node.view().is_reserved(file, range).unwrap();
+    assert!(is_reserved(&node, 0..50) && !is_reserved(&node, 40..60));
     node.call(1, write_chunks(Target::Inode(file), 1, 1, &[10], 10))
         .0
         .unwrap();
-    assert_eq!(node.view().set_aside_bytes(), 40);
-    assert!(!is_set_aside(&node, 0..20) && is_set_aside(&node, 20..50));
+    assert_eq!(node.view().reserved_bytes(), 40);
+    assert!(!is_reserved(&node, 0..20) && is_reserved(&node, 20..50));
     let content = bytes_of(&node, file);
     assert_eq!(content.iter().filter(|byte| byte.is_none()).count(), 40);
     // Beyond the end nothing is set aside, and nothing twice.
@@ -208,7 +208,7 @@ fn space_is_set_aside_until_something_is_written_there() {
     assert_eq!(node.attributes(file).allocated_bytes, 50);
     node.unlink_for_all("file");
     node.reclaim(100);
-    assert_eq!(node.view().set_aside_bytes(), 0);
+    assert_eq!(node.view().reserved_bytes(), 0);
     check_invariants(&node.view());
 }
 

@@ -361,7 +361,7 @@ pub fn check_invariants(view: &View) {
         }
         *allocated.entry(inode).or_default() += u64::from(extent.length);
     }
-    assert_eq!(view.set_aside_bytes(), set_aside);
+    assert_eq!(view.reserved_bytes(), set_aside);
     for entry in view.layers.scan::<History>(all(), Direction::Up).unwrap() {
         let (key, value) = entry.unwrap();
         if let Some(extent) = crate::pruning::kept_extent(key.table, value.as_deref()).unwrap() {

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a handshake, in case the peer hangs or loses power after accepting the connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A certificate that expires within this many days is due for renewal.
-const ENDS_SOON_DAYS: i64 = 30;
+const EXPIRES_SOON_DAYS: i64 = 30;
 const DAY_S: i64 = 86_400;
 
 /// The files for mutual TLS, in PEM format.
@@ -167,7 +167,7 @@ impl Certificates {
 /// it".
 pub fn ending(ends_unix_s: i64) -> Option<String> {
     let when = match ends_unix_s.saturating_sub(now_unix_s()).div_euclid(DAY_S) {
-        ENDS_SOON_DAYS.. => return None,
+        EXPIRES_SOON_DAYS.. => return None,
         ..0 => "has expired".to_string(),
         0 => "expires within a day".to_string(),
         days => format!("expires within {} days", days + 1),

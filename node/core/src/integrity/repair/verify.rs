@@ -67,7 +67,8 @@ pub enum FileState {
 /// The state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum CopyState {
+#[schema(as = CopyState)]
+pub enum ReplicaState {
     /// The replica matches the SHA-256 recorded in the metadata.
     Healthy,
     /// The node has no replica.
@@ -107,7 +108,7 @@ pub struct ReplicaResult {
     /// Slot of the node.
     pub slot: u16,
     /// The state of the replica when it was read.
-    pub state: CopyState,
+    pub state: ReplicaState,
     /// A description of the mismatch or read error; null for an intact replica.
     pub detail: Option<String>,
     /// Whether the replica has been repaired.
@@ -366,26 +367,26 @@ fn file_result(
             let repaired = repaired.get(id).copied().unwrap_or(false);
             let belongs = belongs(*id, member.id);
             let (state, detail) = match &verdicts[at] {
-                ReplicaCheck::Healthy => (CopyState::Healthy, None),
-                ReplicaCheck::Missing if !belongs => (CopyState::Elsewhere, None),
-                ReplicaCheck::Missing => (CopyState::Missing, None),
-                ReplicaCheck::Corrupt(what) => (CopyState::Corrupt, Some(what.clone())),
-                ReplicaCheck::Unknown(why) => (CopyState::Unknown, Some(why.clone())),
+                ReplicaCheck::Healthy => (ReplicaState::Healthy, None),
+                ReplicaCheck::Missing if !belongs => (ReplicaState::Elsewhere, None),
+                ReplicaCheck::Missing => (ReplicaState::Missing, None),
+                ReplicaCheck::Corrupt(what) => (ReplicaState::Corrupt, Some(what.clone())),
+                ReplicaCheck::Unknown(why) => (ReplicaState::Unknown, Some(why.clone())),
             };
             match state {
-                CopyState::Healthy => node.healthy += 1,
-                CopyState::Missing => node.missing += 1,
-                CopyState::Elsewhere => {}
-                CopyState::Corrupt => node.corrupt += 1,
-                CopyState::Unknown => {
+                ReplicaState::Healthy => node.healthy += 1,
+                ReplicaState::Missing => node.missing += 1,
+                ReplicaState::Elsewhere => {}
+                ReplicaState::Corrupt => node.corrupt += 1,
+                ReplicaState::Unknown => {
                     node.unknown += 1;
                     node.error.clone_from(&detail);
                 }
             }
-            let is_good = state == CopyState::Healthy || repaired;
+            let is_good = state == ReplicaState::Healthy || repaired;
             node.repaired += u64::from(repaired);
             // If the chunk is assigned to other nodes, its corrupt replica has been removed and needs no replacement.
-            not_healthy += u64::from(!matches!(state, CopyState::Healthy | CopyState::Elsewhere));
+            not_healthy += u64::from(!matches!(state, ReplicaState::Healthy | ReplicaState::Elsewhere));
             not_repaired += u64::from(belongs && !is_good);
             good += u64::from(is_good);
             replica_results.push(ReplicaResult {
@@ -489,11 +490,11 @@ mod tests {
             FileState::Healthy,
             "the third is to hold nothing of it"
         );
-        assert_eq!(fine.chunks[0].replica_results[2].state, CopyState::Elsewhere);
+        assert_eq!(fine.chunks[0].replica_results[2].state, ReplicaState::Elsewhere);
         let repaired = assess([corrupt.clone(), healthy.clone()], &healthy, true);
         assert_eq!(repaired.state, FileState::Repaired);
         assert_eq!((repaired.nodes[1].corrupt, repaired.nodes[1].repaired), (1, 1));
-        assert_eq!(repaired.chunks[0].replica_results[1].state, CopyState::Corrupt);
+        assert_eq!(repaired.chunks[0].replica_results[1].state, ReplicaState::Corrupt);
         let degraded = assess([unknown.clone(), unknown.clone()], &healthy, false);
         assert_eq!(degraded.state, FileState::Degraded);
         assert_eq!(degraded.nodes[1].error.as_deref(), Some("down"));

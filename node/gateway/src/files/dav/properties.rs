@@ -181,7 +181,7 @@ impl Propfind {
 
 async fn free_space(access: &Access, directory: InodeNumber) -> Result<FreeSpace, CallError> {
     access
-        .call(move |filesystem| async move { filesystem.room(directory).await })
+        .call(move |filesystem| async move { filesystem.free_space(directory).await })
         .await
 }
 
