@@ -160,8 +160,8 @@ fn run(config: Config) -> anyhow::Result<()> {
     runtime.thread_keep_alive(BLOCKING_THREAD_IDLE_MAX);
     let runtime = runtime.enable_all().build().context("cannot start the runtime")?;
     let ended = runtime.block_on(run_until_told(config));
-    // Do not wait for long blocking work, such as a scan of all chunks or a log write that waits for space. Abandoning it is as safe
-    // as a crash.
+    // Wait only briefly for long blocking work, such as a scan of all chunks or a log write that waits for space. Abandoning it is as
+    // safe as a crash.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     ended
 }

@@ -51,11 +51,11 @@ pub struct WriteBackSettings {
 }
 
 impl WriteBackSettings {
-    /// The valid eviction times. A mount must have stopped deferring before its eviction, which takes the length of a read lease,
-    /// and its session ends after a minute of silence in any case.
+    /// The valid eviction times. The minimum exceeds the length of a read lease, which is how long a mount may take to stop
+    /// deferring. The maximum is one minute, after which the session of a silent mount expires anyway.
     pub const EVICTION_S: RangeInclusive<u32> = 3..=60;
 
-    /// The settings of a cluster that was bootstrapped before they existed: its appends stay durable on return.
+    /// The settings of a cluster that was bootstrapped before these settings existed: its appends stay durable on return.
     pub const UPGRADED: WriteBackSettings = WriteBackSettings {
         eviction_s: 15,
         defers_appends: false,

@@ -1,9 +1,9 @@
 //! The lanes of a session. Like an NFSv4.1 session slot, a lane carries one mutation at a time, each with the next sequence
 //! number (P4).
 //!
-//! Invariant: a lane is taken from [`Lanes::take`] until [`TakenLane::decided`], when its sequence number has a result in the
-//! cluster, or [`TakenLane::unused`], when the number was never sent. A lane that is dropped otherwise is never used again,
-//! because its number may still be decided.
+//! Invariant: after [`Lanes::take`], a lane stays in use until [`TakenLane::decided`] (the cluster has a result for its sequence
+//! number) or [`TakenLane::unused`] (the number was never sent). A lane that is dropped without either call is never used again,
+//! because its mutation may still be applied.
 //!
 //! Lanes are taken last in, first out, so that a client with one call at a time uses one lane.
 
@@ -43,7 +43,7 @@ impl Lanes {
 
     /// Waits for a lane, in the order of the callers. `None` after the session was lost.
     pub(crate) async fn take(self: &Arc<Self>) -> Option<TakenLane> {
-        // The permit returns with the lane; a lane without a result keeps it.
+        // The permit is added back when the lane is freed, which never happens if its mutation has no result.
         self.permits.acquire().await.ok()?.forget();
         let (lane, sequence) = self.free.lock().pop().expect("as many permits as free lanes");
         Some(TakenLane {

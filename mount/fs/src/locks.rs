@@ -183,7 +183,7 @@ impl<C: Cluster> FileLocks<C> {
         Ok(())
     }
 
-    /// Releases what `owner` holds in `range`.
+    /// Releases the locks that `owner` holds in `range`.
     pub async fn unlock(
         self: &Arc<Self>,
         handle: Handle,
@@ -334,7 +334,7 @@ impl<C: Cluster> FileLocks<C> {
             Ok(result) => result,
             Err(error) => {
                 if self.cluster.session() != state.session {
-                    // The lock was wanted for a session that has ended.
+                    // The session ended during the request, so the lock must be requested again.
                     return Ok((lock, Progress::Open));
                 }
                 if error.is_undecided() {

@@ -268,7 +268,7 @@ impl<C: Cluster> Sender<C> {
                 return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
             };
             match put.await {
-                // Repeat the put if its session has ended, if this commit outlasts timeouts, or if the data must not be lost.
+                // Repeat the put if its session has ended, if this commit has no time limit, or if the data must not be lost.
                 Err(FsError::ChunkDead) => {}
                 Err(FsError::TimedOut) if !has_time_limit() => {}
                 Err(_) if node.state.lock().is_acknowledged(pack) => {}
@@ -360,7 +360,8 @@ impl<C: Cluster> Sender<C> {
         self.open.page_versions.forget(node.inode);
     }
 
-    /// Appends `pieces`, each of which fits into a chunk, in one command, and ends the held append. The caller holds the commit lock.
+    /// Appends `pieces`, each of which fits into a chunk, in one command, and clears the file's `held_append`. The caller holds the
+    /// commit lock.
     pub(crate) async fn append_once(
         &self,
         node: &OpenInode<C>,
@@ -410,7 +411,7 @@ impl<C: Cluster> Sender<C> {
                 {
                     extents.iter_mut().for_each(|extent| extent.file_offset += offset);
                     state.extents.patch(attributes.content_version, &extents);
-                    // In the same step as the held bytes are removed, which would otherwise count twice.
+                    // Update the size under the same lock that clears `held_append`, or the appended bytes would be counted twice.
                     state.content_committed(attributes);
                     state.last_appended = pieces.last().and_then(|piece| piece.last()).map(|byte| LastByte {
                         version: attributes.content_version,
@@ -431,7 +432,7 @@ impl<C: Cluster> Sender<C> {
     }
 }
 
-/// Returns the descriptions of `chunks` for a command, and the chunks whose content is not inside it.
+/// Returns the descriptions of `chunks` for a command, and the chunks whose data is not inlined in the command.
 pub(crate) fn describe_chunks<C: Cluster>(
     packs: &[Arc<Pack>],
     chunks: &[C::Chunk],

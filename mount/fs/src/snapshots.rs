@@ -93,7 +93,7 @@ impl<C: Cluster> Snapshots<C> {
                 .ask(Query::attributes(parent.in_snapshot(snapshot)))
                 .await
             {
-                // It was in a tree that was being removed.
+                // The directory was in a tree that was being removed when the snapshot was taken.
                 Err(FsError::NotFound | FsError::Stale) => return Err(FsError::AccessDenied),
                 above => above?,
             };

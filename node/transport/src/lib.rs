@@ -38,7 +38,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// The same for bulk connections, which are many and mostly idle. A transfer notices a stall by itself, and sooner.
 const BULK_PING_INTERVAL: Duration = Duration::from_millis(4_500);
 const BULK_SILENCE_MAX: Duration = Duration::from_secs(8);
-/// Windows for bulk transfer: with the defaults 1 MiB messages reach half the throughput (measured).
+/// HTTP/2 flow-control windows for bulk transfers. With the defaults, 1 MiB messages were measured at half the throughput.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 const FRAME_BYTES_MAX: u32 = 256 << 10;
@@ -139,7 +139,7 @@ impl Transport {
         self.client(&self.place_of(member), Some(member.id), purpose)
     }
 
-    /// Returns the record of the bytes that arrive on the connection to `member`.
+    /// Returns the tracker of incoming traffic on the connection to `member`.
     ///
     /// # Errors
     /// If the address is not valid.

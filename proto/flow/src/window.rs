@@ -19,7 +19,7 @@ const HORIZON: Duration = Duration::from_secs(1);
 const SMALL_WINDOW_BYTES_MIN: usize = 1 << 20;
 const SMALL_WINDOW_BYTES_MAX: usize = 8 << 20;
 
-/// A limit of bytes in flight that follows the throughput.
+/// A limit on the bytes in flight, which adapts to the throughput.
 #[derive(Debug)]
 pub struct Window {
     bulk: Arc<Lane>,
@@ -36,7 +36,7 @@ struct Lane {
 
 #[derive(Debug)]
 struct State {
-    /// The free bytes and those in flight.
+    /// The size of the window: the free bytes plus the bytes in flight.
     size: usize,
     /// The transferred bytes, each weighted by its age with the time constant [`HORIZON`].
     recent_bytes: f64,
@@ -60,7 +60,7 @@ impl Window {
     pub const TRANSFERS_MAX: usize =
         Self::BYTES_MAX / BULK_BYTES_MIN + SMALL_WINDOW_BYTES_MAX / Self::COST_BYTES_MIN;
 
-    /// Creates a window whose lanes never exceed `bytes_max`, and which always has `bulk_bytes_min` for bulk transfers.
+    /// Creates a window whose lanes never exceed `bytes_max`. Within that limit, the bulk lane never shrinks below `bulk_bytes_min`.
     pub fn new(bulk_bytes_min: usize, bytes_max: usize) -> Window {
         let bytes_max = bytes_max.clamp(Self::COST_BYTES_MIN, Self::BYTES_MAX);
         Window {
@@ -138,7 +138,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Keeps the window full over a link that needs `each` for a MiB, and returns the MiB in flight at the end.
+    /// Keeps the window full over a link that takes the time `each` per MiB, and returns the MiB in flight at the end.
     async fn in_flight_after(
         window: &Window,
         in_flight: &mut VecDeque<WindowPermit>,

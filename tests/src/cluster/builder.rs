@@ -65,7 +65,7 @@ impl<'a> ClusterBuilder<'a> {
         self
     }
 
-    /// A prefix for the data directories, where a test has several clusters.
+    /// Sets a prefix for the names of data directories and logs, for tests with several clusters.
     pub fn name(mut self, name: &str) -> Self {
         self.name = format!("{name}-");
         self
@@ -151,7 +151,8 @@ impl<'a> ClusterBuilder<'a> {
                     .iter()
                     .filter(|(of, _, _)| *of == slot)
                     .map(|(_, name, value)| (name.clone(), value.clone()))
-                    // Scheduled snapshots would make results depend on when a test starts. The flag overrides this variable.
+                    // Scheduled snapshots would make results depend on when a test starts. A command-line flag overrides this
+                    // variable.
                     .chain([("QUORUMFS_USUAL_SCHEDULE".into(), "false".into())])
                     .chain(
                         self.guard

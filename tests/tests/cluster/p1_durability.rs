@@ -12,7 +12,7 @@ use quorumfs_tests::random::Content;
 use quorumfs_tests::trace::{DIRECT, Flush, Trace, now};
 use quorumfs_tests::{Cluster, Random, Sandbox, posix, wait_until};
 
-/// What a writer was told: a directory, a file with this content (seed, length), or that it is gone.
+/// The acknowledged state of a path: a directory, a file with this data (seed, length), or removed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Known {
     Directory,
@@ -20,8 +20,8 @@ enum Known {
     Gone,
 }
 
-/// Works in `folder` until the first call that fails. Answers what was acknowledged, less what the failed call was
-/// about (that may have happened or not).
+/// Makes changes in `folder` until a call fails. Returns the acknowledged state of each path, except for the paths of the failed
+/// call, which may or may not have taken effect.
 fn write_until_the_end(folder: &Path, mut random: Random) -> BTreeMap<PathBuf, Known> {
     let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
     for number in 0.. {
@@ -137,8 +137,8 @@ fn p1_kill_of_every_process_at_once_loses_nothing_acknowledged() {
     mount.unmount();
 }
 
-/// Numbered files, each closed before the next is made, of sizes that differ as much as they can: what is handed over
-/// takes long for some and next to nothing for those right behind them.
+/// Returns the data of file `number`. Each file is closed before the next is created. The sizes vary widely, so that a slow upload is
+/// directly followed by fast ones that could overtake it.
 fn numbered_content(number: usize) -> Content {
     let length = match number % 4 {
         0 => 6 << 20,
@@ -161,7 +161,7 @@ fn p1_with_durability_fsync_a_crash_leaves_a_prefix_and_all_that_was_synced() {
         let mut mount = cluster.mount_with(options);
         let folder = place.join(format!("round-{round}"));
         fs::create_dir(&folder).expect("mkdir");
-        // Its name says how many files were made.
+        // The name of this file records how many files were created.
         let counter = |count: usize| place.join(format!("count-{round}-{count}"));
         fs::write(counter(0), "").expect("write");
         let synced = 20;
@@ -225,7 +225,7 @@ fn p1_with_durability_fsync_a_crash_leaves_a_prefix_and_all_that_was_synced() {
             counted == [left] || counted == [left - 1],
             "{left} whole files, and the counter has {counted:?}"
         );
-        // The first that is not whole may be there in part; what was made after it must not be there at all.
+        // The first incomplete file may exist in part, but no later file may exist at all.
         let later: Vec<_> = fs::read_dir(&folder)
             .expect("list")
             .map(|entry| entry.expect("list").file_name().into_string().expect("a number"))
@@ -265,7 +265,7 @@ fn p1_each_acknowledged_call_follows_a_flush_on_two_nodes() {
         .slots()
         .map(|slot| Trace::attach(&sandbox, &format!("node-{slot}"), cluster.process_id(slot)))
         .collect();
-    // Each is done at a quiet moment, so that a flush within its time is its own.
+    // Each call runs while the cluster is idle, so that any flush during the call was caused by it.
     let at = |name: &str, number: usize| mount.path(format!("{name}-{number}"));
     let write = |path: PathBuf, length: usize| {
         let mut file = File::create(path).expect("create");
@@ -273,7 +273,7 @@ fn p1_each_acknowledged_call_follows_a_flush_on_two_nodes() {
         file
     };
     type Call<'a> = Box<dyn Fn(usize) + 'a>;
-    // Only the log is written past the kernel's cache, where the disk allows that.
+    // Only the log is written with asynchronous direct I/O, where the disk supports that.
     const LOG: &[&str] = &["/wal/", DIRECT];
     const CONTENT: &[&str] = &["/content/"];
     let calls: [(&str, &[&[&str]], Call); 7] = [
@@ -287,7 +287,7 @@ fn p1_each_acknowledged_call_follows_a_flush_on_two_nodes() {
             &[LOG],
             Box::new(|n| posix::close(write(at("s", n), 4096)).expect("close")),
         ),
-        // The segment with the content, then the log; not necessarily on the same two.
+        // The segment with the data is flushed first and then the log, not necessarily on the same two nodes.
         (
             "close of a large file",
             &[CONTENT, LOG],
@@ -323,7 +323,7 @@ fn p1_each_acknowledged_call_follows_a_flush_on_two_nodes() {
             windows.push((*name, *places, start, now()));
         }
     }
-    // The control: what changes nothing flushes nothing. Without it, nodes that flush all the time would pass.
+    // As a control, read-only calls must cause no flush. Otherwise nodes that flush constantly would pass.
     let mut quiet = Vec::new();
     for number in 0..REPEATS {
         std::thread::sleep(Duration::from_millis(40));

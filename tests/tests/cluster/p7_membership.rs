@@ -61,7 +61,7 @@ fn p7_a_wiped_node_comes_back_by_itself_and_is_whole_again() {
             (count * FILE_BYTES) as f64 / took.as_secs_f64() / 1e6
         );
         cluster.wait_at_rest();
-        // What it holds and votes for counts: with it and one other the cluster lives.
+        // The rebuilt node's data and vote count: the cluster works with only this node and one other.
         let other = cluster.slots().find(|slot| *slot != wiped).expect("another");
         cluster.kill(other);
         fs::write(mount.path(format!("with-{wiped}")), "written").expect("two of three are a quorum");
@@ -95,7 +95,7 @@ fn p7_nodes_with_new_addresses_find_each_other() {
     before.http(1).post("/upload/letter", "Dear all").expect(&[201]);
     let folder = |slot| before.data_directory(slot).to_path_buf();
 
-    // All at once.
+    // Change the addresses of all nodes at the same time.
     before.kill_all();
     let moved = Cluster::builder(&sandbox)
         .for_faults()
@@ -110,9 +110,9 @@ fn p7_nodes_with_new_addresses_find_each_other() {
     );
     wait_addresses(&moved, &[1, 2, 3].map(|slot| moved.grpc_address(slot)));
 
-    // One alone; the others still have its old address in their settings.
+    // Move only node 2. The others still have its old address in their settings.
     moved.kill(2);
-    // Else it may be back soon enough to lead, at an address where `moved` does not ask.
+    // Wait for a leader. Otherwise node 2 may return in time to become leader, at an address that `moved` does not query.
     moved.leader();
     let alone = Cluster::builder(&sandbox)
         .for_faults()
@@ -148,7 +148,7 @@ fn p7_nodes_with_new_addresses_find_each_other() {
         status.contains("update the setting"),
         "it says that its settings are outdated: {status}"
     );
-    // It is needed for a majority now, and the leader has sent to its old address before.
+    // Make node 2 necessary for the quorum. The leader must switch from the node's old address to the new one.
     let leader = moved.leader();
     moved.kill(if leader == 1 { 3 } else { 1 });
     moved

@@ -8,7 +8,7 @@ use quorumfs_tests::{Cluster, Sandbox};
 
 const FILTER: &str = "info,requests=debug";
 
-/// Checks that the lines of `log` with `id` tell of `steps`, in this order.
+/// Checks that the lines of `log` with `id` mention `steps`, in this order.
 #[track_caller]
 fn assert_steps(log: &str, id: &str, steps: &[&str]) {
     let mut lines = log.lines().filter(|line| line.contains(id));

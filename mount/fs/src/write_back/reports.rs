@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::limits::QUEUE_ENTRIES_MAX;
 use quorumfs_proto::{FsError, InodeNumber};
 
-/// How long every sync of an affected inode fails, because the mount cannot know which application made the change. Afterwards a sync
-/// fails only if none has reported the rejection, so that a directory does not stay unusable until the next mount.
+/// How long every sync of an affected inode fails. All syncs fail because the mount cannot know which application made the change.
+/// Afterwards a sync fails only if no earlier sync has reported the rejection, so that a directory does not stay unusable until the
+/// next mount.
 const REPORTING_TIME: Duration = Duration::from_secs(60);
 /// Maximum number of affected inodes: twice as many as a full queue can reference. At the limit, the older half is forgotten.
 const INODES_MAX: usize = 6 * QUEUE_ENTRIES_MAX;

@@ -126,7 +126,7 @@ fn syncfs_and_the_sync_attribute_commit_open_files() {
     mount.unmount();
 }
 
-/// Maps the filesystem's ids from 0 to the caller's ids from 5000, and works through that mapping as user 5007.
+/// A script that creates an idmapped mount, in which stored IDs 0 to 99 appear as 5000 to 5099, and uses it as user 5007.
 const IDMAPPED: &str = r#"
 import ctypes, os, struct, subprocess, sys
 OPEN_TREE, MOUNT_SETATTR, CLONE, EMPTY_PATH, IDMAP = 428, 442, 1, 0x1000, 0x100000

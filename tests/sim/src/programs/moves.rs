@@ -1,4 +1,4 @@
-//! Move-like work in bursts, with conflicts: no fault may leave a file in no place or destroy fsynced data (P1, P5).
+//! Moves files in bursts while other mounts make conflicting changes. No fault may lose a file or destroy fsynced data (P1, P5).
 //!
 //! A *job* has a fresh directory, so its owner can defer its operations. The owner writes and syncs the source files, runs one burst
 //! without `fsync`, and never returns to the directory. Later one other mount, the *rival*, may do conflicting work there, preferably
@@ -100,7 +100,7 @@ async fn create_and_sync(mount: &Mount, path: &str, value: u32, length: usize) -
 async fn check_visible(mount: &Mount, (path, value): &(String, Option<u32>), burst: Receipt) -> Outcome {
     let found = match mount.read(path).await {
         Err(FsError::NotFound) => None,
-        // The directory of an rmdir that has not taken effect. It equals no expected value.
+        // The rmdir has not taken effect. An empty list matches no expected value.
         Err(FsError::IsDirectory) => Some(Vec::new()),
         found => Some(found?),
     };
@@ -240,7 +240,7 @@ impl Moves {
         Ok(())
     }
 
-    /// Takes the latest jobs of mounts that are away, or occasionally one of any other mount.
+    /// Takes the latest jobs of mounts that are away. If there are none, occasionally takes a job of any other mount.
     fn take_jobs_of_others(&self, mount: &Mount) -> Vec<(Job, Receipt)> {
         let mut finished = self.finished.lock();
         let mut take_latest = |must_be_away: bool| {
@@ -322,7 +322,7 @@ impl Moves {
                 }
             }
             Burst::Unlink if random_bool(0.4) => {
-                // By inode number, as the kernel does after a lookup that preceded the unlink. The two calls overlap then, so
+                // Link by inode number, as the kernel does after a lookup that preceded the unlink. The two calls overlap then, so
                 // either may come first; a link that succeeds must keep the data.
                 let link = format!("{}.link", job.directory);
                 match mount.link(job.inode, &link).await {
@@ -383,7 +383,7 @@ impl Program for Moves {
         if jobs.is_empty() {
             return Box::pin(self.own_jobs(mount, 1));
         }
-        // Concurrently, because each may wait until the eviction, and the owner returns soon after that.
+        // Run the rivals concurrently, because each may block until the owner is evicted, and the owner returns soon after that.
         let rivals = jobs
             .into_iter()
             .map(|(job, burst)| self.be_rival(mount, job, burst));

@@ -92,7 +92,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
         .expect("chown");
     assert_made_anew(&cluster, slot, before);
 
-    // The file itself.
+    // Corrupt the entire database file.
     let slot = followers[0];
     let before = cluster.incarnation(slot);
     cluster.terminate(slot);

@@ -12,7 +12,7 @@ use crate::replication::names::CHUNKS_MAX;
 
 /// Maximum number of file names in a status.
 const FILES_NAMED_MAX: usize = 10;
-/// Interval at which the processing of applied effects is checked.
+/// How often a status request checks whether recovery has caught up with the applied entries.
 const CATCH_UP_TICK_MS: u64 = 2;
 
 /// The scope of a pass.
