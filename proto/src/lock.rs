@@ -378,7 +378,7 @@ mod tests {
         assert_eq!(conflicts(&elsewhere), 1, "the same number on another mount");
     }
 
-    /// Every short sequence of calls has the effect that it has on single bytes.
+    /// Every short sequence of calls has the same effect as in a model that locks each byte separately.
     #[test]
     fn ranges_are_what_their_bytes_are() {
         const BYTES: u64 = 4;

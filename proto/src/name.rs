@@ -199,7 +199,7 @@ mod tests {
             let cookie = name(text).cookie();
             assert!((COOKIE_MIN..=i64::MAX as u64).contains(&cookie));
         }
-        // With another hash no entry would be found.
+        // If the hash changed, existing directory entries could no longer be found.
         assert_eq!(name("file").cookie(), 5_621_046_901_954_648_356);
     }
 

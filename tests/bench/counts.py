@@ -37,7 +37,7 @@ def drop_kernel_caches():
 
 def counts(cluster, at, tarball):
     """Yields name and value of each count; `at` is an empty folder of a mount."""
-    # First, because background work of large writes would be counted too.
+    # This runs first, because the background work after large writes would otherwise be counted too.
     writes, data = 2_000, os.urandom(4096)
     fd = os.open(at / "log", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
 

@@ -31,7 +31,7 @@ from pathlib import Path
 MIB = 1 << 20
 REPLICAS = 3
 MOUNTS = 3
-# The share of a link that the headers of Ethernet, IP and TCP leave.
+# The share of a link's bandwidth that remains after Ethernet, IP and TCP headers.
 PAYLOAD_SHARE = 0.956
 # An address range that is reserved for documentation.
 NET = "198.51.100"

@@ -135,7 +135,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The command that starts one node with another program, such as that of an earlier release.
+    /// The command that starts one node with another binary, such as that of an earlier release.
     pub fn command_of(&self, program: &Path, slot: usize) -> Command {
         let node = self.node(slot);
         let founders = self.members[..self.founders].join(",");

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use crate::Sandbox;
 
-/// How much of a file is searched at a time.
+/// The number of bytes that are searched at a time.
 const WINDOW_BYTES: usize = 8 << 20;
 
 /// Every regular file below `folder`, sorted.
@@ -25,7 +25,7 @@ pub fn files_below(folder: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Every place below `folder` where `needle` lies: (file, offset).
+/// Returns the file and offset of every occurrence of `needle` below `folder`.
 pub fn find_bytes(folder: &Path, needle: &[u8]) -> Vec<(PathBuf, u64)> {
     let find_in = |path: PathBuf| {
         let file = File::open(&path).unwrap_or_else(|e| panic!("open {}: {e}", path.display()));
@@ -33,7 +33,7 @@ pub fn find_bytes(folder: &Path, needle: &[u8]) -> Vec<(PathBuf, u64)> {
         let mut start = 0u64;
         let mut window = vec![0; WINDOW_BYTES + needle.len()];
         loop {
-            // Windows overlap by the needle's length, so that one across a border is found.
+            // Windows overlap by the needle's length, so that a match across a boundary is found.
             let length = read_at_full(&file, &mut window, start);
             if length < needle.len() {
                 return places;
@@ -165,7 +165,7 @@ pub fn bad_sectors_library(sandbox: &Sandbox) -> PathBuf {
     library
 }
 
-/// Returns a text that changes with any name, owner, mode, time of writing or byte below `folder`.
+/// Returns a text that changes with any name, owner, mode, mtime or byte below `folder`.
 pub fn fingerprint(folder: &Path) -> String {
     crate::shell(&format!(
         "cd '{}'; find . -printf '%P %U:%G %m %T@\\n' | sort; find . -type f | sort | xargs cksum",

@@ -72,7 +72,7 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
-/// The program `name` of the release at `commit`.
+/// The binary `name` of the release at `commit`.
 pub fn earlier_binary(commit: &str, name: &str) -> PathBuf {
     let path = target_directory().join("earlier").join(commit).join(name);
     assert!(

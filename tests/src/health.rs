@@ -19,7 +19,7 @@ pub fn texts(value: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Waits until every node finds all healthy; a panic shows the last report that did not.
+/// Waits until every node reports all nodes as healthy. On a timeout, panics with the last unhealthy report.
 pub fn wait_healthy(cluster: &Cluster, limit: Duration) {
     let begun = Stopwatch::start();
     for slot in cluster.running() {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// The percentiles rise, and none is absurd.
+/// Asserts that the percentiles are in ascending order and plausible.
 #[track_caller]
 pub fn assert_in_order(latency: &Value, what: &str) {
     let figures = ["p50_us", "p90_us", "p99_us", "max_us"].map(|q| latency[q].as_u64().expect("a number"));

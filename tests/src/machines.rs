@@ -32,7 +32,7 @@ pub struct Machine {
     name: String,
     /// The process whose namespaces are the machine.
     id: i32,
-    /// Where its user works.
+    /// The home directory of the machine's user.
     home: PathBuf,
     path: String,
     _process: ManagedProcess,
@@ -142,7 +142,7 @@ impl Machine {
         said
     }
 
-    /// Ends all processes of a program at once, and waits until they are gone.
+    /// Kills all processes of a program, and waits until they have exited.
     #[track_caller]
     pub fn kill(&self, program: &str) {
         self.run_checked(&format!(

@@ -177,7 +177,7 @@ impl Mount {
         })
     }
 
-    /// kill -9. The dead mount stays in the table, as it would for a user.
+    /// Sends SIGKILL. The dead mount stays in the mount table, as it would for a user.
     pub fn kill(&mut self) {
         self.process.kill();
     }
@@ -191,7 +191,7 @@ impl Drop for Mount {
     }
 }
 
-/// Whether a filesystem of ours is mounted right at `directory`.
+/// Whether `directory` is a QuorumFS mount point.
 pub fn is_mounted(directory: &Path) -> bool {
     let table = std::fs::read_to_string("/proc/self/mountinfo").expect("Linux has mountinfo");
     table.lines().any(|line| {

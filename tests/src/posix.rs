@@ -34,7 +34,7 @@ pub fn rename(from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
 /// lsetxattr(2).
 pub fn set_xattr(path: &Path, name: &str, value: &[u8], flags: libc::c_int) -> io::Result<()> {
     let (path, name) = (c_string(path.as_os_str()), c_string(OsStr::new(name)));
-    // SAFETY: both strings end in NUL and the value is as long as said.
+    // SAFETY: both strings end in NUL, and the value has the length that is passed.
     let result = unsafe {
         libc::lsetxattr(
             path.as_ptr(),
@@ -51,7 +51,7 @@ pub fn set_xattr(path: &Path, name: &str, value: &[u8], flags: libc::c_int) -> i
 pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
     let (path, name) = (c_string(path.as_os_str()), c_string(OsStr::new(name)));
     let mut value = vec![0; 64 << 10];
-    // SAFETY: both strings end in NUL and the buffer is as long as said.
+    // SAFETY: both strings end in NUL, and the buffer has the length that is passed.
     let result = unsafe {
         libc::lgetxattr(
             path.as_ptr(),
@@ -68,7 +68,7 @@ pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
 pub fn list_xattrs(path: &Path) -> io::Result<Vec<String>> {
     let path = c_string(path.as_os_str());
     let mut names = vec![0u8; 64 << 10];
-    // SAFETY: the string ends in NUL and the buffer is as long as said.
+    // SAFETY: the string ends in NUL, and the buffer has the length that is passed.
     let result = unsafe { libc::llistxattr(path.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
     names.truncate(checked(result)?);
     let mut names: Vec<String> = names
@@ -96,7 +96,7 @@ pub fn lock_range(
     first: i64,
     bytes: i64,
 ) -> io::Result<()> {
-    // SAFETY: all zeros are a value of this C struct.
+    // SAFETY: all zeros is a valid value for this C struct.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = kind as libc::c_short;
     lock.l_whence = libc::SEEK_SET as libc::c_short;
@@ -134,7 +134,7 @@ pub fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
 /// close(2), whose error std drops.
 pub fn close(file: File) -> io::Result<()> {
     use std::os::fd::IntoRawFd as _;
-    // SAFETY: the descriptor was the file's, and nobody else's now.
+    // SAFETY: the descriptor was taken from the file, and has no other owner.
     checked(unsafe { libc::close(file.into_raw_fd()) } as libc::ssize_t).map(drop)
 }
 
@@ -150,7 +150,7 @@ pub fn open_uncached(path: &Path) -> File {
     file
 }
 
-/// Opens a file, new or not, so that it takes locks of both kinds.
+/// Opens or creates a file in a mode that allows both shared and exclusive locks.
 pub fn open_to_lock(path: &Path) -> File {
     File::options()
         .read(true)

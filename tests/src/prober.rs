@@ -74,7 +74,7 @@ impl Pauses {
         self.longest.first().map_or(Duration::ZERO, |(_, took)| *took)
     }
 
-    /// Prints what was measured; panics where a call failed or took longer than `limit`.
+    /// Prints the measurements. Panics if a call failed or took longer than `limit`.
     #[track_caller]
     pub fn assert_within(&self, limit: Duration) {
         eprintln!(

@@ -57,7 +57,7 @@ pub fn spawn(mut command: Command) -> std::io::Result<Child> {
     spawn_from_long_lived_thread(command)
 }
 
-/// Starts `command` so that it lives on when the test process dies (the guard does).
+/// Starts `command` so that it outlives the test process, as the guard must.
 pub fn spawn_surviving(command: Command) -> std::io::Result<Child> {
     spawn_from_long_lived_thread(command)
 }
@@ -228,7 +228,7 @@ pub fn read_log(log: &Path) -> String {
         .unwrap_or_default()
 }
 
-/// Resident memory of a process at its highest, in bytes.
+/// The peak resident memory of a process, in bytes.
 pub fn resident_peak_bytes(id: i32) -> u64 {
     let status =
         std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_else(|e| panic!("process {id}: {e}"));

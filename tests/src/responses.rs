@@ -81,7 +81,7 @@ pub struct MemberView {
 pub struct RecoveryStatus {
     /// Referenced chunks that this node lacks.
     pub missing_chunks: u64,
-    /// Chunks here.
+    /// The number of chunks on this node.
     pub held_chunks: u64,
     /// Bytes of these chunks.
     pub held_bytes: u64,

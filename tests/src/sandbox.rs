@@ -29,10 +29,10 @@ use crate::simulated::World;
 
 /// First port of the first block; below 32768, where Linux' ephemeral ports begin.
 const PORTS_FIRST: u16 = 20_000;
-/// Ports of a block: seven nodes with two ports each, three times over.
+/// The number of ports in a block: enough for three clusters of seven nodes with two ports each.
 const PORTS_PER_BLOCK: u16 = 48;
 const PORT_BLOCKS: u16 = 250;
-/// Shares of the machine: a test takes as many as it needs.
+/// The number of shares into which the machine's capacity is divided. A test takes as many as it needs.
 const SHARES: usize = 5;
 const LIGHT_SHARES: usize = 1;
 const HEAVY_SHARES: usize = 2;
@@ -246,7 +246,7 @@ impl Sandbox {
         let _ = std::fs::create_dir_all(&kept);
         for (name, text) in logs {
             let _ = std::fs::write(kept.join(name), text);
-            // Frames of backtraces are in the kept log.
+            // Omit backtrace frames, which are available in the saved log.
             let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("  ")).collect();
             eprintln!(
                 "===== {name} (the last lines; whole: {})",

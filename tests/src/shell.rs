@@ -7,7 +7,7 @@ use crate::process::spawn;
 /// A command that has not ended by then never will.
 const LIMIT_SECONDS: &str = "900";
 
-/// Defines `fails TEXT COMMAND…`, which ends a script unless the command fails and says the text.
+/// Defines `fails TEXT COMMAND…`, which ends a script unless the command fails and prints TEXT.
 pub const FAILS: &str = r#"fails() { text=$1; shift; ! said=$("$@" 2>&1) && echo "$said" | grep -q -e "$text" || { echo "$*: $said" >&2; exit 1; }; }"#;
 
 /// Runs `script` with `sh -e` and returns its status and output.

@@ -9,7 +9,7 @@ const TICK: Duration = Duration::from_millis(10);
 /// Maximum time counted for one tick. Even a busy machine wakes a thread sooner than this.
 const TICK_MAX: Duration = Duration::from_millis(200);
 
-/// Microseconds that the machine has run since [`running_time`] was first asked.
+/// Microseconds that the machine has run since [`running_time`] was first called.
 static RUNNING_US: AtomicU64 = AtomicU64::new(0);
 
 static TRUSTS_CLOCK: AtomicBool = AtomicBool::new(false);
@@ -38,7 +38,7 @@ fn running_time() -> Duration {
     Duration::from_micros(RUNNING_US.load(Ordering::Relaxed))
 }
 
-/// Like [`Instant`], for time in which the machine runs; to the hundredth of a second.
+/// Like [`Instant`], but excludes time during which the machine is suspended. The resolution is 10 ms.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch(Duration);
 

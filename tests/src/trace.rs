@@ -188,7 +188,7 @@ mod tests {
         let before = now();
         let lines = || std::fs::read(&file).map_or(0, |text| text.len());
         let lines_at_first = lines();
-        // A line is written before its flush, so two flushes end before the fourth.
+        // Each line is written before its flush, so at least two flushes complete before the fourth new line.
         wait_for("some flushes", Duration::from_secs(60), || {
             lines() >= lines_at_first + 4 * "x\n".len()
         });

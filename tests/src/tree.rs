@@ -26,7 +26,7 @@ pub struct TreeSize {
 }
 
 impl TreeSize {
-    /// For tests that are about something else.
+    /// For tests in which the size of the tree does not matter.
     pub const SMALL: TreeSize = TreeSize {
         files: 800,
         bytes: 20 << 20,

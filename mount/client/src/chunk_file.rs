@@ -199,7 +199,7 @@ mod tests {
         (0..length).map(|at| (at / 5) as u8).collect()
     }
 
-    /// A file with 100 other bytes, then `payload`, and the answer that names its place.
+    /// Creates a file with 100 unrelated bytes followed by `payload`, and the response that gives the payload's location.
     fn placed(folder: &Path, name: &str, payload: &[u8]) -> GetChunkResponse {
         let path = folder.join(name);
         std::fs::write(&path, [&[9; 100], payload].concat()).unwrap();

@@ -81,10 +81,10 @@ mod tests {
     fn the_time_is_not_before_what_an_answer_carried_and_not_ahead_of_the_leader() {
         let mut state = State::default();
         assert_eq!(state.now(uptime(5)), None);
-        // The leader read its clock at 40 ms, just before the answer arrived.
+        // The leader read its clock at 40 ms, just before the response arrived.
         state.update(uptime(0), uptime(40), ms(3_600_040));
         assert_eq!(now(&mut state, 40), 40);
-        // The leader read its clock at once and the answer was slow: the earlier estimate is kept.
+        // The leader read its clock immediately and the response was slow: the earlier estimate is kept.
         state.update(uptime(100), uptime(200), ms(3_600_101));
         assert_eq!(now(&mut state, 200), 200);
         // The leader's clock runs fast.

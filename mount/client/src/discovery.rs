@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(early(Search::AnyLeader, 1, &[(2, 1), (3, 3)]), Some(3));
         assert_eq!(early(Search::AnyLeader, 1, &[(2, 1), (4, 1), (3, 3)]), Some(3));
         assert_eq!(last(Search::AnyLeader, 1, &[(2, 1), (3, 1)]), None);
-        // The suspected leader answers and a majority names it: it still leads.
+        // The suspected leader responds and a majority reports it as leader, so it still leads.
         assert_eq!(early(Search::AnyLeader, 1, &[(1, 1), (2, 1)]), Some(1));
     }
 

@@ -133,7 +133,7 @@ mod tests {
         let known = other.metadata().ask(Query::attributes(inode)).await.unwrap();
         assert_eq!((known.atime, known.ctime), (first, written.ctime));
 
-        // An application may set another time, also an older one.
+        // An application may set another time, even an older one.
         let (_, handle) = create(&fs, "set").await;
         write(&fs, handle, 0, b"new").await;
         read(&fs, handle, 0, 3).await;

@@ -205,7 +205,7 @@ mod tests {
         }
     }
 
-    /// A killed program that is not reaped: `/proc` shows it like one that is closing its files.
+    /// A killed process that has not been reaped. In `/proc` it looks like a process that is closing its files.
     struct Killed(Child);
 
     impl Killed {

@@ -38,8 +38,8 @@ use crate::options::{Access, Stacking};
 use quorumfs_fs::{Durability, Filesystem, FsOptions};
 use quorumfs_memory::{Connection, MemoryCluster};
 
-/// A test that hangs in its own mount could never be ended: after this time the mount is torn down. Enough for thousands
-/// of calls on a slow machine, and less than the 300 s after which nextest ends a test.
+/// The mount is torn down after this time, because a test that hangs in its own mount cannot be killed. This is enough for thousands
+/// of calls on a slow machine, and less than nextest's timeout of 300 s.
 const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub(crate) struct TestMount {
@@ -150,7 +150,7 @@ impl TestMount {
 
     /// Unmounts as a stopping mount does, and waits for fuser's threads.
     pub(crate) fn unmount(mut self) {
-        // A process that another test is starting holds copies of all open descriptors until it runs.
+        // A process that another test is starting holds copies of all open descriptors until it calls exec.
         let begin = std::time::Instant::now();
         while self.mounted.unmount(Urgency::Polite).unwrap() == Unmounting::Busy {
             assert!(begin.elapsed() < HANG, "it stays busy");
@@ -184,8 +184,8 @@ fn check(result: i32) -> io::Result<()> {
     }
 }
 
-/// Runs `work` in a child process and returns its result. It may only make system calls: the child is a copy of one
-/// thread of many.
+/// Runs `work` in a child process and returns its result. `work` must only make system calls, because the child is forked from a
+/// multithreaded process.
 fn in_child(work: impl FnOnce() -> i32) -> i32 {
     match unsafe { nix::unistd::fork() }.unwrap() {
         nix::unistd::ForkResult::Child => unsafe {
@@ -360,8 +360,7 @@ fn extended_attributes() {
     check(unsafe { libc::removexattr(path.as_ptr(), c"user.a".as_ptr()) }).unwrap();
     assert_eq!(errno_of(get(c"user.a", 10)), libc::ENODATA);
     assert_eq!(errno_of(get(c"system.posix_acl_access", 10)), libc::ENODATA);
-    // As acl(5) is encoded: version 2; rw- for the owner, r-- for user 7, nothing for group and others, mask
-    // rw-.
+    // An encoded acl(5): version 2; rw- for the owner, r-- for user 7, nothing for group and others, mask rw-.
     let everyone = u32::MAX;
     let entries = [
         (1u16, 6u16, everyone),
@@ -412,8 +411,8 @@ fn a_shared_mapping_is_written_back_and_never_makes_the_file_longer() {
     let mount = mount(&cluster, 1);
     fs::write(mount.path("file"), pattern(10_000)).unwrap();
     let path = c_path(&mount.path("file"));
-    // In a separate process: a thread that waits for a page holds the lock of its memory map, and this process may have
-    // to change its own to serve the page.
+    // Use a separate process. A thread in a page fault holds the lock on its process's memory map, and this process may have to
+    // change its map to serve the page.
     let failed_call = in_child(|| unsafe {
         let file = libc::open(path.as_ptr(), libc::O_RDWR);
         let length = 12_288;
@@ -470,7 +469,7 @@ fn special_files_modes_and_the_umask() {
     );
     assert_eq!(shell("echo gone > n; cat n"), "", "the device is the kernel's");
     assert_eq!(shell("stat -f -c '%T %l' ."), "fuseblk 255\n");
-    // A write by a program without privileges drops them from the file.
+    // A write by an unprivileged process clears the setuid and setgid bits.
     shell("echo x > suid; chmod 6777 suid; chmod 777 .");
     let file = mount.path("suid");
     let write = Command::new("sh")

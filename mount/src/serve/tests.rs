@@ -16,7 +16,7 @@ fn service(mount: &mut TestMount) -> Service<Connection> {
     }
 }
 
-/// Runs the service of `mount` with `stops` requests to stop.
+/// Serves `mount`, and sends it `stops` shutdown requests.
 fn stop(mount: &mut TestMount, stops: usize, timeout: Duration) -> Result<(), FsError> {
     let service = service(mount);
     mount.runtime.block_on(async {

@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn an_address_of_another_machine_and_a_name_without_address_are_problems() {
-        // 192.0.2.0/24 belongs to nobody (RFC 5737), `.invalid` neither (RFC 2606).
+        // Both 192.0.2.0/24 (RFC 5737) and `.invalid` (RFC 2606) are reserved, and never assigned.
         let found = findings(
             r#"slot = 1
                members = ["192.0.2.1:3030", "b.invalid:3030"]

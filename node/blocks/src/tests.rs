@@ -80,7 +80,7 @@ fn a_database_is_found_again() {
     let mut again = database(BlockFile::open(file(&path), nobody()).unwrap()).unwrap();
     check(&again).unwrap();
     assert!(again.check_integrity().unwrap());
-    // Most blocks are removed: the file is cut, and grows again later.
+    // Most blocks are removed: the file is truncated, and grows again later.
     let transaction = again.begin_write().unwrap();
     transaction.delete_table(TABLE).unwrap();
     transaction.commit().unwrap();
@@ -99,7 +99,7 @@ fn a_flipped_bit_is_found_or_changes_nothing() {
     let bits = sound.metadata().unwrap().len() * 8;
     let damaged = folder.path().join("damaged");
     let mut found = 0;
-    // Bits all over the file, in steps that match no structure of it.
+    // Flip bits throughout the file, with a stride that does not align with any of its structures.
     for bit in (0..bits).step_by((bits as usize / 300) | 1) {
         std::fs::copy(&sound, &damaged).unwrap();
         flip(&damaged, bit);
@@ -183,7 +183,7 @@ impl StorageBackend for Crashing {
         if left != Ok(1) {
             return self.blocks.write(offset, data);
         }
-        // The last write is torn: half of the bytes are new, and the sums are the old ones.
+        // The last write is torn: half of the bytes are new, and the checksums are the old ones.
         if offset < BLOCK_BYTES {
             let slot = self.blocks.header.lock().next_slot();
             return self

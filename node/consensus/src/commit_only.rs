@@ -160,7 +160,7 @@ mod tests {
             gathered > 20,
             "{gathered} commands did not bring the commit before them"
         );
-        // Something has to be held back, to be told when its time has come.
+        // Continue until a commit notification is delayed, so that its timer is tested.
         let mut index = 200;
         command(index);
         while sent.next().await.unwrap().leader_commit == committed(index) {
@@ -175,7 +175,7 @@ mod tests {
         command(index);
         let mut last = sent.next().await.unwrap();
         if last.leader_commit != committed(index) {
-            // Nothing follows that could bring it.
+            // No later command can carry the commit index, so it is sent on its own.
             last = sent.next().await.unwrap();
             assert!(last.entries.is_empty());
         }

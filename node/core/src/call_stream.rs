@@ -248,7 +248,7 @@ mod tests {
         opened.hello(&hello(&SECRET.0));
         assert_eq!(opened.key_of_opened(SESSION), Some(key));
 
-        // Whoever has heard its number.
+        // Another client knows the session's ID, but not its secret.
         let (other, _) = CallStream::new(None);
         other.hello(&hello(&[2; 32]));
         assert_eq!(other.key_of_opened(SESSION), None);

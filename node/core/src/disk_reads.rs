@@ -95,7 +95,7 @@ mod tests {
         let started = Arc::default();
         let disk = Arc::new(Mutex::new(()));
         let reads = DiskReads::default();
-        // The disk answers only when all reads wait for it.
+        // The disk responds only once all reads are waiting for it.
         let slow = disk.lock();
         let burst = (0..READS).map(|nth| {
             let disk = disk.clone();

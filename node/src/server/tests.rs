@@ -27,7 +27,7 @@ fn config(directory: &std::path::Path, grpc: &str, http: &str) -> Config {
         "--ntp",
         "none",
         "--open",
-        // The snapshot of a full minute would keep what the test deletes.
+        // A scheduled snapshot at the start of a minute would keep the data that the test deletes.
         "--usual-schedule=false",
         "--data",
     ];
@@ -125,7 +125,7 @@ async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
             let Some(task) = task(&address, name).await else {
                 return false;
             };
-            // A task with an end may reach it before it is made to panic.
+            // A task that terminates may finish before the panic is injected.
             task["state"] == "done"
                 || task["failures"] == 1
                     && task["state"] == "running"

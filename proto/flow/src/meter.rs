@@ -213,7 +213,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Sends `count` MiB at once over a link that needs `each` for one.
+    /// Sends `count` MiB concurrently over a link that takes the time `each` per MiB.
     async fn carry(meter: &LinkMeter, count: usize, each: Duration) {
         for transfer in Vec::from_iter((0..count).map(|_| meter.begin(1 << 20))) {
             tokio::time::sleep(each).await;

@@ -134,7 +134,7 @@ mod tests {
         delay_max_s: f64,
     }
 
-    /// Runs `connections` for five minutes over a link of `mbit`, in whose queue other programs keep `foreign_s`.
+    /// Runs `connections` for five minutes over a link of `mbit`, on which other traffic causes a queueing delay of `foreign_s`.
     fn share_link(connections: usize, mbit: f64, base_s: f64, foreign_s: f64) -> Outcome {
         let mut windows = Vec::from_iter((0..connections).map(|_| SendWindow::INITIAL));
         let (began, step, rate) = (Instant::now(), Duration::from_millis(10), mbit * 1e6 / 8.0);

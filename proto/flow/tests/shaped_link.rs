@@ -7,7 +7,7 @@ use quorumfs_flow::{Activity, Watched};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// Longer than any test, so that no connection ends for silence.
+/// Longer than any test, so that no connection times out.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
 const LINK_BYTES_PER_S: usize = 250_000;
 
@@ -17,7 +17,7 @@ fn shell(script: &str) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// Moves this thread into a network of its own, whose link carries 2 Mbit/s and buffers four seconds.
+/// Moves this thread into its own network namespace, whose link carries 2 Mbit/s and buffers four seconds.
 fn enter_slow_network() {
     // SAFETY: the call has no pointers, and affects only this thread and what it starts.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
@@ -30,7 +30,7 @@ fn enter_slow_network() {
     );
 }
 
-/// Returns the time that the bytes in the queue of the link need.
+/// Returns the time needed to drain the link's queue.
 fn queueing_delay() -> Duration {
     let bytes = shell(r#"tc -s -j qdisc show dev lo | grep -o '"backlog":[0-9]*' | cut -d: -f2"#);
     Duration::from_secs_f64(bytes.trim().parse::<f64>().expect("a number") / LINK_BYTES_PER_S as f64)
@@ -87,7 +87,7 @@ async fn a_write_that_waits_for_its_window_learns_of_a_reset() {
     };
     let send = async {
         near.write_all(&vec![0; 4 << 20]).await?;
-        // Sends the bytes that the write has only accepted.
+        // Sends the bytes that the write has only buffered.
         near.shutdown().await
     };
     let error = tokio::join!(send, reset).0.expect_err("the peer is gone");

@@ -267,8 +267,8 @@ mod tests {
         let mut lease = SessionLease::default();
         lease.granted(at(0), at(20), 1, at(0));
         let first = lease.held(at(1)).unwrap().1;
-        // The request was sent while the lease was held and answered after it had lapsed: other sessions may have changed
-        // something in between.
+        // The request was sent while the lease was held but the response arrived after it had expired: other sessions may have
+        // changed something in between.
         lease.granted(at(10), at(20), 1, at(25));
         assert_eq!(lease.held(at(25)).unwrap(), (at(4), first + 1));
     }

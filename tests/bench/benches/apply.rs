@@ -14,11 +14,11 @@ use quorumfs_proto::{
 const SESSION: SessionId = SessionId(1);
 /// Creations in one sample.
 const CREATES: u64 = 4096;
-/// Extents of a file before it is written over, and how often it is.
+/// The number of extents that a file starts with, and the number of overwrites.
 const EXTENTS: u64 = 2048;
-/// What each of them covers.
+/// The length of each extent.
 const EXTENT_BYTES: u32 = 4096;
-/// A step that has no factor in common with [`EXTENTS`]: it visits all places, never two neighbours in turn.
+/// Coprime to [`EXTENTS`], so that all positions are visited and no two neighbours in succession.
 const STRIDE: u64 = 1031;
 /// Entries that are applied before they are published, as the apply thread does when it is behind.
 const BATCH: usize = 64;
@@ -85,7 +85,7 @@ fn write(number: u64, inode: InodeNumber, file_offset: u64) -> LogCommand {
     call(number, command)
 }
 
-/// A store in a folder of its own, and the index of its last entry.
+/// A store in a directory of its own, and the index of its last entry.
 struct Fixture {
     _folder: tempfile::TempDir,
     store: MetadataStore,
@@ -141,7 +141,7 @@ fn apply(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Writes that each cut two extents of a file that has many.
+/// Benchmarks writes that each overlap two extents of a heavily fragmented file.
 fn extents(criterion: &mut Criterion) {
     let mut first = Fixture::new();
     first.apply(&[creation(1)]);

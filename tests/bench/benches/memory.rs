@@ -13,7 +13,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const READS: usize = 40_000;
 /// Reads that are on their way to a client.
 const HELD: usize = 20;
-/// Tells a process which measurement is its own.
+/// Tells a child process which measurement to run.
 const THREADS: &str = "MEMORY_BENCH_THREADS";
 
 fn main() {
@@ -47,7 +47,7 @@ fn measure(threads: usize) {
         random ^= random << 13;
         random ^= random >> 7;
         random ^= random << 17;
-        // Most pieces of content are small, few are as large as a chunk can be.
+        // Most buffers are small, and only a few have the maximum chunk size.
         let bytes_max = [4 << 10, 4 << 10, 64 << 10, 1 << 20][read % 4];
         let bytes = 1 + random as usize % bytes_max;
         readers[read % threads].send(bytes).expect("the thread waits");

@@ -32,7 +32,7 @@ use quorumfs_proto::{
 
 /// The number of every session's lease, which never expires.
 const LEASE_NUMBER: u64 = 1;
-/// How long the kernel may keep what is leased.
+/// How long the kernel may cache leased metadata.
 const KERNEL_TIME: Duration = Duration::from_secs(2);
 /// Maximum number of rows freed by one reclaim step.
 const RECLAIM_WORK_MAX: u32 = 1_000;

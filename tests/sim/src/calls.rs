@@ -14,7 +14,7 @@ static LIMIT: Mutex<Option<(Duration, Duration)>> = Mutex::new(None);
 /// Machines that lose power at the moment at which a program is told that its bytes are durable.
 static DOOMED: Mutex<Vec<Machine>> = Mutex::new(Vec::new());
 
-/// Cuts the power of `machines` at the worst moment, or after a second.
+/// Cuts the power of `machines` as soon as the next commit is acknowledged, or after a second.
 pub async fn cut_power_at_next_commit(machines: &[Machine]) {
     DOOMED.lock().extend(machines);
     crate::time::sleep_ms(1_000).await;

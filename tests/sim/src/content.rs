@@ -34,7 +34,7 @@ pub fn of(value: u32, length: usize) -> Bytes {
     bytes.into()
 }
 
-/// Returns the values of the pieces that the file `path` consists of.
+/// Returns the values of the pieces in the file `path`.
 pub fn values_in(path: &str, mut bytes: &[u8]) -> Vec<u32> {
     let mut values = Vec::new();
     while let [value, length, ..] = bytes.as_chunks().0 {

@@ -339,7 +339,8 @@ impl Faults<'_> {
         .await;
     }
 
-    /// The leader is spared, at a moment at which it has all entries: nodes without metadata cannot lead, and elect no node that is behind.
+    /// The leader is spared, and the fault is injected when it has all entries. Nodes without metadata cannot lead, and do not vote
+    /// for a node that is behind.
     async fn rot_majority(&self) {
         let members = self.members();
         both_ways(&self.mounts.machines, &members, cut(), sleep_ms(3_000)).await;

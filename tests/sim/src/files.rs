@@ -53,7 +53,7 @@ impl LeaseHolder for NoKernel {
 }
 
 impl Mount {
-    /// Starts a mount that no fault strikes.
+    /// Starts a mount that is exempt from faults.
     pub async fn new(addresses: Vec<String>, durability: Durability) -> Mount {
         Mount::at_risk(addresses, durability, Risk::new(durability == Durability::Fsync)).await
     }

@@ -27,7 +27,7 @@ pub struct Mounts {
     addresses: Vec<String>,
     is_over: AtomicBool,
     had_full_disks: AtomicBool,
-    /// The risks of all mount processes that each machine has had; the last one is the current one.
+    /// The fault records of each machine's mount processes. The last record belongs to the current process.
     risks: Mutex<BTreeMap<Machine, Vec<&'static Risk>>>,
 }
 

@@ -29,7 +29,7 @@ pub struct Node {
     pub slot: usize,
     pub machine: Machine,
     flags: String,
-    /// SIGTERM for its present process.
+    /// Delivers SIGTERM to the node's current process.
     terminate: Mutex<Arc<Notify>>,
     /// The error with which its last process exited unexpectedly.
     failure: Mutex<Option<anyhow::Error>>,
@@ -137,7 +137,7 @@ impl Nodes {
         self.revive_all();
     }
 
-    /// Starts a member that does not run.
+    /// Starts a member unless it is running.
     pub fn revive(&self, node: &'static Node) {
         if !node.machine.has_process() && self.members().iter().any(|member| member.slot == node.slot) {
             node.start();
@@ -186,7 +186,7 @@ impl Nodes {
             .collect()
     }
 
-    /// Returns the node that says that it leads in the latest term, and that term.
+    /// Returns the node that claims leadership in the latest term, and that term.
     pub async fn leader(&self) -> Option<(&'static Node, u64)> {
         let claim = async |node| {
             let status = self

@@ -21,7 +21,7 @@ pub enum Fault {
     Pause,
     /// A node loses power.
     PowerCut,
-    /// A node reaches nobody.
+    /// A node is partitioned from all other machines.
     Isolation,
     /// The wall clock of a machine is wrong by up to a day.
     ClockJump,
@@ -41,7 +41,7 @@ pub enum Fault {
     Busy,
     SlowDisks,
     FullDisks,
-    /// Disks have little more or less free space than the nodes keep in reserve.
+    /// The free disk space is slightly above or below the reserve that the nodes keep.
     NearlyFullDisks,
     /// A mount is killed, or loses power.
     MountCrash,
@@ -65,7 +65,7 @@ pub enum Fault {
     FlippedBits,
     /// Bits flip in the metadata of a majority, while all are off.
     RottenMajority,
-    /// Three members become five, or five three.
+    /// The cluster grows from three members to five, or shrinks from five to three.
     Members,
 }
 

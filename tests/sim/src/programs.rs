@@ -63,11 +63,11 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
     ];
     all.shuffle(&mut rand::rng());
     if plan.has(Fault::MountLongAway) {
-        // The end of a session matters most to locks.
+        // Session expiry mainly affects the workloads that use locks.
         all.sort_by_key(|program| program.path() != counter::PATH);
     }
     if rand::random_bool(if plan.endangers_queues() { 0.6 } else { 0.15 }) {
-        // The fate of a queue matters most to moves.
+        // Faults that hit a write-back queue mainly affect the moves workload.
         all.sort_by_key(|program| program.path() != moves::PATH);
     }
     all.truncate(count);

@@ -42,7 +42,7 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     assert!(said(&["bench", directory, "--time", "0.1", "--size", "4"]).contains("mkdir"));
     assert_eq!(std::fs::read_dir(mount.directory()).expect("list").count(), 0);
     let bundle = sandbox.path("debug.tar.gz");
-    // It is needed most where something hangs: `df` waits for this mount.
+    // The command is needed most when something hangs, as `df` would on this mount.
     mount.signal(Signal::SIGSTOP);
     said(&["debug", "bundle", bundle.to_str().expect("UTF-8")]);
     mount.signal(Signal::SIGCONT);
@@ -64,7 +64,7 @@ fn the_admin_command_asks_and_changes_a_cluster() {
         1
     );
     cluster.kill(3);
-    // The first node that is named need not be there. The answer is right at once.
+    // The first listed node need not be reachable. The output is correct immediately.
     let alone = cluster.quorumfs(&[1, 2], &["status"]);
     assert!(
         alone.status.code() == Some(2) && text(&alone.stdout).contains("Applications wait"),
@@ -152,7 +152,7 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
     }
     assert_eq!(run("$q rm -r backup/; ls $mnt"), "");
 
-    // Each page that a page names exists.
+    // Every page that another page refers to exists.
     run(
         r#"mkdir man; $q man --dir man; named=$(cat man/* | tr -d '\\' | grep -o 'quorumfs[a-z-]*(1)')
         for page in $named; do test -f "man/${page%(1)}.1"; done"#,

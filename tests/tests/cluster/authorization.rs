@@ -24,8 +24,8 @@ const REQUESTS: [(&str, &str, &str); 12] = [
     ("GET", "/tokens", ""),
 ];
 
-/// Who asks, and which of [`REQUESTS`] are answered (`+`), refused because nothing is shown (`?`), or because it does not
-/// suffice (`-`).
+/// For each caller, which of [`REQUESTS`] are allowed (`+`), rejected for lack of credentials (`?`), or rejected for insufficient
+/// permissions (`-`).
 const TABLE: [(&str, &str); 9] = [
     ("nobody", "++??????????"),
     ("token read", "+++++++-----"),
@@ -118,7 +118,7 @@ fn each_token_and_certificate_permits_what_it_should() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}\n{REQUESTS:#?}");
 
-    // Every node knows the tokens; a revoked one is refused, and a node's own is for that node alone.
+    // Every node knows the tokens. A revoked token is rejected, and a node's own token is valid only on that node.
     cluster.wait_at_rest();
     let tokens: Vec<Token> = cluster.http(2).get("/tokens").expect(&[200]).json();
     assert_eq!(tokens.len(), 5);
@@ -156,7 +156,7 @@ fn each_token_and_certificate_permits_what_it_should() {
     let pair = cookie.split(';').next().expect("a cookie begins with its value");
     stranger.get_with("/status", ("cookie", pair)).expect(&[200]);
 
-    // Who forgets https:// is told.
+    // A client that forgets https:// gets an explanation.
     let plain = Http::new(own.address()).get("/status").expect(&[400]);
     assert!(plain.text().contains("begin with https://"));
 }

@@ -8,7 +8,7 @@ use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::healing::{ask, number};
 use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 
-/// Waits until the command says `sentence` of a node, and looks whether all its endpoints say that nothing can be written.
+/// Waits until the command prints `sentence` for a node, and checks that all of the node's endpoints report it as not writable.
 #[track_caller]
 fn assert_stopped(cluster: &Cluster<'_>, slot: usize, sentence: &str) {
     assert_eq!(cluster.wait_status(slot, sentence).0, 2);
@@ -59,7 +59,7 @@ fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
 
     lost.iter().for_each(|slot| cluster.start_node(*slot));
     browser.wait_text("5 of 5 nodes are reachable; the cluster can lose 2 nodes.");
-    // A removal that has not taken effect ends with its leader.
+    // A pending removal is lost when the leader changes.
     wait_for("two nodes are removed", HANG, || {
         cluster.http(1).post("/membership/remove", r#"{"slots": [4, 5]}"#);
         cluster.membership(1).is_ok_and(|members| members.len() == 3)
@@ -102,7 +102,7 @@ fn recover_writes_nothing_without_consent_and_keeps_the_owner() {
     recover(&["--accept-loss"]);
     assert_eq!(shell(&format!("find '{}' -uid 0 -o -gid 0", data.display())), "");
 
-    // That user may not get to where the program was built.
+    // That user may lack access to the build directory.
     let program = sandbox.path("quorumfs-node");
     std::fs::copy(binary("quorumfs-node"), &program).expect("copy");
     let mut service = cluster.command_of(&program, 1);

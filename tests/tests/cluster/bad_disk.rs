@@ -44,7 +44,7 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
     eprintln!("full after {} MiB: {error}", (kept * FILE_BYTES) >> 20);
     assert_eq!(error.raw_os_error(), Some(libc::ENOSPC), "{error}");
     assert!(kept >= 20, "full after {kept} files of 8 MiB on a disk of 1 GiB");
-    // By REST it is an answer too: 507 Insufficient Storage.
+    // REST also returns a proper error: 507 Insufficient Storage.
     cluster
         .http(2)
         .post("/upload/too-much", vec![1; FILE_BYTES as usize])
@@ -60,7 +60,7 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
         let name = format!("file-{number}");
         Content::new(number, FILE_BYTES).assert_equals(posix::open_uncached(&at(number)), &name);
     }
-    // Every node says so, whichever leads.
+    // Every node reports the lack of space, whichever is the leader.
     for slot in cluster.slots() {
         wait_for(
             &format!("node {slot} says that nothing can be written"),
@@ -71,7 +71,7 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
             },
         );
     }
-    // Whatever the failed write left may go too. Who comes anew can delete as well.
+    // The remains of the failed write can be deleted too. A new client can also delete.
     let _ = fs::remove_file(at(kept));
     let newcomer = cluster.mount();
     for number in 0..kept / 2 {
@@ -110,7 +110,7 @@ fn one_full_disk_stops_nobody_and_is_made_whole_when_it_has_room() {
         .data_directory(3, sandbox.small_disk("disk", 512))
         .start();
     let mount = cluster.mount();
-    // More than it has room for.
+    // Write more data than the node has space for.
     for number in 0..80u64 {
         write_synced(&mount.path(format!("{number}")), number, 8 << 20).expect("the others have room");
     }
@@ -134,7 +134,7 @@ fn one_full_disk_stops_nobody_and_is_made_whole_when_it_has_room() {
 fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() {
     const LARGE_BYTES: u64 = 8 << 20;
     const LARGE_FILES: u64 = 48;
-    // What rides inside commands: twice what waited in memory once, and more than the log has room for.
+    // These files are inlined in commands. They total twice the former in-memory backlog, and more than the log has space for.
     const SMALL_BYTES: u64 = 32 << 10;
     const SMALL_FILES: u64 = 6_000;
     const WRITERS: u64 = 4;
@@ -163,7 +163,7 @@ fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() 
     };
     write_small(0, SMALL_FILES / 2);
     assert!(cluster.ended(3).is_none(), "{}", cluster.log(3));
-    // What only its log has it finds again.
+    // After a restart, the node recovers the data that exists only in its log.
     cluster.restart(3);
     write_small(SMALL_FILES / 2, SMALL_FILES);
     let missing = wait_until("the disk was full", HANG, || {
@@ -177,7 +177,7 @@ fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() 
     for number in 1..LARGE_FILES {
         fs::remove_file(large(number)).expect("deleting works");
     }
-    // Nobody helps. What is removed is kept until the session of the node that was killed has ended.
+    // The node recovers without intervention. Removed files are kept until the killed node's session has ended.
     wait_for("what is left is held by all", Duration::from_secs(150), || {
         cluster.slots().all(|slot| {
             cluster
@@ -266,7 +266,7 @@ fn a_node_starts_with_unreadable_sectors_and_fetches_what_they_held() {
     let files = upload(&cluster, 1, "sectors", (0..12).map(|_| 2 << 20), &mut random);
     cluster.wait_at_rest();
     let incarnation = cluster.status(SLOT).expect("status").node.incarnation;
-    // A segment has its footer when it is opened again.
+    // A segment gets its footer when it is reopened.
     cluster.kill(SLOT);
     let healthy = time_to_start(&cluster, SLOT);
     cluster.wait_at_rest();

@@ -12,7 +12,7 @@ use quorumfs_tests::mount::is_mounted;
 use quorumfs_tests::process::{ManagedProcess, read_log};
 use quorumfs_tests::{Cluster, Sandbox};
 
-/// Runs `command`, which must fail soon. Answers what it said.
+/// Runs `command`, which must fail soon. Returns its output.
 #[track_caller]
 fn fails(sandbox: &Sandbox, what: &str, command: Command) -> String {
     let log = sandbox.log_path(&what.replace(' ', "-"));
@@ -58,7 +58,8 @@ fn node_flags_that_cannot_be_are_named() {
     assert_says(&said, &["--bogus"]);
     let members = cluster.members();
     let http = cluster.http(1).address();
-    // One invalid setting shows that the program tells of them; the words for each are tested in `node/core/src/config`.
+    // One invalid setting is enough to show that the binary reports them. The individual messages are tested in
+    // `node/core/src/config`.
     let mut command = Command::new(binary("quorumfs-node"));
     command
         .args(["--slot", "4", "--members", &members, "--http", http, "--data"])
@@ -99,7 +100,7 @@ fn a_data_folder_is_used_by_its_own_slot_and_by_one_process_only() {
     let sandbox = Sandbox::light("bad-slot");
     let cluster = Cluster::start_for_faults(&sandbox);
     cluster.kill(3);
-    // Slot 3 with the folder of slot 2, which runs; then with that of slot 2 when it does not run.
+    // Start slot 3 with the data directory of slot 2, first while node 2 is running and then while it is stopped.
     let mut command = Command::new(binary("quorumfs-node"));
     let members = cluster.members();
     let arguments = [
@@ -133,7 +134,7 @@ fn mount_points_that_cannot_be_are_named() {
         command.arg(members).arg(place);
         command
     };
-    // Told before the cluster is looked for: nobody answers at this address.
+    // The error is reported before any attempt to connect: nothing listens at this address.
     let nobody = sandbox.address();
     let hopeless = |place: &Path| with(mount_of(&nobody, place), &["-o", "mount-timeout=3"]);
     let missing = sandbox.path("missing");

@@ -16,10 +16,10 @@ use quorumfs_tests::process::ManagedProcess;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 use serde_json::Value;
 
-/// Probes this often, tests of what is found need not wait long.
+/// Frequent probes keep the detection time short.
 const QUICK: [&str; 2] = ["--probe-interval-ms", "300"];
 
-/// A real NTP server at `port` of loopback, which says that its own clock is right and touches no clock.
+/// Starts a real NTP server on loopback at `port`. It claims to be synchronized, and never adjusts the system clock.
 fn chrony(sandbox: &Sandbox, port: u16) -> ManagedProcess {
     if Command::new("chronyd").arg("--version").output().is_err() {
         shell("apt-get update -qq && apt-get install -y -qq chrony >/dev/null 2>&1");
@@ -37,7 +37,7 @@ fn chrony(sandbox: &Sandbox, port: u16) -> ManagedProcess {
     ManagedProcess::start("chronyd", command, &sandbox.log_path("chronyd"))
 }
 
-/// An NTP server at `port` of loopback whose clock is `ahead` of this machine's. Ends when dropped.
+/// An NTP server on loopback at `port` whose clock is `ahead` of this machine's. It stops when dropped.
 struct WrongServer(Arc<AtomicBool>);
 
 impl WrongServer {
@@ -67,7 +67,7 @@ impl Drop for WrongServer {
     }
 }
 
-/// Stratum 1, no leap, version 4: all is well, but for the time.
+/// Returns a reply that is valid (stratum 1, no leap second, version 4) except for its time.
 fn wrong_reply(question: &[u8; 48], ahead: Duration) -> [u8; 48] {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970") + ahead;
     let fraction = (u64::from(now.subsec_nanos()) << 32) / 1_000_000_000;
@@ -95,7 +95,7 @@ fn clocks_are_compared_with_ntp_servers_right_wrong_and_none() {
             });
         }
     };
-    // Nobody answers: it is told, and everything works.
+    // No NTP server responds. The node reports this and keeps working.
     all_are("unsynchronized");
     wait_for("it is named in health", HANG, || {
         let problems = texts(&health(&cluster, 1)["clock_problems"]);
@@ -126,7 +126,7 @@ fn clocks_are_compared_with_ntp_servers_right_wrong_and_none() {
         number("offset_us").abs() <= number("uncertainty_us") + 1_000,
         "{report}"
     );
-    // A busy machine delays single answers.
+    // A busy machine delays individual responses.
     wait_for("an answer comes quickly", HANG, || {
         let report = clock(1);
         ["delay_us", "uncertainty_us"]
@@ -135,7 +135,7 @@ fn clocks_are_compared_with_ntp_servers_right_wrong_and_none() {
     });
     wait_healthy(&cluster, HANG);
 
-    // It ends; another answers in its place, and is wrong.
+    // Replace the server with one that has the wrong time.
     chronyd.kill();
     let wrong = WrongServer::start(port, Duration::from_secs(5));
     all_are("skewed");
@@ -152,7 +152,7 @@ fn clocks_are_compared_with_ntp_servers_right_wrong_and_none() {
         };
         report["healthy"] == false && cluster.slots().all(named)
     });
-    // Some rounds more: it is told once, not in every round.
+    // Wait a few more rounds, to check that the problem is logged only once.
     let rounds = clock(1)["rounds"].as_u64().expect("a count");
     wait_for("more rounds", HANG, || {
         clock(1)["rounds"].as_u64() > Some(rounds + 3)
@@ -172,7 +172,7 @@ fn clocks_are_compared_with_ntp_servers_right_wrong_and_none() {
     }
 }
 
-/// libfaketime, which shows a process another time than the machine's.
+/// Finds libfaketime, which shows a process a time different from the machine's.
 fn faketime_library() -> String {
     let find = || {
         let folders = fs::read_dir("/usr/lib").ok()?.flatten();

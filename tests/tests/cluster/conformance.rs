@@ -8,11 +8,11 @@ use quorumfs_tests::environment::tool;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Random, Sandbox};
 
-/// Cases of pjdfstest that fail, each with its reason. One that passes must be taken from the list.
+/// The pjdfstest cases that are expected to fail, each with its reason. A case that passes must be removed from the list.
 const KNOWN_FAILURES: &[(&str, &str)] = &[];
 
-/// What pjdfstest is told: all optional features but birth time, which FUSE does not carry; a nap longer than the
-/// granularity of our timestamps, which is a nanosecond.
+/// The pjdfstest configuration: the optional features to test, which do not include birth time, and a nap that is longer than the
+/// timestamp granularity of one nanosecond.
 const PJDFSTEST_CONFIGURATION: &str = r#"
 [features]
 posix_fallocate = {}
@@ -26,10 +26,10 @@ allow_remount = false
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
-/// fsx' own weights leave out what a filesystem gets wrong most easily.
+/// The default weights of fsx omit the operations that a filesystem most easily gets wrong.
 const FSX_CONFIGURATION: &str = "[weights]\ncopy_file_range = 1\nposix_fallocate = 1\npunch_hole = 1\n";
 
-/// Most leaders that die under one run of fsx.
+/// Maximum number of leaders that are killed during one run of fsx.
 const LEADERS_KILLED: usize = 20;
 
 #[test]
@@ -42,8 +42,8 @@ fn pjdfstest_finds_nothing_new_with_durability_fsync() {
     pjdfstest("pjf", Some("durability=fsync"));
 }
 
-/// Runs the suite on a mount with these options. `label` is short, since a socket's path may have 107 bytes, and the suite's
-/// own names are long.
+/// Runs the suite on a mount with these options. `label` is short, since a socket's path is limited to 107 bytes, and the suite's own
+/// names are long.
 fn pjdfstest(label: &str, options: Option<&str>) {
     let Some(program) = tool("pjdfstest") else { return };
     let sandbox = Sandbox::heavy(label);
@@ -116,8 +116,8 @@ fn fsx_finds_nothing() {
             .arg(mount.path(&name));
         let output = std::thread::scope(|scope| {
             let running = scope.spawn(|| command.output().expect("run fsx"));
-            // The last time leaders come and go, each after the mount has worked with the one before: on a busy machine fsx
-            // would otherwise never end.
+            // In the last run, leaders are killed repeatedly, but only after the mount has made progress with each. Otherwise fsx
+            // would never finish on a busy machine.
             for _ in 0..if round == 2 { LEADERS_KILLED } else { 0 } {
                 if running.is_finished() {
                     break;

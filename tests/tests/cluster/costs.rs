@@ -13,15 +13,15 @@ use serde_json::Value;
 
 /// Commands in one measurement.
 const COMMANDS: u64 = 500;
-/// Measurements, of which the cheapest counts: what else the processes do meanwhile can only add to one.
+/// The number of measurements. The cheapest one counts, because background work can only add to the cost.
 const ROUNDS: usize = 4;
-/// Calls and entries that there are in a second without any command, at most.
+/// Maximum number of calls and log entries per second in an idle cluster.
 const OTHERS_PER_S: u64 = 2;
-/// Most waits of all threads for one command. Three nodes and a mount need 12 to 13; a thread that writes the log, as there
-/// was one on each node, adds 10.
+/// Maximum number of voluntary context switches per command, over all threads. Three nodes and a mount need 12 to 13. A separate log
+/// writer thread on each node would add 10.
 const WAITS_MAX: f64 = 16.0;
 
-/// Calls of mounts that the nodes have answered, of a kind or of all.
+/// Returns the number of calls from mounts that the nodes have handled, of one kind or of all kinds.
 fn calls(cluster: &Cluster<'_>, kind: Option<&str>) -> u64 {
     let is_meant = |row: &&Value| row["origin"] == "mount" && kind.is_none_or(|kind| row["kind"] == kind);
     let rows = cluster.operations();
@@ -56,7 +56,7 @@ fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
         eprintln!(
             "measured: one mkdir: {made:.2} calls, {logged:.2} entries, {waits:.1} waits, {cpu_us:.0} µs of processor time"
         );
-        // The sessions' keep-alives and the cluster's own entries are few, but a slow machine gives them time.
+        // The sessions' keep-alives and the cluster's own entries are few, but a slow machine accumulates more of them.
         let most = 1.1 + each(OTHERS_PER_S * start.elapsed().as_secs());
         assert!((1.0..most).contains(&made), "{made} calls");
         assert!((1.0..most).contains(&logged), "{logged} entries");
@@ -116,7 +116,7 @@ fn the_removal_of_a_tree_takes_fewer_entries_than_it_has_branches() {
 
 #[test]
 fn content_on_a_local_disk_is_not_sent_again_to_the_next_mount() {
-    // Small files: of larger ones a mount reads the nodes' own files, if they are on its machine.
+    // The files are small, because a mount reads larger ones directly from the disk of a node on the same machine.
     const FILES: usize = 20;
     const BYTES: usize = 50_000;
     let sandbox = Sandbox::light("costs-disk-cache");

@@ -141,7 +141,7 @@ fn p5_a_new_leader_waits_for_mounts_that_know_what_an_fsync_has_changed() {
     file.sync_all().expect("fsync");
     fs::create_dir(mount.path("names")).expect("mkdir");
     let leader = cluster.leader();
-    // The next names are held back under a lease of this leader, the size is known to the other mount.
+    // The next creations are deferred under a lease from this leader, and the other mount has cached the size.
     File::create(mount.path("names/first")).expect("create");
     let known = fs::metadata(other.path("shared")).expect("stat");
     assert_eq!(known.len(), 3);
@@ -187,7 +187,7 @@ fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
     // The others may be committed by now. This close is not.
     known.write_all_at(b"y", 0).expect("write");
     drop(known);
-    // The second one begins when all that was under way has been waited for as long as a call may take.
+    // The second fsync starts after all requests in flight have already exceeded the call timeout.
     for _ in 0..2 {
         let error = directory.sync_all().expect_err("there is no quorum");
         assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");

@@ -15,8 +15,8 @@ fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
     /// Whether the followers are restarted instead of paused, for how many seconds, and whether the holder is paused meanwhile too.
     /// The first outage is longer than a read lease, and the others are longer than the eviction time.
     const OUTAGES: [(bool, u64, bool); 3] = [(true, 3, false), (false, 16, false), (false, 16, true)];
-    /// The holder resumes this long after the quorum, so that it cannot win by being faster than the other mount. It is more than
-    /// the 2 s after which a holder is evicted whose process has ended.
+    /// The holder resumes this long after the quorum, so that it cannot win by being faster than the other mount. This exceeds the
+    /// eviction time of 2 s for a holder whose process has exited.
     const HEAD_START: Duration = Duration::from_secs(6);
     const FILES: usize = 40;
     let sandbox = Sandbox::light("deferred-quorum");

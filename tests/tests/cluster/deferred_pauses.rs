@@ -300,7 +300,7 @@ const CONFLICTS: [(&str, Conflict); 6] = [
     ("create", create_a_file_that_both_create),
 ];
 
-/// Runs all conflicts at once, each until it has had the outcome that `pause` is meant to test.
+/// Runs all conflicts concurrently, each until it has had the outcome that `pause` is meant to test.
 fn run_conflicts(cluster: &Cluster<'_>, other: &Mount, pause: Pause) {
     let run = |name: &str, conflict: Conflict| {
         for attempt in 0..ATTEMPTS_MAX {

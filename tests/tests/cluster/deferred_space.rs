@@ -45,7 +45,7 @@ fn compress_until_full(mount: &Mount, exhaust_space: impl FnOnce() + Send) {
         scope.spawn(exhaust_space);
         (20..FILES).try_for_each(compress)
     });
-    // The queue meets the full disks before the test frees them.
+    // Let the queued commits hit the full disks before the test frees space.
     let synced = sync_directory(&mount.path("logs"));
     eprintln!("compressing ended with {compressed:?}, and fsync with {synced:?}");
     if let Err(error) = compressed {

@@ -5,7 +5,7 @@
 
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
-/// What was done in a mount of that cluster.
+/// The commands that were run in a mount of that cluster.
 const MADE_BY: &str = r#"
 mkdir -p directory/sub
 echo "a small file" >directory/small
@@ -19,7 +19,7 @@ for i in $(seq 40); do echo $i >directory/sub/$i; done
 touch -d '1969-07-20 20:17:40.5 UTC' directory/sub
 "#;
 
-/// What a tree has: names, kinds, modes, owners, links, content, attributes.
+/// A script that describes a tree: names, kinds, modes, owners, links, content, attributes.
 const DESCRIBE: &str = r#"
 find . -mindepth 1 -printf '%P %y %m %U:%G %n %l\n' | sort
 find . -type f | sort | xargs sha256sum
@@ -48,7 +48,7 @@ fn the_files_of_earlier_versions_are_there() {
             archive.display(),
             folder.display()
         ));
-        // The node also has another address than before.
+        // The node's address has also changed.
         let cluster = Cluster::builder(&sandbox)
             .nodes(1)
             .name(&version)

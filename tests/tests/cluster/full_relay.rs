@@ -11,7 +11,7 @@ use quorumfs_tests::{Cluster, Random, Sandbox};
 
 /// More than fit into the segments that a node has allocated in advance.
 const FILES: u64 = 28;
-/// Several chunks at once, so that they travel along chains.
+/// Several chunks in flight together, so that they travel along chains.
 const FILE_BYTES: usize = 8 << 20;
 const DELAY_MAX: Duration = Duration::from_secs(10);
 

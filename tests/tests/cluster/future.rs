@@ -14,10 +14,10 @@ use redb::ReadableTable as _;
 
 const LATER: u8 = 99;
 
-/// Changes a data folder.
+/// Changes a data directory.
 type Change = fn(&Path);
 
-/// What the refusal says of each format, and how a folder gets the later version of it.
+/// For each format, the expected error text and a function that gives a data directory a newer version of the format.
 const FORMATS: [(&str, Change); 8] = [
     ("directory version 99", |data| {
         fs::write(
@@ -122,7 +122,7 @@ fn a_folder_from_the_future_is_refused_and_unchanged() {
         .post("/upload/file", vec![7; 100_000])
         .expect(&[201]);
     cluster.wait_at_rest();
-    // Killed, so that each store has something to tidy. The others live, so that it could be rebuilt from them.
+    // Kill the node, so that each store has recovery work to do. The other nodes stay up, so a rebuild from them would be possible.
     let incarnation = cluster.status(3).expect("status").node.incarnation;
     cluster.kill(3);
     let (data, kept) = (cluster.data_directory(3), sandbox.path("kept"));

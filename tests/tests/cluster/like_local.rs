@@ -12,9 +12,9 @@ use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Random, Sandbox, posix};
 
 const STEPS: usize = 4000;
-/// Files that are kept open.
+/// Maximum number of files that are kept open.
 const HELD_MAX: usize = 6;
-/// So few names that calls meet each other.
+/// There are few paths, so that calls often affect the same files.
 const PATHS: [&str; 9] = ["a", "b", "c", "a/a", "a/b", "b/a", "b/c", "a/b/a", "a/b/c"];
 
 /// A file that is open on a mount, and its twin on the local filesystem.
@@ -23,8 +23,8 @@ struct Held {
     path: &'static str,
     here: File,
     local: File,
-    /// Whether the other mount has written to the file since. Then an open file need not show the new bytes (close-to-open),
-    /// only how many there are.
+    /// Whether the other mount has written to the file since it was opened. If so, this handle must show the new size, but need not
+    /// show the new data (close-to-open).
     is_stale: bool,
 }
 
@@ -36,7 +36,7 @@ impl Held {
     }
 }
 
-/// One call, with everything that was left to chance.
+/// One call, with all its randomly chosen arguments.
 #[derive(Clone, Debug)]
 enum Call {
     Write {
@@ -110,7 +110,7 @@ enum Call {
 fn call(random: &mut Random) -> Call {
     let at = PATHS[random.below(PATHS.len() as u64) as usize];
     let other = PATHS[random.below(PATHS.len() as u64) as usize];
-    // Small content rides in commands, larger is put as chunks.
+    // Small writes are inlined in commands, and larger ones are stored as chunks.
     let length = [200, 5000, 70_000][random.below(3) as usize];
     let (offset, length) = (random.below(150_000), random.below(length) as usize + 1);
     match random.below(28) {
@@ -165,7 +165,7 @@ fn call(random: &mut Random) -> Call {
     }
 }
 
-/// What a program learns from a call.
+/// The result of a call, as an application sees it.
 fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
     let path = |at: &str| root.join(at);
     let existing = |at: &str| OpenOptions::new().write(true).open(path(at));
@@ -213,7 +213,7 @@ fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
             fs::set_permissions(path(at), Permissions::from_mode(*mode)).map(nothing)
         }
         Call::SetXattr { at, value } => {
-            // Symbolic links have no attributes of users.
+            // Symbolic links cannot have `user.*` extended attributes.
             fs::metadata(path(at))?;
             posix::set_xattr(&path(at), "trusted.x", value, 0).map(nothing)
         }
@@ -233,7 +233,7 @@ fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The last calls, for people who look for the cause of a failure.
+/// The most recent calls, for diagnosing a failure.
 #[derive(Default)]
 struct Trace {
     lines: VecDeque<String>,
@@ -241,7 +241,7 @@ struct Trace {
 }
 
 impl Trace {
-    /// Compares what two calls said: the same bytes or the same error.
+    /// Asserts that two calls returned the same bytes or the same error.
     fn compare(&mut self, what: impl Debug, here: io::Result<Vec<u8>>, local: io::Result<Vec<u8>>) {
         const SHOWN_MAX: usize = 40;
         let told = |answer: &io::Result<Vec<u8>>| match answer {
@@ -353,7 +353,7 @@ fn p5_two_mounts_behave_like_one_local_directory_while_leaders_are_killed() {
             2 if !held.is_empty() => {
                 let file = &held[random.below(held.len() as u64) as usize];
                 let read = |from: &File| {
-                    // The size first: the kernel asks for it, but a descriptor that can write learns it with the next call.
+                    // Query the size first. The kernel requests it, but a writable descriptor learns it only with the next call.
                     let mut bytes = vec![0; from.metadata()?.len() as usize];
                     from.read_exact_at(&mut bytes, 0)?;
                     if file.is_stale {

@@ -69,7 +69,7 @@ fn metrics_prometheus_reads_them() {
     monitoring_names_what_there_is(&samples);
 }
 
-/// The alerts do what they should, and they and the board name metrics of the node.
+/// Checks that the alert rules work, and that they and the dashboard refer only to metrics that the node exports.
 fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/package/monitoring");
     promtool(&["test", "rules", "alerts.test.yml"], &folder, "");
@@ -85,8 +85,8 @@ fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
     }
 }
 
-/// A strict reader of the exposition format: every sample belongs to a family that was announced with HELP and TYPE,
-/// names and labels are well formed, no sample is twice, buckets rise to their count.
+/// Parses the exposition format strictly: every sample belongs to a family declared with HELP and TYPE, names and labels are well
+/// formed, no sample is duplicated, and histogram buckets increase up to the total count.
 fn parse(text: &str) -> Vec<(String, f64)> {
     let is_name = |name: &str| {
         name.starts_with("quorumfs_") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
@@ -195,7 +195,7 @@ fn metrics_of_a_mount_are_told_by_it_and_by_the_leader() {
     for row in told["verbs"].as_array().expect("a list") {
         assert_in_order(&row["latency"], &row["verb"].to_string());
     }
-    // Not listed, so that `cp -a` and tar do not take it along.
+    // Not listed, so that `cp -a` and tar do not copy it.
     let listed = posix::list_xattrs(mount.directory()).expect("listxattr");
     assert!(listed.is_empty(), "{listed:?}");
 

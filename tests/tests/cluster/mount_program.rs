@@ -133,7 +133,7 @@ fn sigterm_and_sigint_flush_and_unmount() {
     let cluster = Cluster::start(&sandbox);
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let mut mount = cluster.mount();
-        // Dirty bytes of a file that is still open: the worst moment.
+        // The worst case: a file is still open and has dirty data.
         let mut file = File::create(mount.path(format!("{signal}"))).expect("create");
         file.write_all(&vec![9; 3_000_000]).expect("write");
         mount.signal(signal);
@@ -157,7 +157,7 @@ fn a_mount_that_reaches_no_cluster_says_what_it_waits_for_and_ends() {
     let cluster = Cluster::start(&sandbox);
     let mount = binary("quorumfs-mount");
     let place = sandbox.make_directory("nothing");
-    // The port of REST, as somebody may mean it, and one where nobody listens.
+    // Try the REST port, which a user may give by mistake, and a port on which nothing listens.
     let (rest, nobody) = (cluster.http(1).address(), sandbox.address());
     let error = shell_fails(&format!(
         "'{}' -o mount-timeout=3 '{rest},{nobody}' '{}'",

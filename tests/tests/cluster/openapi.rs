@@ -6,17 +6,17 @@ use std::process::Command;
 use quorumfs_tests::environment::tool;
 use quorumfs_tests::{Cluster, Random, Sandbox};
 
-/// Statuses that tell a fault of the server, but for those that the document explains: a method that is not served (501),
-/// a node or leader that does not answer (503), a full disk (507).
+/// The statuses that indicate a server bug. The documented ones are excluded: an unsupported method (501), an unreachable node or
+/// leader (503), and a full disk (507).
 const CONFIGURATION: &str = r#"
 [checks.not_a_server_error]
 expected-statuses = ["2xx", "3xx", "4xx", 501, 503, 507]
 "#;
-/// What an answer must be. (Not that every request outside the schema is refused: a query parameter too many does no
-/// harm.)
+/// The checks applied to each response. Requests outside the schema need not be rejected, because an extra query parameter is
+/// harmless.
 const CHECKS: &str =
     "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
-/// Seconds of made-up requests.
+/// How long to send generated requests, in seconds.
 const LIMIT_S: &str = "60";
 
 #[test]
@@ -82,7 +82,7 @@ fn made_up_requests_are_answered_as_the_document_says() {
         }
     };
     let seed = random.number() % (1 << 32);
-    // Taking out members that chance names would leave nothing to ask the rest of.
+    // Removing random members would leave no cluster for the remaining requests.
     run(&["--exclude-path", "/membership/remove"], seed);
     cluster.wait_at_rest();
     run(

@@ -47,7 +47,7 @@ fn p2_every_node_holds_every_named_chunk_and_any_two_serve_everything() {
         "nodes disagree on what is named: {named:?}"
     );
     for lost in cluster.slots() {
-        // Its folder is put aside, as good as deleted; and put back for the next turn.
+        // Move the node's directory away to simulate its deletion, and restore it for the next round.
         cluster.kill(lost);
         let (folder, aside) = (cluster.data_directory(lost), sandbox.path("aside"));
         fs::rename(folder, &aside).expect("put the data folder aside");
@@ -71,7 +71,7 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
         .post("/upload/file", content.clone())
         .expect(&[201]);
     cluster.wait_at_rest();
-    // Two of three copies are damaged, in different blocks of the same chunk, in the first and the last byte too.
+    // Corrupt two of three replicas in different blocks of the same chunk, including the first and the last byte.
     let bad = [1usize, 2];
     let offsets = [vec![0usize, (1 << 20) + 5000], vec![300_000, (3 << 20) - 1]];
     for (slot, offsets) in bad.iter().zip(&offsets) {
@@ -100,7 +100,7 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
     for slot in bad {
         cluster.wait_log(slot, "a replica failed its check", HANG);
     }
-    // Repaired: the two can serve it without the one that was always good.
+    // After the repair, those two nodes can serve the file without the node whose replica was always intact.
     wait_for("the bad copies are replaced", Duration::from_secs(90), || {
         bad.iter().all(|slot| {
             cluster
@@ -127,7 +127,7 @@ fn p3_when_every_copy_is_corrupt_reading_fails_and_says_so() {
         .post("/upload/file", content.clone())
         .expect(&[201]);
     cluster.wait_at_rest();
-    // All at once: what is damaged while another copy is good is repaired.
+    // Corrupt all replicas together, because a corrupt replica is repaired as long as another is intact.
     let mut places = Vec::new();
     for slot in cluster.slots() {
         let copies = find_bytes(cluster.data_directory(slot), &content[8192..12288]);
@@ -148,7 +148,7 @@ fn p3_when_every_copy_is_corrupt_reading_fails_and_says_so() {
             },
         );
     }
-    // What is whole can still be read.
+    // Intact data can still be read.
     fs::write(mount.path("other"), "whole").expect("write");
     assert_eq!(fs::read(mount.path("other")).expect("read"), b"whole");
 }

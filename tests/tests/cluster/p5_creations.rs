@@ -13,7 +13,7 @@ use quorumfs_tests::{Cluster, Random, Sandbox};
 #[test]
 fn p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed() {
     const FILES: usize = 400;
-    /// Files that one mount creates before the other: long enough for it to hold back names.
+    /// The number of files that one mount creates before the other's turn: enough for it to start deferring creations.
     const RUN: usize = 10;
     let sandbox = Sandbox::light("p5-exclusive");
     let cluster = Cluster::start_for_faults(&sandbox);
@@ -30,7 +30,7 @@ fn p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed()
                     wait_for("the other mount comes as far", Duration::from_secs(60), || {
                         begun[1 - which].load(Ordering::Relaxed) >= file
                     });
-                    // The one that begins alternates.
+                    // The mounts take turns at going first.
                     if file / RUN % 2 != which {
                         std::thread::sleep(Duration::from_millis(3));
                     }
@@ -80,7 +80,7 @@ fn p5_a_directory_is_not_removed_with_what_another_mount_makes_in_it() {
         fs::create_dir_all(one.join("from")).expect("mkdir");
         fs::create_dir(one.join("to")).expect("mkdir");
         fs::metadata(other.join("to")).expect("stat");
-        // The mount holds back names there from now on.
+        // The mount defers creations there from now on.
         for name in ["a", "b"] {
             File::create(one.join("to").join(name)).expect("create");
             fs::remove_file(one.join("to").join(name)).expect("unlink");
@@ -91,7 +91,7 @@ fn p5_a_directory_is_not_removed_with_what_another_mount_makes_in_it() {
         let is_made = std::thread::scope(|scope| {
             scope.spawn(|| {
                 std::thread::sleep(pauses[0]);
-                // Refused if the other mount has removed the target, or something is in it.
+                // This fails if the other mount has removed the target, or the target is not empty.
                 let _ = fs::rename(one.join("from"), one.join("to"));
             });
             scope.spawn(|| {

@@ -19,7 +19,7 @@ fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
     for (held, _) in &files {
         try_lock(held).expect("nobody has it");
     }
-    // The cluster knows this one, and only the mount knows the other.
+    // The cluster knows about this lock, whereas only the mount knows about the other.
     assert_eq!(errno(try_lock(&files[1].1)), libc::EAGAIN);
     cluster.restart(cluster.leader());
     for (_, wanted) in &files {

@@ -14,15 +14,15 @@ use quorumfs_tests::slow_link::SlowLink;
 use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, scaled, shell};
 
-/// Between two failures, as long as the promise says.
+/// The interval between two failures, as stated in the guarantee.
 const APART: Duration = Duration::from_secs(10);
 
-/// Works in the mount as users do, in three ways at once, while `fail` breaks things; each way checks its results as
-/// it goes and once more in the end. A command that fails, or only prints an error, fails the test.
+/// Runs three realistic workloads concurrently in the mount while `fail` injects faults. Each checks its results as it runs and again
+/// at the end. A command that fails, or merely prints an error, fails the test.
 fn work_while(sandbox: &Sandbox, mount: &Mount, random: &mut Random, fail: impl FnOnce()) {
     let original = sandbox.path("original");
     tree::make(&original, TreeSize::SMALL, random);
-    // tar leaves sockets out and says so.
+    // tar skips sockets with a warning.
     fs::remove_file(original.join("oddities/special-socket")).expect("remove the socket");
     let archive = sandbox.path("tree.tar");
     shell(&format!(
@@ -158,7 +158,7 @@ fn p6_with_a_timeout_calls_fail_in_time_and_work_again_later() {
     cluster.start_all();
     cluster.wait_ready();
     wait_for("the mount recovers by itself", HANG, || {
-        // An attempt that timed out may have made it.
+        // An attempt that timed out may have taken effect.
         fs::create_dir_all(mount.path("after")).is_ok()
     });
     mount.unmount();
@@ -178,8 +178,7 @@ fn p6_a_timeout_does_not_end_a_write_that_makes_progress_over_a_slow_link() {
     assert!(fs::read(other.path("large")).expect("read") == content);
 }
 
-/// What timed out must not come back: a program that was told of the failure and wrote the file anew keeps what it
-/// wrote.
+/// A call that timed out must not take effect later. An application that saw the error and rewrote the file must keep its new data.
 #[test]
 fn p6_what_timed_out_never_replaces_what_was_acknowledged_later() {
     const ROUNDS: usize = 4;
@@ -189,7 +188,7 @@ fn p6_what_timed_out_never_replaces_what_was_acknowledged_later() {
     let (overwritten, cut, moved) = (mount.path("overwritten"), mount.path("cut"), mount.path("moved"));
     for round in 0..ROUNDS {
         let spare = mount.path("spare");
-        // On a busy machine two seconds can be too few even now.
+        // On a busy machine two seconds can be too short even now.
         for path in [&overwritten, &cut, &moved, &spare] {
             wait_for("the mount works", HANG, || fs::write(path, "before").is_ok());
         }
@@ -198,7 +197,7 @@ fn p6_what_timed_out_never_replaces_what_was_acknowledged_later() {
             cluster.kill(*slot);
         }
         std::thread::scope(|scope| {
-            // One MiB of old bytes, a truncation, and a replacement of a name, all in vain.
+            // A write of one MiB of old data, a truncation and a replacement of a name all fail.
             scope.spawn(|| {
                 let old = vec![b'o'; 1 << 20];
                 assert!(
@@ -232,7 +231,7 @@ fn p6_what_timed_out_never_replaces_what_was_acknowledged_later() {
     mount.unmount();
 }
 
-/// Writes over what is there, and cuts behind it only then.
+/// Overwrites the existing data, and only then truncates the file to the new length.
 fn write_and_sync(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new()
         .create(true)

@@ -14,14 +14,14 @@ use quorumfs_tests::mount::is_mounted;
 use quorumfs_tests::process::spawn;
 use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 
-/// A shell script and what it starts, in a process group of its own.
+/// A shell script and its child processes, in their own process group.
 struct Program {
     what: &'static str,
     child: Child,
 }
 
 impl Program {
-    /// Runs `script` in the folder `at`.
+    /// Runs `script` in the directory `at`.
     fn start(what: &'static str, at: &Path, script: &str) -> Program {
         let mut command = Command::new("sh");
         command
@@ -36,7 +36,7 @@ impl Program {
         Program { what, child }
     }
 
-    /// The processes of the group, but for those that have ended.
+    /// Returns the processes of the group that have not exited.
     fn members(&self) -> Vec<u32> {
         let of_group = |id: &u32| {
             let stat = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
@@ -50,7 +50,7 @@ impl Program {
         ids.filter(of_group).collect()
     }
 
-    /// Waits until one of them waits for an answer of the mount.
+    /// Waits until one of the processes is blocked on the mount.
     fn wait_blocked(&self) {
         wait_for(&format!("{} waits for the mount", self.what), HANG, || {
             self.members().iter().any(|id| {
@@ -65,11 +65,11 @@ impl Program {
         killpg(group, signal).unwrap_or_else(|error| panic!("{signal} to {}: {error}", self.what));
     }
 
-    /// Waits until all of them have ended.
+    /// Waits until all of the processes have exited.
     fn wait_ended(mut self) -> ExitStatus {
         let start = Instant::now();
         wait_for(&format!("{} ends", self.what), HANG, || {
-            // The shell first: until it is waited for it is one of the group.
+            // Reap the shell first, because it remains in the group until then.
             let ended = self.child.try_wait().expect("wait for a program").is_some();
             ended && self.members().is_empty()
         });
@@ -89,7 +89,7 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
     let sandbox = Sandbox::light("p6-kill-waiting");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();
-    // A folder for each: the kernel lets only one at a time change a folder.
+    // Each process gets its own directory, because the kernel serializes changes to a directory.
     const LAST: &str = "write";
     let programs = [
         ("ls", "exec ls"),
@@ -105,16 +105,16 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         ),
         ("append", "exec dd if=/dev/zero bs=1M count=2 conv=notrunc >&4"),
         ("close", "printf kept >&3; exec 3>&-"),
-        // Without a redirection of its own, at whose end the shell would close a copy and wait for that.
+        // Avoid a separate redirection, after which the shell would close a duplicate descriptor and block in that close.
         ("exit", "exec >&3; printf kept; kill -9 $$"),
-        // When it has filled the room for what is written, all others that write wait for that.
+        // Once this process has filled the write buffer, all other writers block on it.
         (LAST, "exec dd if=/dev/zero bs=1M count=200 conv=notrunc >&3"),
     ];
     for (what, _) in programs {
         fs::create_dir(mount.path(what)).expect("mkdir");
         fs::write(mount.path(what).join("file"), "before").expect("write");
     }
-    // The fullest case for what is half-done: a change is under way in any moment.
+    // This loop is the best test for half-finished changes, because it always has a change in flight.
     fs::create_dir(mount.path("loop")).expect("mkdir");
     let made = sandbox.path("made");
     let script = format!(
@@ -142,7 +142,7 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         wait_for("the file is open", HANG, || Path::new(&ready).exists());
     }
     let stopped = stop_quorum(&cluster);
-    // As long as its leases last, the mount answers from memory.
+    // As long as its leases last, the mount serves requests from its cache.
     let asking = Program::start("stat", mount.directory(), "while stat .; do sleep 0.05; done");
     asking.wait_blocked();
     asking.signal(Signal::SIGKILL);
@@ -154,11 +154,11 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         &sandbox.path(""),
         &format!("exec umount '{}'", mount.directory().display()),
     );
-    // Blocked, each is killed; the others wait on.
+    // Kill each process while it is blocked. The others keep waiting.
     for program in &opened {
         match program.what {
             LAST => open_gate("last"),
-            // The kernel does not make a process wait that ends.
+            // The kernel does not block a process that is exiting.
             "exit" => continue,
             _ => {}
         }
@@ -180,7 +180,7 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         cluster.start_node(slot);
     }
     cluster.wait_ready();
-    // What is decided now stays: nothing of those that were killed comes later.
+    // The current state is final: no call of a killed process takes effect later.
     let listing = || {
         shell(&format!(
             "cd '{}' && mkdir -p after && ls loop mkdir mv rm",
@@ -251,7 +251,7 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     }
     let inode = std::os::unix::fs::MetadataExt::ino(&fs::metadata(ended.path("file")).expect("stat"));
     let dirty = format!(
-        // The kernel asks about capabilities before the first write, which nobody could answer later.
+        // The kernel queries file capabilities before the first write. Later, that query would block.
         "exec 3<>file; printf old >&3; : >'{0}'; until [ -e '{0}.go' ]; do sleep 0.05; done; printf new >&3; exec 3>&-",
         sandbox.path("gate").display()
     );
@@ -261,16 +261,16 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     stop_quorum(&cluster);
     fs::write(sandbox.path("gate.go"), "").expect("open the gate");
     writing.wait_blocked();
-    // While a mount's lease is fresh, the leader answers its queries without a quorum, and `cat` would succeed.
+    // While a mount's lease is fresh, the leader serves its queries without a quorum, and `cat` would succeed.
     wait_for("the leases have expired", HANG, || {
         forced.log().contains("calls wait")
     });
-    // Not begun in the folder: who starts a program waits until it is there.
+    // Do not start the process inside the mount, because spawning would block until its chdir completes.
     let read = format!("exec cat '{}'", forced.path("file").display());
     let reading = Program::start("cat", &sandbox.path(""), &read);
     reading.wait_blocked();
 
-    // The kernel refuses the first where something is in use, and lets go of it all the same.
+    // `umount -f` fails while the mount is in use, but aborts the connection anyway.
     let at = forced.directory().display().to_string();
     let _busy =
         Program::start("umount -f", &sandbox.path(""), &format!("exec umount -f '{at}'")).wait_ended();
@@ -287,10 +287,10 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     use_script();
     assert!(!is_mounted(script.directory()));
 
-    // The first asks to write what is dirty, the second not to wait for it.
+    // The first signal requests a flush of the dirty data, and the second says not to wait for it.
     ended.signal(Signal::SIGTERM);
     ended.signal(Signal::SIGTERM);
-    // Half a minute for those that use it, then as much as is tried to write and to say goodbye.
+    // Allow 30 s for the mount's users, plus the time that it spends trying to flush and to close its session.
     assert!(!ended.wait_ended(Duration::from_secs(70)).success());
     let log = ended.log();
     let line = log
@@ -304,8 +304,8 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     assert!(!is_mounted(ended.directory()));
 }
 
-/// Lets a user go into `mount`. Returns what makes the user run `scripts/cluster.sh status` and `down` there, for a cluster of one
-/// dead node and this mount.
+/// Starts a shell inside `mount`. Returns a closure that makes this shell run `scripts/cluster.sh status` and `down`, for a cluster
+/// that consists of one dead node and this mount.
 fn cluster_script(sandbox: &Sandbox, mount: &Path) -> impl FnOnce() + use<> {
     let state = sandbox.make_directory("script");
     let settings = format!(
@@ -333,7 +333,7 @@ fn cluster_script(sandbox: &Sandbox, mount: &Path) -> impl FnOnce() + use<> {
     }
 }
 
-/// Whether a thread of the process waits for a page that a call of a program has locked.
+/// Whether a thread of the process waits for a page that an application's system call has locked.
 fn waits_for_a_page(process: i32) -> bool {
     let threads = fs::read_dir(format!("/proc/{process}/task")).expect("the process lives");
     threads.flatten().any(|thread| {
@@ -358,7 +358,8 @@ fn p6_programs_end_when_their_mount_is_killed_while_it_takes_pages_back() {
     )
     .remove(0);
     cluster.wait_at_rest();
-    // The only good copy is on a node that is away: each read looks for it for seconds with its page locked, while changes go on.
+    // The only intact replica is on an unreachable node. Each read searches for it for seconds with its page locked, while changes
+    // continue.
     cluster.kill(cluster.followers()[0]);
     cluster
         .running()

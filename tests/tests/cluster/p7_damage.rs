@@ -10,7 +10,7 @@ use quorumfs_tests::{Cluster, Random, Sandbox, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// `quorumfs-node recover` for a node that is down: whether it did, and what it says.
+/// Runs `quorumfs-node recover` for a stopped node. Returns whether it succeeded, and its output.
 fn recover(cluster: &Cluster, slot: usize, more: &[&str]) -> (bool, String) {
     let node = cluster.command(slot);
     let mut command = Command::new(node.get_program());
@@ -43,7 +43,7 @@ fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
     (0..100).for_each(|n| std::fs::create_dir(mount.path(format!("last-{n}"))).expect("mkdir"));
     assert_same_metadata(&cluster);
     mount.unmount();
-    // While the others are a majority there is nothing to decide.
+    // No recovery is needed while the other nodes form a majority.
     cluster.terminate(2);
     let (done, said) = recover(&cluster, 2, &["--accept-loss"]);
     assert!(!done && said.contains("a majority"), "{said}");
@@ -87,7 +87,7 @@ fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
         assert!(said < 5, "said {said} times");
     }
 
-    // By hand, from the one that has everything.
+    // Recover manually from the node that has all the data.
     let (done, said) = recover(&cluster, 2, &[]);
     assert!(!done && said.contains("in use"), "{said}");
     cluster.terminate(2);
@@ -153,7 +153,7 @@ fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_ar
     assert!(!done && said.contains("nothing was changed"), "{said}");
     let (done, said) = recover(&cluster, 4, &["--accept-loss"]);
     assert!(done && said.contains("--rejoin"), "{said}");
-    // The second survivor comes late, when the new cluster has given up on its content.
+    // The second survivor returns late, after the new cluster has given up on its data.
     [4, 1, 2].into_iter().for_each(|slot| cluster.start_node(slot));
     cluster.wait_voters(&[1, 2, 4], LIMIT);
     for _ in 0..2 {
@@ -203,7 +203,7 @@ fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_con
     cluster.start_node(2);
     let members = || cluster.membership(1).map_or(0, |members| members.len());
     wait_for("it joins", LIMIT, || members() == 2);
-    // It is paused for longer than the leader waits for its answer.
+    // It is paused for longer than the leader waits for its response.
     cluster.signal(2, nix::sys::signal::Signal::SIGSTOP);
     let removed = std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -20,7 +20,7 @@ use quorumfs_tests::random::Content;
 use quorumfs_tests::wire_client::WireClient;
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, healing, posix, scaled};
 
-/// As promised.
+/// The memory limit that P8 guarantees.
 const RESIDENT_BYTES_MAX: u64 = 512 << 20;
 
 fn assert_memory_is_bounded(cluster: &Cluster, mounts: &[&Mount]) {
@@ -174,7 +174,7 @@ fn write(inode: InodeNumber, extents: Vec<Extent>) -> Operation {
     }
 }
 
-/// The next command of the client's lane 0.
+/// Runs the next command on the client's lane 0.
 fn decided(client: &WireClient, sequence: &mut u64, command: Command) -> Outcome {
     *sequence += 1;
     match client.mutate(&client.mutation(0, *sequence, command)) {
@@ -226,7 +226,7 @@ fn p8_small_extents_are_put_together_unnoticed_and_give_way_to_a_write() {
     assert_eq!(extents(&client, inode).0, before, "times, size and version stay");
     assert!(fs::read(mount.path("settled")).expect("read") == bytes);
 
-    // A log that programs write line by line, each its own command.
+    // A log file that is written line by line, with one command per line.
     let mut log = File::options()
         .append(true)
         .create(true)
@@ -271,9 +271,10 @@ fn p8_small_extents_are_put_together_unnoticed_and_give_way_to_a_write() {
     healing::assert_same_metadata(&cluster);
 }
 
-/// Programs that write at once, a MiB each.
+/// The number of concurrent writers, each of which writes one MiB.
 const BLOCKED_WRITERS: usize = 400;
-/// What the mount may take for them: 64 MiB of dirty bytes, 32 MiB of waiting ones, 32 MiB on their way, and itself.
+/// The mount's memory limit with these writers: 64 MiB of dirty data, 32 MiB of waiting writes, 32 MiB in flight, and its own
+/// baseline.
 const BLOCKED_RESIDENT_BYTES_MAX: u64 = 224 << 20;
 
 #[test]
@@ -285,7 +286,7 @@ fn p8_many_writers_that_are_blocked_do_not_fill_the_mounts_memory() {
     let files: Vec<File> = (0..BLOCKED_WRITERS)
         .map(|number| {
             let mut file = File::create(path(number)).expect("create");
-            // The kernel asks once for each file whether it has capabilities. Nobody could answer later.
+            // The kernel queries each file's capabilities once. Later, that query would block.
             file.write_all(b"first").expect("write");
             file
         })
@@ -304,9 +305,9 @@ fn p8_many_writers_that_are_blocked_do_not_fill_the_mounts_memory() {
                 }
             });
         }
-        // It lets them go. (A process with threads in such a write cannot fork to start nodes.)
+        // Killing the mount unblocks the writers. (A process with threads in such a write cannot fork to restart the nodes.)
         let _in_the_end = Finally(|| mount.signal(Signal::SIGKILL));
-        // Those that have room return, the others wait in the mount; then nothing moves any more.
+        // Writes that fit in the buffer return, and the others block in the mount. After that, nothing changes.
         let mut before = (0, 0);
         wait_for("the mount comes to rest", Duration::from_secs(120), || {
             std::thread::sleep(Duration::from_secs(1));
@@ -344,7 +345,7 @@ fn log_growth(cluster: &Cluster, slots: &[usize]) -> Vec<usize> {
 
 #[test]
 fn p8_a_node_that_is_away_does_not_fill_the_logs_of_the_others() {
-    // Each warning of the consensus library once, and one line of ours; not two lines a second.
+    // Enough for each warning of the consensus library once plus one line from the node, but not for two lines per second.
     const GROWTH_BYTES_MAX: usize = 6_000;
     let sandbox = Sandbox::light("log-away");
     let cluster = Cluster::start_for_faults(&sandbox);

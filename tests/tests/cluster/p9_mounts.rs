@@ -12,10 +12,10 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use quorumfs_tests::{Cluster, Sandbox, Stopwatch};
 
-/// The length of a mount's leases: a change waits so long for a mount that does not answer.
+/// The length of a mount's leases, which is how long a change waits for an unresponsive mount.
 const LEASE: Duration = Duration::from_secs(2);
 
-/// Returns how many queries of mounts the nodes have answered: the one that leads, which may change.
+/// Returns the number of queries from mounts, summed over all nodes because the leader may change.
 fn queries(cluster: &Cluster<'_>) -> u64 {
     let kinds = ["lookup", "getattr", "list", "getxattr", "listxattr", "extents"];
     let rows = cluster.operations();
@@ -25,7 +25,7 @@ fn queries(cluster: &Cluster<'_>) -> u64 {
     counted.map(|row| row["count"].as_u64().expect("a number")).sum()
 }
 
-/// Lists the directory, looks at each file, opens it, and looks for one that does not exist.
+/// Lists the directory, stats and opens each file, and looks up a name that does not exist.
 fn look_at_all(directory: &Path) {
     for entry in fs::read_dir(directory).expect("list") {
         let path = entry.expect("an entry").path();
@@ -86,8 +86,8 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
     for file in 0..2 * FILES {
         fs::write(mounts[0].path(format!("{file}")), "x").expect("write");
     }
-    // Both kernels know all names, and then each mount removes half of them: each removal needs the lock of the directory in
-    // the other kernel, where a removal holds it.
+    // Both kernels cache all names, and then each mount removes half of them. Each removal needs the directory's lock in the other
+    // kernel, where another removal is holding it.
     mounts.iter().for_each(|mount| look_at_all(mount.directory()));
     let slow = std::thread::scope(|scope| {
         let remove = |which: usize| {
@@ -105,7 +105,7 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
         let removing = [0, 1].map(|which| scope.spawn(move || remove(which)));
         removing.map(|thread| thread.join().expect("both succeed"))
     });
-    // A stalled disk holds up one call of each; mounts that wait for each other do so again and again.
+    // A stalled disk delays one call per mount, whereas mounts that wait for each other are delayed repeatedly.
     assert!(slow.iter().all(|slow| *slow <= 1), "{slow:?}");
     for mount in &mounts {
         let names = fs::read_dir(mount.directory()).expect("list").count() as u64;

@@ -40,7 +40,7 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("All replicas are intact.");
     browser.click("Close");
 
-    // Neither the leader, whose death moves the mount, nor the node that is asked.
+    // Choose neither the leader, whose failure would make the mount reconnect, nor the node that serves the page.
     let victim = cluster
         .followers()
         .into_iter()
@@ -114,7 +114,7 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.wait_text("There is already something named new.");
     browser.click("Cancel");
 
-    // Several at once, into the folder that is open; the page goes on meanwhile.
+    // Upload several files together into the open folder. The page stays responsive meanwhile.
     let upload = sandbox.make_directory("upload");
     for name in ["note.txt", "one.bin", "two.bin"] {
         fs::write(upload.join(name), vec![b'x'; 2 << 20]).expect("write");

@@ -17,7 +17,7 @@ fn a_real_tree_is_copied_compared_and_still_there_after_remounting() {
     let original = sandbox.path("original");
     tree::make(&original, TreeSize::promised(), &mut random);
     let cluster = Cluster::start_for_faults(&sandbox);
-    // As a user does who extracts much at once. What is there after the unmount has to outlast everything.
+    // Use `durability=fsync`, as a user who extracts many files would. Everything that exists after the unmount must be durable.
     let quick = || cluster.mount_with(MountOptions::options("durability=fsync"));
     let mount = quick();
     shell(&format!(
@@ -29,7 +29,7 @@ fn a_real_tree_is_copied_compared_and_still_there_after_remounting() {
     mount.unmount();
     let mount = cluster.mount();
     tree::assert_equal(&original, &mount.path("copy"));
-    // And after everything was killed at once.
+    // Check again after all processes were killed at the same time.
     let mut mount = mount;
     cluster.kill_all();
     mount.kill();
@@ -61,7 +61,7 @@ fn an_unlinked_file_lives_as_long_as_it_is_open() {
         std::io::copy(&mut content(number), &mut file).expect("write");
         file.sync_all().expect("fsync");
         fs::remove_file(remover.path(&name)).expect("unlink");
-        // Long enough for whoever reclaims too early; and the cluster may change its leader meanwhile.
+        // Wait long enough to expose a premature reclaim. The leader may change meanwhile.
         cluster.restart(cluster.leader());
         cluster.wait_ready();
         std::thread::sleep(Duration::from_secs(6));

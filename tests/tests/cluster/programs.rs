@@ -16,7 +16,7 @@ fn an_upload_that_replaces_a_file_keeps_who_may_use_it() {
     let cluster = Cluster::start(&sandbox);
     let mount = cluster.mount_by_default();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
-    // The file's list is not the one that a new file would inherit.
+    // The file's ACL differs from the one that a new file would inherit.
     run("umask 077; mkdir team; echo secret >team/old
         setfacl -m u:1234:rwx,d:u:1234:rw,d:g::r,d:o::- team; setfacl -m u:1234:rw team/old");
     let before = run("getfacl -n team/old");
@@ -39,7 +39,7 @@ fn processed(said: &str) -> u64 {
     count.unwrap_or_else(|| panic!("no count in: {said}"))
 }
 
-/// PostgreSQL's own checks of what it has on the disk are strict, and it panics when fsync fails.
+/// PostgreSQL checks its on-disk data strictly, and panics when fsync fails.
 #[test]
 fn postgresql_does_not_notice_that_the_leader_dies() {
     let programs = fs::read_dir("/usr/lib/postgresql")
@@ -90,7 +90,7 @@ fn postgresql_does_not_notice_that_the_leader_dies() {
     });
     eprintln!("measured: {said}");
     assert!(said.contains("number of failed transactions: 0"), "{said}");
-    // As when its machine fails in the middle of its work: what PostgreSQL finds again is what it was told to be on the disk.
+    // Simulate a machine failure under load. PostgreSQL must find all data that was acknowledged as durable.
     let postmaster = shell(&format!("head -n 1 '{}/postmaster.pid'", data.display()));
     let (postmaster, directory) = (postmaster.trim(), mount.directory().to_path_buf());
     let cut_short = std::thread::scope(|scope| {
@@ -107,7 +107,7 @@ fn postgresql_does_not_notice_that_the_leader_dies() {
          while grep -qs '^State:.[^Z]' /proc/{postmaster}/status; do sleep 0.1; done"
     ));
     let mount = cluster.mount_with(MountOptions::at(&directory));
-    // Their process id may still be taken: by one that ended and that nobody has waited for.
+    // Their process ID may still be in use by a zombie process.
     shell(&format!(
         "rm -f '{}/postmaster.pid' '{}'/.s.PGSQL.*",
         data.display(),

@@ -36,7 +36,7 @@ fn create_many(directory: &Path) -> usize {
     refused.expect("a limit of files")
 }
 
-/// Writes until that fails, and fails with EDQUOT at the latest when the file is closed.
+/// Writes until an error occurs, which must be EDQUOT and must be reported no later than the close.
 fn write_too_much(path: &Path, mebibytes: usize) {
     let mut file = File::create(path).expect("create");
     let written = (0..mebibytes).try_for_each(|_| file.write_all(&[7; 1 << 20]));
@@ -66,7 +66,7 @@ fn quotas_hold_on_every_mount_and_are_told() {
         let too_long = format!("fallocate -l 5M '{}/large'", home(mount).display());
         assert!(shell_fails(&too_long).contains("quota exceeded"));
         assert_eq!(create_many(&home(mount)), 36);
-        // What one mount removes makes room on the other at once.
+        // Space that one mount frees is available to the other immediately.
         shell(&format!("rm '{0}'/many-* '{0}/large'", home(1 - mount).display()));
         // A directory with files is copied by mv, as between two filesystems.
         shell(&format!(
@@ -127,7 +127,7 @@ fn a_close_tells_of_a_quota_that_was_set_after_the_first_look_at_the_file() {
         look();
         quota(&other.path("home")).contains("used_bytes=1048576")
     });
-    // The mount that knows the file is told of the count first, then of this, for which the call waits.
+    // The mount that caches the file is notified of the count before this chmod, and the chmod waits for its own notification.
     shell(&format!("chmod 700 '{}'", other.path("home").display()));
     let file = File::options()
         .write(true)
@@ -179,7 +179,7 @@ fn what_fallocate_has_set_aside_can_be_written_on_full_disks() {
         other.path("kept").display(),
         sandbox.path("content").display()
     ));
-    // A file whose name does not reach the cluster is a reason for the mount to complain at its end.
+    // If the creation of a file is not committed, the mount reports an error when it exits.
     shell(&format!("rm '{}'/fill-*", mount.directory().display()));
     mount.unmount();
     other.unmount();
@@ -213,7 +213,7 @@ fn what_a_file_had_set_aside_is_free_when_its_removal_returns() {
         File::create(&small).expect("create");
         let free = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
         let free_mebibytes = (free.blocks_available() * free.fragment_size()) >> 20;
-        // The log of a node takes some of the space, too, now and then: then less can be set aside, or no more.
+        // A node's log occasionally takes some of the space too, in which case less space, or none, can be reserved.
         let sets_aside = |mebibytes: u64| {
             let command = format!("fallocate -l {mebibytes}M '{}'", large.display());
             run(&command).status.success()
@@ -222,7 +222,7 @@ fn what_a_file_had_set_aside_is_free_when_its_removal_returns() {
         while !sets_aside(mebibytes) {
             mebibytes -= 1;
         }
-        // A new leader takes its followers to have room until it has asked them.
+        // A new leader assumes that its followers have free space until it has polled them.
         let start = Stopwatch::start();
         let full = (0..).take_while(|_| start.elapsed() < HANG).find_map(|number| {
             let refused = fs::create_dir(mount.path(format!("{how}-{number}"))).err();
@@ -238,7 +238,8 @@ fn what_a_file_had_set_aside_is_free_when_its_removal_returns() {
             });
         }
     }
-    // The kernel tells a mount of the last close when that has returned: on a very busy machine too late for one of them.
+    // The kernel notifies the mount of the last close only after close(2) has returned. On a very busy machine, that may be too late
+    // for one of the cases.
     assert!(refused.len() <= 1, "no space at once after these: {refused:?}");
     mount.unmount();
 }

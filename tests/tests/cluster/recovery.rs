@@ -18,7 +18,7 @@ fn p7_content_deleted_under_a_running_node_comes_back_and_the_node_stays_who_it_
     let hurt = cluster.followers()[0];
     let before = cluster.incarnation(hurt);
     fs::remove_dir_all(content_directory(&cluster, hurt)).expect("delete the content");
-    // What comes now goes to a file that has no name any more: it does not count as held there.
+    // New chunks now go to an unlinked segment file, and must not count as stored on that node.
     let other = cluster.leader();
     files.extend(upload(
         &cluster,
@@ -48,7 +48,7 @@ fn p7_deleting_files_gives_room_back() {
     let mount = cluster.mount();
     let folder = mount.path("small");
     fs::create_dir(&folder).expect("mkdir");
-    // Small files share pages: only rewriting gives the room of most of them back.
+    // Small files share pages, so most of their space is freed only by rewriting the segment.
     let count = scaled(16_000).max(2000);
     let content = random.bytes(1500);
     std::thread::scope(|scope| {
@@ -68,7 +68,7 @@ fn p7_deleting_files_gives_room_back() {
     cluster.start_all();
     cluster.wait_ready();
     cluster.wait_at_rest();
-    // The next segment is allocated ahead; it must be there before, for the sums to be comparable.
+    // The next segment is preallocated. It must exist before the first measurement, so that the totals are comparable.
     upload(&cluster, 1, "more", [40_000].into_iter(), &mut random);
     cluster.wait_at_rest();
     let before: Vec<u64> = cluster
@@ -83,7 +83,7 @@ fn p7_deleting_files_gives_room_back() {
     let began = Instant::now();
     for slot in cluster.slots() {
         let was = before[slot - 1];
-        // Holes alone give two thirds back: every page with a living record stays.
+        // Punching holes frees only two thirds, because every page with a live record stays allocated.
         wait_for("the room comes back", Duration::from_secs(150), || {
             disk_bytes(&content_directory(&cluster, slot)) + count * 1500 * 85 / 100 <= was
         });

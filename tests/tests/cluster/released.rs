@@ -13,7 +13,7 @@ use quorumfs_tests::sources::sources;
 use quorumfs_tests::{Cluster, Sandbox};
 use serde_json::Value;
 
-/// The programs, whose `--help` names their options and variables.
+/// The binaries, whose `--help` lists their options and variables.
 const PROGRAMS: [&str; 3] = ["quorumfs-node", "quorumfs-mount", "quorumfs"];
 
 /// Extracts the requests, their parameters and all field names from the OpenAPI document.

@@ -112,7 +112,7 @@ fn p5_what_the_kernel_uses_survives_its_removal_elsewhere_and_cached_names_keep_
     wait_for("inodes that are only cached are freed", HANG, || {
         used_inodes(&here) <= named + IN_USE
     });
-    // The opens above count as uses only until they are closed. One more round shows that their end released nothing.
+    // The opens above count as uses only until they are closed. One more round shows that closing them released nothing.
     fs::write(here.path("clock"), "").expect("write");
     fs::remove_file(there.path("clock")).expect("unlink");
     wait_for("an unused file is freed", HANG, || {

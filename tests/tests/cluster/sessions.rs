@@ -11,8 +11,7 @@ use quorumfs_tests::healing::wait_for_sessions;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Mount, Sandbox, Stopwatch};
 
-/// For what takes a second or two on a machine that has nothing else to do. What this file is about takes a minute or never
-/// ends where it does not work.
+/// The events in this file take a second or two on an idle machine when they work, and at least a minute when they do not.
 const SOON: Duration = Duration::from_secs(30);
 
 #[track_caller]
@@ -32,7 +31,7 @@ fn p8_unlinked_files_are_freed_although_a_session_holds_many() {
     const FREE: usize = 2_000;
     let sandbox = Sandbox::light("unlinked");
     let cluster = Cluster::start(&sandbox);
-    // Many changes in one command: it is about what becomes of them.
+    // Batch many changes in one command, because only their later processing is under test.
     let quick = || cluster.mount_with(MountOptions::options("durability=fsync"));
     let (mount, other) = (quick(), quick());
     let before = inodes(&mount);
@@ -64,11 +63,11 @@ fn p8_unlinked_files_are_freed_although_a_session_holds_many() {
     mount.unmount();
 }
 
-/// So long the leader is without a quorum: it notices that after 0.8 s, and looks at the sessions twice a second.
+/// How long the leader is without a quorum. It notices the loss after 0.8 s, and checks the sessions twice a second.
 const ALONE: Duration = Duration::from_secs(2);
 
-/// Kills a mount that holds unlinked files, does `meanwhile` to the followers, and waits until the files are freed: because the
-/// leader saw the connection end, not because a minute passed without a keep-alive.
+/// Kills a mount that holds unlinked files, runs `meanwhile` on the followers, and waits until the files are freed. They must be
+/// freed because the leader saw the connection close, not because a minute passed without a keep-alive.
 fn assert_a_killed_mount_is_noticed(cluster: &Cluster, mount: &Mount, meanwhile: impl FnOnce(&[usize])) {
     let before = inodes(mount);
     let mut doomed = cluster.mount();
@@ -106,7 +105,7 @@ fn assert_a_killed_mount_is_noticed(cluster: &Cluster, mount: &Mount, meanwhile:
 #[test]
 fn p7_a_killed_mount_is_not_waited_for_even_by_a_leader_that_was_alone() {
     let sandbox = Sandbox::light("killed-mount");
-    // Node 1 leads: it notices soon that nobody answers, and the others do not stand for election meanwhile.
+    // Make node 1 the leader. It soon notices that no follower responds, and the others do not start an election meanwhile.
     let builder = Cluster::builder(&sandbox).for_faults();
     let builder = builder.variable(2, "QUORUMFS_ELECTION_MS", "5000");
     let cluster = builder.variable(3, "QUORUMFS_ELECTION_MS", "5000").start();
@@ -115,9 +114,9 @@ fn p7_a_killed_mount_is_not_waited_for_even_by_a_leader_that_was_alone() {
     }
     let mount = cluster.mount();
     wait_for_sessions(&cluster, 4);
-    // A mount that was killed is seen to be gone.
+    // The leader detects that a mount was killed.
     assert_a_killed_mount_is_noticed(&cluster, &mount, |_| {});
-    // A leader that no quorum answers for a moment remembers whose connections have ended.
+    // A leader that briefly loses its quorum remembers which sessions' connections have closed.
     assert_a_killed_mount_is_noticed(&cluster, &mount, |others| {
         let signal_all = |signal| others.iter().for_each(|slot| cluster.signal(*slot, signal));
         signal_all(Signal::SIGSTOP);

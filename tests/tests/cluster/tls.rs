@@ -21,7 +21,7 @@ struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-/// An authority's certificate, and a certificate that it signed with its key: PEM files.
+/// The PEM files of a CA certificate, a certificate signed by that CA, and the latter's key.
 struct Papers {
     authority: PathBuf,
     certificate: PathBuf,
@@ -64,7 +64,7 @@ impl Authority {
 }
 
 impl Papers {
-    /// What a node answers to a vote that is asked for with these papers.
+    /// Returns a node's response to a vote request that is made with these credentials.
     fn ask_for_a_vote(&self, address: &str) -> tonic::Code {
         let read = |path: &Path| std::fs::read(path).expect("read a PEM file");
         let tls = ClientTlsConfig::new()
@@ -108,7 +108,7 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
     std::fs::write(mount.path("large"), &large).expect("write");
     std::fs::write(mount.path("small"), "small").expect("write");
     cluster.wait_at_rest();
-    // What goes from node to node goes over TLS too: a follower fetches and serves, and a new leader is found.
+    // Traffic between nodes uses TLS too: a follower fetches and serves data, and a new leader is elected.
     let old = cluster.leader();
     cluster.kill(old);
     std::fs::write(mount.path("after"), "the leader was killed").expect("write");
@@ -120,7 +120,7 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
     cluster.wait_ready();
     cluster.wait_at_rest();
 
-    // Only nodes speak to nodes.
+    // Only nodes may call the peer service.
     let address = cluster.grpc_address(old);
     for others in [&of_mount, &without_role] {
         assert_eq!(others.ask_for_a_vote(address), tonic::Code::PermissionDenied);
@@ -130,7 +130,7 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
     assert_eq!(std::fs::read(old_mount.path("large")).expect("read"), large);
     old_mount.unmount();
 
-    // One without papers, one with another authority's, one that does not trust ours.
+    // Try a mount without a certificate, one that does not trust the cluster's CA, and one with a certificate from another CA.
     let mount_uri = Some("quorumfs:mount");
     let strangers = Authority::new().papers(&sandbox.make_directory("strangers"), mount_uri);
     let pretender = Papers {
@@ -194,7 +194,7 @@ fn certificates_and_their_authority_are_replaced_without_a_restart() {
         cluster.http(1).address()
     ));
 
-    // A node that starts now trusts the next authority alone, so whoever reaches it has read the files again.
+    // A node that starts now trusts only the new CA, so any peer that connects to it must have reloaded its certificate files.
     run("cp next/*.pem .");
     let first = cluster.leader();
     cluster.restart(first);

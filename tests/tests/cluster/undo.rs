@@ -71,7 +71,7 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
     tree::assert_equal(&original, &mount.path("tree"));
     assert_eq!(stored(), stored_before, "content is shared");
 
-    // What a directory has lost is not what its path once had.
+    // A directory's own history differs from the history of its path, which may have belonged to another directory.
     run(
         "mkdir now next; echo old >now/x; echo new >next/x; mkdir .snapshots/both; rm -r now next/x; mv next now",
     );
@@ -94,7 +94,7 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
     }
     assert_eq!(run("cat folder/x file"), "new\nnew\n");
 
-    // It fits the quota once, not twice.
+    // The quota has space for one copy, but not for two.
     run("mkdir q; quorumfs quota set q --bytes 1MiB; head -c 600K /dev/zero >q/f; mkdir .snapshots/fits q/below; mv q/f q/below
         quorumfs restore q --at fits; rm q/f; quorumfs quota set q --bytes 1KiB; fails 'incomplete.*before-restore' quorumfs restore q --at fits");
 }
@@ -125,7 +125,7 @@ fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
     run("quorumfs snapshot send one --to ../backup");
     tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
 
-    // The night after an interruption. One name of a file has moved with its directory.
+    // Run the next backup after an interrupted one. One name of a file has moved with its directory.
     run("fails 'is incomplete' quorumfs snapshot receive ../backup <../part; mv tree/oddities/length-4 .; mkdir .snapshots/three
         quorumfs snapshot send three --to ../backup");
     tree::assert_equal(&mount.path(".snapshots/three"), &sandbox.path("backup/files"));

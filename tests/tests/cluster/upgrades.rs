@@ -18,7 +18,8 @@ use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
 use redb::{ReadableDatabase as _, ReadableTable as _};
 
-/// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes do not work beside later ones.
+/// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes cannot run in a cluster with newer
+/// ones.
 const FIRST: &str = "1281b58";
 /// The first release whose nodes can be replaced one by one.
 const ROLLING: &str = "383fea2";
@@ -61,7 +62,7 @@ fn fill(sandbox: &Sandbox, mount: &Mount) -> PathBuf {
     original
 }
 
-/// A node that could not use its folder would be rebuilt from the others, under another incarnation.
+/// A node that could not use its directory would be rebuilt from the others, under another incarnation.
 fn incarnations(cluster: &Cluster<'_>) -> Vec<serde_json::Value> {
     cluster
         .slots()
@@ -143,7 +144,7 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
     };
     assert!(is_locked());
 
-    // Small content travels in the log, large content beside it.
+    // Small files are inlined in the log, and large ones are stored as chunks.
     let content = |round: u64| vec![round as u8; [100, 50_000, 3_000][round as usize % 3]];
     let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {

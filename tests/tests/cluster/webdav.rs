@@ -23,7 +23,7 @@ fn webdav_is_what_litmus_expects() {
     assert_eq!(passed, 5, "basic, copymove, props, locks and http: {said}");
 }
 
-/// Runs `script` with the URL of the files in `$dav`, those of a mount in `$mnt`, and an empty folder as the working directory.
+/// Runs `script` with the URL of the files in `$dav`, those of a mount in `$mnt`, and an empty directory as the working directory.
 fn with_client(name: &str, programs: &[&str], script: &str) {
     if programs.iter().any(|program| tool(program).is_none()) {
         return;
@@ -39,14 +39,14 @@ fn with_client(name: &str, programs: &[&str], script: &str) {
         folder.display(),
         mnt.display()
     ));
-    // These programs talk on their error output when all is well, too.
+    // These clients write to standard error even when they succeed.
     assert!(output.status.success(), "{script}\n{output:?}");
     mount.unmount();
 }
 
 #[test]
 fn webdav_works_with_davfs2() {
-    // The buffer is that which Linux needs from 6.16 on, whatever the server.
+    // Linux 6.16 and later require this buffer size, regardless of the server.
     with_client(
         "davfs2",
         &["mount.davfs"],
@@ -142,7 +142,7 @@ fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
                 let number = &content[..content.len() / 5000];
                 assert!(content == number.repeat(5000), "two versions are mixed");
                 looks += 1;
-                // Most looks are answered from memory, and would take a core from the other tests.
+                // Most polls are served from the cache, so without a pause this loop would take a core from the other tests.
                 std::thread::sleep(std::time::Duration::from_micros(200));
             }
             looks

@@ -75,7 +75,7 @@ async fn a_call_in_back_off_that_timed_out_is_not_sent_again() {
         false => Act::Normal,
     });
     assert_eq!(client.mutate(make("old"), &[]).await, Err(FsError::TimedOut));
-    // One more sending may be under way, which must still be refused.
+    // One more attempt may be in flight, and must still be rejected.
     wait_until("it is voided", || !client.has_unsettled_changes()).await;
     fake.on_call(|_, _| Act::Normal);
     created(client.mutate(make("new"), &[]).await);
@@ -95,7 +95,7 @@ async fn as_long_as_nothing_is_decided_later_calls_time_out_unsent() {
         assert_eq!(client.mutate(make(name), &[]).await, Err(FsError::TimedOut));
     }
     fake.on_call(|_, _| Act::Normal);
-    // The void may be in a backoff that is longer than the time-out of a call.
+    // The request that voids the mutation may be in a backoff that is longer than the call timeout.
     wait_until("the first is voided", || !client.has_unsettled_changes()).await;
     created(client.mutate(make("d"), &[]).await);
     assert_eq!(executed(&fake), [void(), make("d")], "two were never sent");

@@ -15,7 +15,7 @@ use quorumfs_proto::{
 };
 
 const MS: Duration = Duration::from_millis(1);
-/// Longest pause of a failover, including the election.
+/// Maximum pause during a failover, including the election.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 pub async fn connect(fake: &Fake, call_timeout: Option<Duration>) -> Client {
@@ -209,7 +209,7 @@ async fn a_swallowed_answer_is_asked_for_again_and_is_the_first_one() {
     assert_eq!(requests.len(), 2);
     assert_eq!(requests[0], requests[1], "the same request id");
     assert_once_and_in_order(&fake, 1);
-    // Another name of another client exists.
+    // A new request for the same name is not a retry, and fails.
     assert_eq!(client.mutate(make("a"), &[]).await, Err(FsError::Exists));
 }
 
@@ -284,7 +284,7 @@ async fn a_leader_that_cannot_decide_is_left_for_one_that_can() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     created(client.mutate(make("a"), &[]).await);
-    // The partitioned leader still names itself.
+    // The partitioned leader still reports itself as leader.
     let unavailable = || {
         Act::ScriptedReply(ClientResponse::Refused(Refusal::Unavailable {
             reason: String::from("no quorum"),
@@ -303,7 +303,7 @@ async fn a_leader_that_cannot_decide_is_left_for_one_that_can() {
         world.leader = Some(1);
         world.on_call = Box::new(|_, _| Act::Normal);
     }
-    // Node 0 would now answer that it does not lead: it is muted, so that only the answers of the others help.
+    // Node 0 would now reply that it is not the leader. Mute it, so that the client must rely on the other nodes.
     fake.freeze(0);
     created(within(PAUSE_MAX, pending).await.unwrap());
     assert_eq!(client.leader(), Some(fake.addresses()[1].clone()));
@@ -320,7 +320,7 @@ async fn a_slow_leader_is_not_left() {
     let taken = began.elapsed();
     assert_eq!(client.leader(), Some(fake.addresses()[0].clone()));
     let world = fake.world.lock();
-    // It is sent again after 2 s, which may also pass while the whole machine stops.
+    // The call is resent after 2 s, which may also elapse while the test machine is stalled.
     assert!(world.received.len() == 1 || taken >= 2_000 * MS, "sent once");
     assert!(world.received.iter().all(|sent| *sent == world.received[0]));
     assert_eq!(world.calls_streams, 1, "over one stream");
@@ -428,7 +428,7 @@ async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
     let chunk = client.new_chunk(Bytes::from_static(b"content"), None);
     // The caller did not pass the chunk.
     assert_eq!(client.mutate(write(chunk.stored()), &[]).await, Err(FsError::Io));
-    // The leader is full, and refuses before the state machine could.
+    // The leader's disk is full, so it rejects the command before the state machine sees it.
     let full = || Act::ScriptedReply(ClientResponse::Outcome(Err(FsError::NoSpace)));
     fake.on_call(first_mutation(full));
     assert_eq!(client.mutate(make("a"), &[]).await, Err(FsError::NoSpace));
@@ -457,7 +457,7 @@ async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
 async fn a_void_that_comes_late_answers_what_happened() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
-    // Executed, but the answer is lost; a full leader refuses the second sending from its own check.
+    // The command is executed, but the response is lost. The leader's own free-space check then rejects the retry.
     let mut times = 0;
     fake.on_call(move |_, call| match call {
         ClientRequest::Mutate(_) => {
@@ -541,7 +541,7 @@ async fn the_low_water_mark_follows_what_is_held() {
     drop(first);
     created(client.mutate(make("b"), &[]).await);
     assert_eq!(marks(), 2);
-    // The caller drops the chunk, but a mutation that names it is pending.
+    // The caller drops the chunk, but a mutation that references it is pending.
     fake.on_call(first_mutation(|| Act::After(500 * MS)));
     let pending = tokio::spawn({
         let client = client.clone();

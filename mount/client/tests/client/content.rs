@@ -217,7 +217,7 @@ async fn a_chunk_that_nobody_has_is_stale() {
     let began = Stopwatch::start();
     assert_eq!(client.get_chunk(chunk.id(), 0, 10).await, Err(FsError::Stale));
     assert!(began.elapsed() < 500 * MS);
-    // The answers of a majority are sufficient.
+    // The responses of a majority are sufficient.
     fake.cut(2);
     assert_eq!(client.get_chunk(chunk.id(), 0, 10).await, Err(FsError::Stale));
     assert!(began.elapsed() < 2_000 * MS);

@@ -31,17 +31,17 @@ use crate::proxy::proxy;
 
 /// How a node handles one call.
 pub enum Act {
-    /// Answers normally.
+    /// Responds normally.
     Normal,
-    /// Answers normally after this time.
+    /// Responds normally after this delay.
     After(Duration),
-    /// Executes the call and loses the answer.
+    /// Executes the call and loses the response.
     DoAndSwallow,
     /// Loses the call.
     Lose,
     /// Executes the call and breaks the stream.
     DoAndBreak,
-    /// Answers this without executing the call.
+    /// Sends this response without executing the call.
     ScriptedReply(ClientResponse),
     /// Like [`Act::ScriptedReply`], after this time.
     ReplyAfter(Duration, ClientResponse),
@@ -60,7 +60,7 @@ pub enum PutAct {
 pub enum GetAct {
     Normal,
     Status(ChunkStatus),
-    /// Answers with one wrong bit.
+    /// Responds with one bit flipped.
     Corruption,
     Swallow,
 }
@@ -72,21 +72,21 @@ type OnGet = Box<dyn FnMut(usize, ChunkId) -> GetAct + Send>;
 /// The state of the cluster and the recorded requests.
 pub struct World {
     pub cluster_id: [u8; 16],
-    /// The leader, and the leader that each node names.
+    /// The actual leader, and the leader that each node reports.
     pub leader: Option<usize>,
     pub beliefs: Vec<Option<usize>>,
     pub addresses: Vec<String>,
     /// The time of the leader's clock; 0 if it does not send it.
     pub clock_ns: i64,
-    /// Numbers of the recalls that the client has answered.
+    /// Numbers of the recalls that the client has acknowledged.
     pub returned: Vec<u64>,
     pub sessions: HashSet<SessionId>,
     /// Sessions that have ended and are remembered.
     pub ended: HashSet<SessionId>,
     pub lanes: HashMap<(SessionId, Lane), (u64, ClientResponse)>,
-    /// Every sending of a mutation that arrived at a leader.
+    /// Every mutation that arrived at a leader, including retries.
     pub received: Vec<Mutation>,
-    /// Mutations that have a verdict, each once.
+    /// Mutations that have a result, each once.
     pub executed: Vec<Mutation>,
     pub names: HashSet<Vec<u8>>,
     pub chunks: HashMap<ChunkId, Bytes>,
@@ -96,13 +96,13 @@ pub struct World {
     pub gets: Vec<(usize, ChunkId)>,
     pub closed: Vec<SessionId>,
     pub unlinked: Vec<InodeNumber>,
-    /// Sent once with the answer to a keep-alive.
+    /// The query about unlinked inodes, which is sent once with a keep-alive response.
     pub question: Option<wire::UnlinkedQuestion>,
-    /// Answers to it: from, through, held.
+    /// The replies to `question`: from, through, held.
     pub answers: Vec<(u64, u64, Vec<InodeNumber>)>,
     /// The sessions that streams announced.
     pub hellos: Vec<wire::SessionHello>,
-    /// The sender of answers of the newest stream.
+    /// The sender for responses on the newest stream.
     pub back: Option<mpsc::WeakSender<Result<wire::CallResponse, Status>>>,
     pub calls_streams: usize,
     pub discovers: usize,
@@ -116,7 +116,7 @@ pub struct World {
 }
 
 impl World {
-    /// Makes all nodes name `leader`.
+    /// Makes all nodes report `leader` as the leader.
     pub fn elect(&mut self, leader: Option<usize>) {
         self.leader = leader;
         self.beliefs.iter_mut().for_each(|belief| *belief = leader);
@@ -124,7 +124,7 @@ impl World {
         self.confirmed.clear();
     }
 
-    /// Ends all sessions; what they decided is remembered.
+    /// Ends all sessions, but remembers the results of their mutations.
     pub fn end_sessions(&mut self) {
         self.ended.extend(std::mem::take(&mut self.sessions));
     }

@@ -1,6 +1,6 @@
 //! The client with a fake cluster that has configurable faults.
 
-// A test's helpers fail as tests do.
+// Test helpers may panic, just as tests do.
 #![allow(clippy::unwrap_used)]
 
 mod abandoned;

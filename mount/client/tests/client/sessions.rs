@@ -49,7 +49,7 @@ fn nudge(fake: &Fake, question: UnlinkedQuestion) -> impl Future<Output = ()> + 
     }
 }
 
-/// A release that overtakes the answer "held" would have no effect, and the inode would stay held.
+/// A release that overtakes the response "held" would have no effect, and the inode would stay held.
 #[tokio::test(crate = "quorumfs_machines")]
 async fn a_release_does_not_overtake_the_answer_that_says_held() {
     let fake = Fake::start(1).await;
@@ -59,7 +59,7 @@ async fn a_release_does_not_overtake_the_answer_that_says_held() {
     let (released, mut is_released) = tokio::sync::mpsc::unbounded_channel();
     fake.on_call(move |_, call| match call {
         ClientRequest::UnlinkedReplies { .. } => {
-            // An answer that is sent again is decided with the first.
+            // A resent reply takes effect together with the original, so record only the first arrival.
             answered.get_or_insert_with(Instant::now);
             Act::After(taken)
         }
@@ -142,7 +142,7 @@ async fn a_leader_that_answers_keep_alives_and_refuses_the_rest_is_not_called_wi
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     fake.on_call(|_, call| match call {
-        // It asks other nodes first, and answers a keep-alive meanwhile.
+        // The leader queries other nodes first, and responds to a keep-alive in the meantime.
         ClientRequest::CloseSession { .. } => Act::ReplyAfter(
             5 * MS,
             ClientResponse::Refused(Refusal::NotLeader { leader: None }),

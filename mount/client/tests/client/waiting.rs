@@ -9,11 +9,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 /// The resolution of a [`Stopwatch`].
 const STEP: Duration = Duration::from_millis(10);
-/// Much longer than anything takes that a test waits for.
+/// Much longer than any event that a test waits for should take.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Measures time in steps that a task counts, and does not read the clock: a stop of the whole machine is one step. So is
-/// a computation of a test that has only one thread.
+/// Measures time by counting the ticks of a task instead of reading the clock. A stall of the entire machine therefore counts as one
+/// tick, and so does a long computation in a single-threaded test.
 pub struct Stopwatch {
     steps: Arc<AtomicU32>,
     counter: AbortHandle,
@@ -25,7 +25,7 @@ impl Stopwatch {
         let counted = steps.clone();
         let counter = tokio::spawn(async move {
             let mut ticks = interval_at(Instant::now() + STEP, STEP);
-            // Ticks that were missed during a stop do not follow.
+            // Ticks that were missed during a stall are not made up for.
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 ticks.tick().await;
@@ -58,7 +58,7 @@ pub async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> T {
     done
 }
 
-/// Waits until `condition` holds; `what` says what that means.
+/// Waits until `condition` holds; `what` describes the condition.
 pub async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let holds = async {
         while !condition() {

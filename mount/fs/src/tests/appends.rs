@@ -13,8 +13,7 @@ use super::support::{
 use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, Order, WritePosition};
 use quorumfs_memory::{Connection, MemoryCluster};
 
-/// The commits of [`in_two_parts`] wait at least as long for the second part; a test that was delayed for longer is
-/// inconclusive.
+/// The commits of [`in_two_parts`] wait at least this long for the second part; a test that was delayed for longer is inconclusive.
 const SECOND_PART_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Length of the second part.
 const SECOND_PART_BYTES: u64 = 100;
@@ -48,7 +47,7 @@ async fn in_two_parts(
         let (own, theirs) = (append_to(&fs, log).await, append_to(&other, log).await);
         let record = vec![b'a'; MIB as usize];
         let (first, second) = record.split_at(record.len() - SECOND_PART_BYTES as usize);
-        // With the first part it exhausts the limit of dirty bytes.
+        // Together with the first part, this reaches the limit on dirty bytes.
         let (_, data) = create_with(&fs, "data", b"old").await;
         write(&fs, data, 0, &first[..100_000]).await;
         let began = Instant::now();
@@ -88,7 +87,7 @@ async fn a_commit_that_makes_room_does_not_split_an_append() {
     // A commit in the background waits that long even if the mount does not know of the second part.
     in_two_parts(options, None, async |fs, _| {
         let (_, another) = create(fs, "another").await;
-        // Waits for room, so a commit of all dirty files is started.
+        // This write waits for buffer space, which starts a commit of all dirty files.
         write(fs, another, 0, b"more").await;
     })
     .await;

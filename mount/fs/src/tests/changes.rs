@@ -108,14 +108,14 @@ async fn a_tree_is_made_and_removed_in_a_few_commands() {
             renamed.await.unwrap();
         }
         made.push((name, directory));
-        // Numbers are reserved by a task.
+        // Inode numbers are reserved by a background task.
         for _ in 0..20 {
             tokio::task::yield_now().await;
         }
     }
     fs.fsync_directory(top).await.unwrap();
     let for_making = commands() - before;
-    // 930 changes; one command for 120 of them, and a few for what comes before there are enough.
+    // The 930 changes need one command per 120, plus a few commands that are sent before a batch is full.
     assert!(for_making < 30, "{for_making} commands");
 
     let before = commands();
@@ -197,7 +197,7 @@ fn change() -> impl Strategy<Value = Change> {
     ]
 }
 
-/// Finds the directory `number` of a place: the root, or one of two in it that are made before.
+/// Looks up directory `number`: the root for 0, otherwise one of two subdirectories that were created beforehand.
 async fn directory(fs: &Mount, number: usize) -> Result<InodeNumber, FsError> {
     match number {
         0 => Ok(ROOT),
@@ -208,7 +208,7 @@ async fn directory(fs: &Mount, number: usize) -> Result<InodeNumber, FsError> {
 async fn make(fs: &Mount, at: Place, change: &Change) -> Result<(), FsError> {
     let parent = directory(fs, at.directory).await?;
     let name = [b'a' + at.name];
-    // As the kernel does, which then sends no creation of a name that exists.
+    // Look up the name first, as the kernel does. It never asks to create a name that exists.
     let found = fs.lookup(parent, &name).await;
     let must_be_new = matches!(
         change,
@@ -276,7 +276,7 @@ async fn make(fs: &Mount, at: Place, change: &Change) -> Result<(), FsError> {
     }
 }
 
-/// Returns what programs see of an inode, but for what differs between two clusters.
+/// Returns the attributes that applications see, except those that differ between two clusters.
 async fn seen(fs: &Mount, found: Attributes) -> String {
     let mut content = Vec::new();
     if found.kind == FileKind::File {
@@ -341,7 +341,7 @@ async fn is_like_strict(steps: Vec<(usize, Place, Change, bool)>) {
             make(&strict, *place, change).await,
         );
         assert_eq!(done.0, done.1, "step {number}");
-        // Most steps ask as little as programs do, so that much is held back.
+        // Most steps make as few queries as applications do, so that many changes are deferred.
         if *looks {
             assert_eq!(
                 tree(fs).await,

@@ -20,7 +20,7 @@ pub(super) fn two_mounts() -> (Arc<MemoryCluster>, Mount, Mount) {
     (cluster, one, other)
 }
 
-/// Writes at the start of a file, and returns whether the close has left that to the journal.
+/// Writes at the start of a file, and returns whether the close deferred the commit.
 pub(super) async fn overwrite(mount: &Mount, file: InodeNumber, content: &[u8]) -> bool {
     let handle = mount.open(file, read_write()).await.unwrap().handle;
     write(mount, handle, content).await;
@@ -247,12 +247,12 @@ async fn bytes_whose_commit_timed_out_are_not_overtaken_and_not_forgotten() {
         let directory = directory_of(&one, "d").await;
         let slow = cluster.put_gate.write().await;
         let (file, handle) = create(&one, directory, "new").await;
-        // Too much for the journal.
+        // Too large for the write-back queue.
         write(&one, handle, &pattern(QUEUE_BYTES_MAX as usize + 1, 1)).await;
         let renamed = one.rename(directory, b"new", directory, b"final", RenameMode::Replace);
         assert_eq!(renamed.await, Err(FsError::TimedOut), "{durability:?}");
         drop(slow);
-        // No call asks for them.
+        // The dirty bytes are committed in the background, without any further call.
         while one.dirty_bytes() > 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

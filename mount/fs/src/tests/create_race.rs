@@ -17,7 +17,7 @@ const NEW: NewFile = NewFile {
     gid: 0,
 };
 
-/// Makes two mounts, and a creation of "file" by `THREAD` on the first that fails because the second has created it.
+/// Creates two mounts. `THREAD` then fails to create "file" on the first, because the second has already created it.
 async fn failed_creation() -> (
     Arc<MemoryCluster>,
     Arc<Filesystem<Connection>>,

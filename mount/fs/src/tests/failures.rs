@@ -56,7 +56,7 @@ async fn a_closed_file_waits_for_space_and_is_not_lost() {
     let (_, other) = create(&fs, "other").await;
     write(&fs, kept, 0, &pattern(100_000, 1)).await;
     *cluster.put_fault.lock() = Some(FsError::NoSpace);
-    // The close does not wait for the cluster, so it cannot tell.
+    // The close does not wait for the cluster, so it cannot report the error.
     let gate = cluster.put_gate.write().await;
     close(&fs, kept).await;
     drop(gate);

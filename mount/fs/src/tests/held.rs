@@ -57,12 +57,12 @@ pub(super) async fn close(mount: &Mount, handle: Handle) -> Result<(), FsError> 
     flushed
 }
 
-/// Whether the creation of `inode` is held back.
+/// Whether the creation of `inode` is deferred.
 fn is_held(mount: &Mount, inode: InodeNumber) -> bool {
     mount.leases().lock().queue.changes(inode)
 }
 
-/// Makes a directory and creates files in it until their names are held back.
+/// Makes a directory and creates files in it until their names are deferred.
 pub(super) async fn directory_of(mount: &Mount, name: &str) -> InodeNumber {
     let directory = NewInode {
         kind: NewKind::Directory,
@@ -236,7 +236,7 @@ async fn with_durability_fsync_closes_are_committed_in_order() {
         }
     };
     let watching = async {
-        // What is there after a crash at any moment: no file is missing, or empty, before one that is whole.
+        // Check the state that a crash at any moment would leave: no missing or empty file precedes a complete one.
         for _ in 0..40 {
             let mut sizes = Vec::new();
             for number in (0..FILES).rev() {

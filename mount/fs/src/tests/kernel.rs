@@ -98,7 +98,7 @@ async fn pages_are_kept_only_after_older_ones_are_known_to_be_dropped() {
     close(&other, writer).await;
     let first = fs.open(inode, read_write()).await.unwrap();
     assert!(!first.keep_cache);
-    // The kernel may not have received the first answer, and still have the old pages.
+    // The kernel may not have received the first response, and still have the old pages.
     let second = fs.open(inode, read_write()).await.unwrap();
     assert!(!second.keep_cache);
     fs.read(older.handle, 0, 10, Order::default(), Reader::default())

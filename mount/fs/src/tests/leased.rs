@@ -91,7 +91,7 @@ fn chmod(inode: InodeNumber, mode: u16) -> Command {
     })
 }
 
-/// Returns the answer and the number of queries that it took.
+/// Returns the response and the number of queries that it took.
 async fn counted<C: Cluster>(
     leased: &Filesystem<C>,
     cluster: &MemoryCluster,
@@ -217,7 +217,7 @@ async fn a_listing_answers_its_files_and_absent_names() {
     assert_eq!(counted(&other, &cluster, lookup(ROOT, "e")).await, absent);
 }
 
-/// Answers a query; a listing to its end, because a page may have any number of entries.
+/// Runs a query. A listing is read to its end, because a page may have any number of entries.
 async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Result<Reply, FsError> {
     let mut answer = cluster.metadata().query(query.clone()).await?;
     while let (Query::ReadDirectory { inode, .. }, Reply::Entries(page)) = (query, &mut answer) {
@@ -244,7 +244,7 @@ async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Resu
     Ok(answer)
 }
 
-/// Two caches and a plain connection always agree, whoever changes what.
+/// Two caching connections and an uncached one always agree, whichever of them makes a change.
 #[tokio::test]
 async fn what_one_session_changes_the_others_see_at_once() {
     const NAMES: u64 = 6;
@@ -291,7 +291,7 @@ async fn what_one_session_changes_the_others_see_at_once() {
                 _ => None,
             };
             if let Some(change) = change {
-                // A refusal changes nothing.
+                // A rejection changes nothing.
                 let _ = who.metadata().mutate_all(change, &[]).await;
             }
             let query = match random(3) {

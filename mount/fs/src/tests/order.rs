@@ -33,7 +33,7 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
     close(&fs, data_handle).await;
     write(&fs, done_handle, 0, b"done").await;
     close(&fs, done_handle).await;
-    // Written again while the first commit waits: the second close has its own place.
+    // The file is written again while the first commit waits. The second close gets its own position in the queue.
     let again = fs.open(data, read_write()).await.unwrap().handle;
     write(&fs, again, 0, b"again").await;
     close(&fs, again).await;
@@ -46,7 +46,7 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
                 uid: 0,
                 gid: 0,
             };
-            // Its name was not looked up, so it is not held back.
+            // Its name was not looked up, so it is not deferred.
             fs.make_node(ROOT, b"directory", inode, 0, &[]).await
         }
     });

@@ -40,7 +40,7 @@ async fn a_copy_has_what_was_written_before_and_moves_no_bytes() {
         read(&fs, copy, 0, 16).await,
         [&b"before"[..], &data[10..20]].concat()
     );
-    // Little is copied quicker by reading and writing.
+    // A short range is copied faster by reading and writing.
     assert_eq!(share(range(0, 4096), 0).await, Err(FsError::NotSupported));
     assert_eq!(share(range(3 << 20, MIB), 0).await, Err(FsError::NotSupported));
     close(&fs, source).await;

@@ -68,12 +68,12 @@ pub(crate) fn mount_with(
 ) -> Arc<Filesystem<Connection>> {
     match options.durability {
         Durability::Close => Filesystem::new(cluster.connect(session), options, &Arc::default()),
-        // Without leases nothing is held back.
+        // Without leases nothing is deferred.
         Durability::Fsync => Filesystem::with_leases(cluster.connect(session), options, &Arc::default()),
     }
 }
 
-/// Options without commits by age.
+/// Options that disable the commit of dirty data based on its age.
 pub(crate) fn without_commits_by_age() -> FsOptions {
     FsOptions {
         dirty_age_ms: 3_600_000,

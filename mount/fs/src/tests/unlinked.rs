@@ -53,7 +53,7 @@ async fn wait_for_inodes(cluster: &MemoryCluster, count: usize) {
 #[tokio::test]
 async fn an_unlinked_file_lives_as_long_as_it_is_open_anywhere() {
     let cluster = MemoryCluster::new();
-    // Not because its name was told to a kernel a moment ago.
+    // Disable the grace period after a lookup, which would also keep the file alive.
     let without_grace = FsOptions {
         lookup_grace_ms: 0,
         ..FsOptions::default()

@@ -315,8 +315,8 @@ async fn a_chunk_of_many_extents_is_not_fetched_for_each() {
     }
     close(&fs, handle).await;
     assert!(contents(&reader, "database").await == data);
-    // Once up to the end known from the first extents answer, once whole; and the reader and its read-ahead may both
-    // fetch.
+    // The chunk is fetched once up to the end known from the first page of extents, and once in full. The reader and its read-ahead
+    // may each make both fetches.
     let gets = cluster.gets.load(Ordering::Relaxed);
     assert!(gets <= 4, "{gets} fetches for 250 extents of one chunk");
 }
@@ -581,7 +581,7 @@ async fn a_reader_never_sees_less_than_was_written_before() {
                         "older bytes than the last write"
                     );
                 }
-                // A read answered from memory does not yield, and a task it woke may wait for this thread.
+                // A read served from memory does not yield, and a task it woke may wait for this thread.
                 tokio::task::yield_now().await;
             }
         })

@@ -8,7 +8,7 @@ use quorumfs_fs::Durability;
 use quorumfs_tests::environment::wait_for;
 
 const MIB: usize = 1 << 20;
-/// Records of each of four writers.
+/// The number of records that each of the four writers appends.
 const RECORDS: usize = 6;
 
 /// Writes records of `bytes` from two writers on each of two mounts, each by a single call of `append(file, record)`.
@@ -53,7 +53,7 @@ fn write_from(misalignment: usize, file: &File, record: &[u8]) {
     assert_eq!(file.write(&room[at..at + record.len()]).unwrap(), record.len());
 }
 
-/// The same with one writev(2), whose length the mount cannot know.
+/// Like [`write_from`], but with one writev(2), whose length the mount cannot know.
 fn write_in_eight(file: &File, record: &[u8]) {
     let parts: Vec<libc::iovec> = record
         .chunks(record.len().div_ceil(8))
@@ -66,7 +66,7 @@ fn write_in_eight(file: &File, record: &[u8]) {
     assert_eq!(written, record.len() as isize);
 }
 
-/// The whole of `record` in one request, which the mount must take for a possible first part.
+/// Writes all of `record` in one request, which the mount must treat as the possible first part of a longer append.
 fn write_in_one(file: &File, record: &[u8]) {
     let mut room = vec![0u8; record.len() + 4096];
     let at = room.as_ptr().align_offset(4096);
@@ -171,7 +171,7 @@ fn an_append_is_seen_and_kept_although_more_of_it_may_follow() {
         2 + bytes.len() as u64,
         "closed"
     );
-    // Committed by age alone.
+    // The data is committed only because of its age.
     let log = File::options().append(true).open(one.path("log")).unwrap();
     write_in_one(&log, &bytes);
     wait_for("it reaches the cluster", HANG, || {

@@ -5,7 +5,7 @@ use quorumfs_proto::statistics::ClientStatistics;
 use super::*;
 use crate::statistics::Verb;
 
-/// Returns how many requests of this kind `mount` has answered, and how many of them with an error.
+/// Returns how many requests of this kind `mount` has handled, and how many of them with an error.
 fn requests(mount: &TestMount, verb: Verb) -> (u64, u64) {
     let mut value = vec![0u8; 64 << 10];
     let (path, room) = (c_path(&mount.path("")), value.len());
@@ -54,7 +54,7 @@ fn own_writes_do_not_cost_the_kernel_its_pages() {
         .unwrap();
     assert_eq!(whole(&file).len(), 1 << 20);
     let before = requests(&mount, Verb::Read);
-    // Longer by whole pages, so that none must be read first.
+    // Extend the file by whole pages, so that the kernel need not read any page first.
     for round in 0..10u64 {
         file.write_all_at(&pattern(4096), (1 << 20) + round * 4096)
             .unwrap();
@@ -143,7 +143,7 @@ fn a_file_that_another_mount_makes_meanwhile_is_opened() {
     let cluster = MemoryCluster::new();
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     let rounds: u64 = 200;
-    // Both create each file at about the same moment. The second one opens the first one's.
+    // Both mounts create each file at about the same time. The loser opens the winner's file.
     let together = std::sync::Barrier::new(2);
     std::thread::scope(|scope| {
         for mount in [&one, &other] {
@@ -185,7 +185,7 @@ fn attributes_that_a_change_returned_are_asked_for_before_they_are_used() {
     for (number, change) in changes.iter().enumerate() {
         change();
         let path = if number == 3 { &folder } else { &file };
-        // The kernel takes these attributes unchecked: another mount may have changed them before it did.
+        // The kernel accepts these attributes unchecked, although another mount may have changed them in the meantime.
         let before = asked();
         nix::sys::stat::stat(path).unwrap();
         assert_eq!(asked(), before + 1, "change {number}");

@@ -6,11 +6,10 @@ use std::time::Instant;
 
 use super::*;
 
-/// Longest time from a signal to the end of the program, on a busy machine.
+/// Maximum time from a signal until the process exits, on a busy machine.
 const END_LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs dd, which writes and waits for fsync as long as `cluster` takes no content, kills it, and checks how long it
-/// took to end.
+/// Runs dd, which blocks in fsync while `cluster` accepts no data. Then kills it, and checks how long it takes to exit.
 fn kill_in_fsync(mount: &TestMount, first: Option<i32>, signal: i32) {
     let mut dd = Command::new("dd")
         .args([
@@ -95,7 +94,7 @@ fn handled_signals_do_not_disturb_a_program() {
             }
         });
         let done = (0..20).try_for_each(|round| {
-            // The cluster is slow from time to time, for longer than callers are left alone.
+            // Stall the cluster occasionally, for long enough that the mount checks its callers for signals.
             let gate = (round % 10 == 0).then(|| mount.runtime.block_on(cluster.put_gate.write()));
             if let Some(gate) = gate {
                 scope.spawn(move || {
@@ -117,7 +116,7 @@ fn handled_signals_do_not_disturb_a_program() {
     mount.unmount();
 }
 
-/// Makes every call once; the library repeats none of them.
+/// Makes every call once; the library retries none of them.
 fn work(mount: &TestMount, round: usize) -> io::Result<()> {
     let (directory, file) = (
         c_path(&mount.path(format!("d{round}"))),

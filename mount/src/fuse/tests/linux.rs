@@ -41,7 +41,7 @@ fn cp_of_a_large_file_shares_its_content() {
         "cmp '{0}/original' '{0}/copy'",
         other.directory().display()
     ));
-    // They are two files. (Of random bytes, one in 256 would be the new one already.)
+    // The two files are independent. (With random data, the byte would already have the new value one time in 256.)
     shell(&format!(
         "printf x | dd of='{}' bs=1 seek={bytes} conv=notrunc status=none",
         copy.display()
@@ -139,7 +139,7 @@ fn access_control_lists_are_enforced_inherited_and_copied() {
         "cd '{here}'; umask 077; chmod 755 .; mkdir team; chmod 750 team; echo secret >team/old
          setfacl -m u:1234:rwx,d:u:1234:rw,d:g::r,d:o::- team"
     ));
-    // `team` is open to the user now, `old` is not, and what is created there is.
+    // The user can now access `team` and anything newly created in it, but not `old`.
     shell(&format!(
         "cd '{there}'; getfacl -cn team | grep -qx 'default:user:1234:rw-'
          umask 077; echo shared >team/new; mkdir team/below
@@ -149,7 +149,7 @@ fn access_control_lists_are_enforced_inherited_and_copied() {
          test $(stat -c %a team/new) = 660"
     ));
     shell_fails(&format!("{USER} cat '{there}/team/old'"));
-    // What the first mount takes away is gone on the second at once.
+    // Access that the first mount revokes is denied on the second immediately.
     shell(&format!("chmod 600 '{here}/team/new'"));
     shell_fails(&format!("{USER} cat '{there}/team/new'"));
     shell(&format!(
@@ -203,7 +203,7 @@ fn a_file_can_be_opened_by_its_handle() {
     mount.unmount();
 }
 
-/// Not only open files: what the kernel uses without asking the filesystem must not be taken from under it either.
+/// Besides open files, inodes that the kernel uses without telling the filesystem must not be freed either.
 #[test]
 fn what_is_removed_while_it_is_in_use_lives_on_and_no_longer() {
     let outside = tempfile::tempdir().expect("make a folder");
@@ -240,7 +240,7 @@ fn what_is_removed_while_it_is_in_use_lives_on_and_no_longer() {
     let kept = std::thread::scope(|scope| {
         let using = scope.spawn(|| shell(&script));
         wait_for("all is removed", HANG, || removed.exists() || using.is_finished());
-        // The mount releases what it takes to be unused, and the cluster frees that. No cache may hide a loss.
+        // The mount releases the inodes that it considers unused, and the cluster frees them. No cache must hide such a loss.
         mount
             .runtime
             .block_on(mount.filesystem.flush_all())

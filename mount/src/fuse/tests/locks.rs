@@ -42,7 +42,7 @@ fn p5_a_lock_on_one_mount_excludes_the_other() {
     flock(&one, libc::LOCK_SH | libc::LOCK_NB).expect("a shared lock");
     flock(&other, libc::LOCK_SH | libc::LOCK_NB).expect("another");
     assert_eq!(errno(flock(&other, libc::LOCK_EX | libc::LOCK_NB)), libc::EAGAIN);
-    // They are apart from those of fcntl(2), as on a local filesystem.
+    // These locks are independent of fcntl(2) locks, as on a local filesystem.
     lock_range(&other, libc::F_SETLK, libc::F_WRLCK, 0, 0).expect("a lock of the process");
     flock(&one, libc::LOCK_UN).expect("release");
     flock(&other, libc::LOCK_EX | libc::LOCK_NB).expect("nobody else has it");
@@ -72,7 +72,7 @@ fn p5_a_lock_on_one_mount_excludes_the_other() {
 fn p5_flock_converts_and_ends_with_close_as_on_a_local_filesystem() {
     let cluster = MemoryCluster::new();
     let mounts = [cluster.mount(), cluster.mount()];
-    // The shared lock is given up first, so two programs that want more do not wait for each other.
+    // The shared lock is released first, so two processes that both upgrade do not deadlock.
     for (one, other) in [(0, 0), (0, 1)] {
         let files = [one, other].map(|at: usize| open_to_lock(&mounts[at].path("converted")));
         for file in &files {
@@ -84,7 +84,7 @@ fn p5_flock_converts_and_ends_with_close_as_on_a_local_filesystem() {
             }
         });
     }
-    // A release is known to all when it returns. That of a close follows at the pace of the machine.
+    // An explicit unlock is visible everywhere when it returns. The unlock after a close is asynchronous.
     let mut was_released = false;
     for round in 0..200 {
         let file = open_to_lock(&mounts[round % 2].path("passed on"));
@@ -136,7 +136,7 @@ fn p5_a_program_waits_for_the_lock_of_another_mount_unless_that_waits_for_it() {
         lock_range(file, libc::F_SETLK, libc::F_UNLCK, 0, 0).expect("release");
     }
 
-    // A timer of the program ends its wait, and so does a kill.
+    // A timer signal interrupts the wait, and so does a kill.
     let name = mounts[1].path("first").display().to_string();
     lock_range(&firsts[0], libc::F_SETLKW, libc::F_WRLCK, 0, 0).expect("nobody has it");
     let began = Instant::now();

@@ -278,7 +278,7 @@ fn p5_who_is_in_a_directory_that_another_mount_moves_has_a_path() {
         assert_eq!(path.trim_end(), here.path(old).display().to_string());
         assert!(!here.path(old).exists() && here.path(new).exists());
     }
-    // A directory that is removed is not kept for that.
+    // This does not keep a removed directory from being freed.
     let used = || {
         let files = nix::sys::statvfs::statvfs(there.directory()).expect("statvfs");
         files.files() - files.files_free()
@@ -346,7 +346,7 @@ fn a_directory_that_this_mount_moves_stays_the_same_to_its_kernel() {
 #[test]
 fn a_removed_working_directory_answers_stat_although_another_mount_moved_it_before() {
     let cluster = MemoryCluster::new();
-    // The other mount does not cache its look-ups.
+    // The other mount does not cache its lookups.
     let forgetful = FsOptions {
         lookup_grace_ms: 0,
         ..FsOptions::default()
@@ -355,7 +355,7 @@ fn a_removed_working_directory_answers_stat_although_another_mount_moved_it_befo
         mount(&cluster, 1),
         mount_as(&cluster, 2, MsFlags::empty(), forgetful),
     );
-    // Moved once, and moved there, back and on: the kernel then knows it by several numbers.
+    // The directory is moved once, or away, back and away again. The kernel then knows it by several inode numbers.
     for (round, places) in [&["q"][..], &["q", "p", "q"]].into_iter().enumerate() {
         let at = |place: &str| format!("{round}/{place}/sub");
         fs::create_dir_all(other.path(at("p"))).unwrap();
@@ -373,7 +373,7 @@ fn a_removed_working_directory_answers_stat_although_another_mount_moved_it_befo
             place = next;
             working.push(used(place));
         }
-        // The newest number is not used; each earlier one is at some time the last in use.
+        // The newest inode number is unused. Each earlier number takes a turn at being the last one in use.
         drop(working.pop());
         fs::remove_dir(one.path(at(place))).unwrap();
         while let Some(newest) = working.pop() {

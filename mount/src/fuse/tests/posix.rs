@@ -80,7 +80,7 @@ fn replacing_by_rename_never_shows_an_empty_file() {
             }
         });
         for version in 1..=50 {
-            // As editors do: write another, not synced, then rename over it.
+            // Save as editors do: write a new file without syncing it, then rename it over the old one.
             fs::write(mount.path("new"), format!("version {version}")).expect("write");
             fs::rename(mount.path("new"), mount.path("file")).expect("rename");
             assert!(!reader.is_finished() || version == 50, "the reader has failed");
@@ -156,7 +156,7 @@ fn holes_take_no_space_and_read_as_zeros() {
     let mut hole = vec![1; 10_000];
     file.read_exact_at(&mut hole, 1 << 39).expect("read");
     assert!(hole.iter().all(|byte| *byte == 0));
-    // Cut and grown again: what was there must not come back.
+    // Truncate and extend the file. The old data must not reappear.
     file.set_len((1 << 40) + 3).expect("truncate");
     file.set_len((1 << 40) + 6).expect("truncate");
     let mut end = [1; 6];
@@ -241,7 +241,7 @@ fn modes_owners_and_umask_are_respected() {
         shell(&format!("cd '{folder}'; stat -c '%u %g' shared/mine")),
         "65534 65534\n"
     );
-    // A write by somebody else takes set-user-id away.
+    // A write by another user clears the setuid bit.
     shell(&format!(
         "cd '{folder}'; cp /bin/true shared/program; chown 0:0 shared/program; chmod 4777 shared/program"
     ));

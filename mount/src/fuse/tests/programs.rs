@@ -44,11 +44,11 @@ fn an_overlay_filesystem_can_write_here() {
 fn git_collects_garbage_on_one_mount_while_the_other_commits() {
     let cluster = MemoryCluster::new();
     let (mount, other) = (cluster.mount(), cluster.mount());
-    // By itself git waits for the lock of a reference for a tenth of a second only.
+    // By default, git waits only 100 ms for the lock on a ref.
     let git = "git -c user.name=a -c user.email=a@b -c gc.auto=0 \
                -c core.filesRefLockTimeout=60000 -c core.packedRefsTimeout=60000 -C";
     shell(&format!("git init -q '{}'", mount.path("r").display()));
-    // On any filesystem, gc may remove the empty folder that git has just made for an object. No other error is excused.
+    // On any filesystem, gc may remove the empty directory that git has just made for an object. No other error is excused.
     let again = r#"again() { until said=$("$@" 2>&1); do case $said in
         *"unable to create temporary file: No such file"*) ;; *) echo "$said" >&2; exit 1 ;; esac; done; printf %s "$said" >&2; }"#;
     let commits = format!(
@@ -60,7 +60,7 @@ fn git_collects_garbage_on_one_mount_while_the_other_commits() {
         let committing = scope.spawn(|| shell(&commits));
         let repository = other.path("r");
         while !committing.is_finished() {
-            // Fails as long as there is nothing, and where the other holds the lock of a reference.
+            // This fails while the repository is empty, and when the other process holds the lock on a ref.
             let _ = run(&format!("{git} '{}' gc -q", repository.display()));
         }
         committing.join().expect("commits");
@@ -76,7 +76,7 @@ fn git_collects_garbage_on_one_mount_while_the_other_commits() {
     other.unmount();
 }
 
-/// Deliveries as maildir(5) has them: to `tmp`, then by link to `new`; the reader moves them to `cur`.
+/// Deliver as in maildir(5): write to `tmp`, then link into `new`. The reader moves messages to `cur`.
 #[test]
 fn mail_delivered_on_one_mount_is_fetched_once_on_the_other() {
     const MESSAGES: usize = 200;
@@ -129,7 +129,8 @@ fn cargo_builds_in_a_mount() {
     mount.unmount();
 }
 
-/// In WAL mode SQLite needs a shared mapping, which one mount has alone; its last program takes all rows over.
+/// In WAL mode SQLite needs a shared mapping, so only one mount can use the database at a time. The last process on that mount
+/// checkpoints all rows into the database.
 const INSERT_WITH_WAL: &str = "import sqlite3, sys\n\
     db = sqlite3.connect(sys.argv[1])\n\
     assert db.execute('pragma journal_mode=wal').fetchone() == ('wal',)\n\

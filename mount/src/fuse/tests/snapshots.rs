@@ -70,7 +70,7 @@ fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
             "stat -c %i a/b .snapshots/then/a/b a/b/.snapshots/then | uniq | wc -l",
             "2\n",
         ),
-        // The same directory by another entrance does not move the shell.
+        // Reaching the same directory by another path does not change the shell's working directory.
         (
             "cd a/b/.snapshots/then; ls $OLDPWD/.snapshots/then/a/b; /bin/pwd -P | grep -o a/b/.*; ls ..",
             "letter\na/b/.snapshots/then\nthen\n",
@@ -136,7 +136,8 @@ fn a_snapshot_exposes_nothing_that_was_out_of_reach_and_grants_no_privileges() {
         test -u .snapshots/then/tool
         test $(as 7 7 .snapshots/then/plain -u) = 7",
     );
-    // A mount of a subdirectory lets users past the closed directories above it, also in snapshots, but only while that is their way.
+    // A mount of a subdirectory lets users bypass inaccessible directories above it, even in snapshots, but only while those
+    // directories are still its ancestors.
     shell_in(
         mount.directory(),
         "mkdir private/shared; echo text >private/shared/file; mkdir .snapshots/later",

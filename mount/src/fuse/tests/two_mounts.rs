@@ -66,7 +66,7 @@ fn p5_a_file_that_stays_open_shows_what_another_mount_wrote() {
     fs::write(there.path("log"), &expected).expect("write");
     let reader = File::open(here.path("log")).expect("open");
     let seen_by = |reader: &File| {
-        // The size first: as `tail -f` does, and so that the kernel knows it when it is asked for the bytes.
+        // Query the size first, as `tail -f` does, so that the kernel knows it before the read.
         let mut bytes = vec![b'?'; reader.metadata().expect("fstat").len() as usize];
         reader.read_exact_at(&mut bytes, 0).expect("read");
         String::from_utf8(bytes).expect("text")
@@ -83,7 +83,7 @@ fn p5_a_file_that_stays_open_shows_what_another_mount_wrote() {
         drop(writer);
         assert_eq!(seen_by(&reader).as_bytes(), expected);
     }
-    // Of the same size: seen from the next open on (close-to-open), and then by who has it open as well.
+    // An overwrite that keeps the size is visible after the next open (close-to-open), and then through existing handles too.
     expected.make_ascii_uppercase();
     let writer = OpenOptions::new()
         .write(true)
@@ -102,7 +102,7 @@ fn p5_a_file_that_stays_open_shows_what_another_mount_wrote() {
     there.unmount();
 }
 
-/// A file that is changed and looked at all the time is leased to nobody, so nobody is told of the changes.
+/// A file that is constantly changed and read is not leased, so no mount is notified of changes.
 #[test]
 fn p5_a_file_that_is_changed_all_the_time_is_read_as_it_is() {
     let cluster = MemoryCluster::new();
@@ -145,7 +145,7 @@ fn p5_a_listing_does_not_bring_back_what_was_before() {
     let name = |number: usize| mount.path(format!("file-{number:04}"));
     (0..FILES).for_each(|number| fs::write(name(number), "x").expect("write"));
     let mut listing = fs::read_dir(mount.directory()).expect("list");
-    // Looked at, so that the kernel asks for attributes with the names.
+    // Stat the entries, so that the kernel requests attributes along with the names.
     let mut look = |count: usize| {
         let entries = listing.by_ref().take(count);
         entries.fold(0, |looked, entry| {
@@ -191,7 +191,7 @@ fn p5_appends_of_two_mounts_are_all_kept_whole() {
                     .append(true)
                     .open(mount.path("log"));
                 let mut file = open.expect("open");
-                // One write for each line: `writeln!` makes several, and between those the other mount's may come.
+                // Use one write per line. `writeln!` makes several, which could interleave with the other mount's writes.
                 (0..100).for_each(|line| {
                     let line = format!("{number} {line:04}\n");
                     assert_eq!(file.write(line.as_bytes()).expect("append"), line.len());
@@ -220,7 +220,7 @@ fn p5_a_new_file_is_seen_before_it_is_closed() {
     let mut least = Duration::MAX;
     for round in 0..50 {
         let name = format!("d/{round}");
-        // The absence of the name is known on both.
+        // Both mounts have cached that the name does not exist.
         assert!(!one.path(&name).exists() && !other.path(&name).exists());
         for warm in 0..3 {
             fs::write(one.path(format!("{name}.{warm}")), "x").expect("write");
@@ -248,7 +248,7 @@ fn p5_a_new_file_is_seen_before_it_is_closed() {
     other.unmount();
 }
 
-/// What the random calls have found.
+/// Regression cases that the randomized tests found.
 #[test]
 fn p5_what_a_kernel_keeps_is_what_other_mounts_have_made_of_it() {
     let cluster = MemoryCluster::new();
@@ -270,7 +270,7 @@ fn p5_what_a_kernel_keeps_is_what_other_mounts_have_made_of_it() {
     fs::write(here.path("pages"), "before").expect("write");
     let kept = open(here.path("pages"));
     assert_eq!(fs::read(here.path("pages")).expect("read"), b"before");
-    // So often that no mount gets a lease on the file any more, and none is told.
+    // Change the file so often that it is no longer leased, and no mount is notified.
     for round in 0..40 {
         let content = format!("{round:06}");
         open(there.path("pages"))

@@ -178,7 +178,7 @@ async fn damage_below_the_watermark_is_never_cut() {
         std::fs::write(&path, &damaged).unwrap();
         let copy = copy(folder.path());
         match open(copy.path(), &small()) {
-            // The number of the version: whether it is damaged cannot be known.
+            // A corrupt version number cannot be distinguished from a newer version.
             Err(WalError::UnknownVersion { .. }) if at == 7 => {}
             Err(WalError::CorruptBelowWatermark { file, offset }) => {
                 assert!(at < ends[1], "byte {at} is in the last batch");
@@ -223,7 +223,8 @@ async fn a_log_of_a_later_program_is_refused_and_left_as_it_is() {
     let (path, ends) = three_batches(folder.path()).await;
     let whole = std::fs::read(&path).unwrap();
     let record = (ends[1] + 32) as usize;
-    // The format; a kind of record in the last batch; an encoding there. Checksums are those of that program.
+    // Change the format version, a record kind in the last batch, or that record's encoding version. The checksums are valid, as a
+    // newer version would write them.
     for (at, value) in [(7, 2), (record + 8, 99), (record + 9, 2)] {
         let mut later = whole.clone();
         later[at] = value;
@@ -247,7 +248,7 @@ async fn a_log_of_a_later_program_is_refused_and_left_as_it_is() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_with_a_later_feature_level_is_refused() {
     use quorumfs_metadata::{LogBody, LogCommand};
-    // The next level, and the longest entry that can raise one.
+    // Test the next level, and the level that gives the longest possible entry.
     for level in [quorumfs_metadata::level::NEWEST + 1, u32::MAX] {
         let folder = tempfile::tempdir().unwrap();
         let log = open(folder.path(), &small()).unwrap();
@@ -427,7 +428,7 @@ async fn a_full_disk_costs_the_reserve_then_waits_and_loses_nothing() {
     let filler = disk.0.path().join("filler");
     let mut full = std::fs::File::create(&filler).unwrap();
     while std::io::Write::write_all(&mut full, &[1; 4096]).is_ok() {}
-    // More bytes than are left in the first file, so the reserve is used; then more than that.
+    // Append more bytes than fit in the first file, so that the reserve is used, and then more than fit in the reserve.
     let mut index = 1;
     while log.status().reserve_held {
         append(&log, vec![entry(1, index, "r".repeat(8 << 10))]).await;
@@ -497,7 +498,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
     assert!(log.status().disk_full && log.is_out_of_reserve());
     assert!(log.is_flushed(last - 1) && !log.is_flushed(last));
     log.wait_flushed(last - 1).unwrap();
-    // No more is taken from the leader, and nothing that waits is applied; requests that ask who leads are answered.
+    // The node accepts no more entries and applies none of the waiting ones, but still responds to leadership checks.
     let (stream, answers) = Intake::new(log.clone(), options.file_bytes).stream();
     let request = |entries| AppendEntriesRequest::<TypeConfig> {
         vote: vote(1, 0),
@@ -515,7 +516,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
         stream.admit(&more, 8 << 10),
     );
     assert!(taken.await.is_err());
-    // Nor is a new vote, behind which openraft could not purge.
+    // A new vote is not accepted either, because openraft could not purge while the vote waits to be written.
     let next_leader = AppendEntriesRequest::<TypeConfig> {
         vote: vote(2, 0),
         ..question.clone()
@@ -545,7 +546,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
     assert_eq!(indexes(&entries(&log).await), left);
 }
 
-/// Makes a btrfs in `folder`, in a file beside it; `None` where the kernel or the tools have none.
+/// Mounts a btrfs at `folder`, backed by a file next to it. Returns `None` if the kernel or the tools lack btrfs support.
 fn btrfs(folder: &std::path::Path) -> Option<SmallDisk> {
     let image = folder.join("image");
     std::fs::File::create(&image).unwrap().set_len(160 << 20).unwrap();
@@ -573,7 +574,7 @@ async fn what_a_full_btrfs_has_given_to_the_log_it_can_write() {
     let folder = disk.0.path().join("log");
     let log = open(&folder, &options).unwrap();
     append(&log, vec![entry(1, 0, "first")]).await;
-    // The filesystem gives room back for a moment when it has written what it holds.
+    // The filesystem briefly frees space after it has written out its buffered data.
     for round in 0..3 {
         let mut filler = std::fs::File::create(disk.0.path().join(format!("filler-{round}"))).unwrap();
         while std::io::Write::write_all(&mut filler, &[1; 4096]).is_ok() {}
@@ -586,7 +587,7 @@ async fn what_a_full_btrfs_has_given_to_the_log_it_can_write() {
     };
     let written = tokio::time::timeout(std::time::Duration::from_secs(60), writes).await;
     for round in 0..3 {
-        // A log that waits could not be closed.
+        // A log that is waiting for space could not be closed.
         std::fs::remove_file(disk.0.path().join(format!("filler-{round}"))).unwrap();
     }
     assert!(written.is_ok(), "the log waits for space");

@@ -11,7 +11,7 @@ use crate::wal::WalOptions;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// This number of entries of this number of bytes.
+    /// Append this many entries of this size.
     Append(u64, usize),
     /// Keep this share (of 256) of the entries.
     Truncate(u8),
@@ -20,7 +20,7 @@ enum Step {
     /// Drops all entries and this many more, as after a snapshot.
     PurgeBeyond(u64),
     Vote(u64),
-    /// Close in order and open again.
+    /// Close cleanly and reopen.
     Reopen,
     /// Open what a crash would leave: a copy of the files, taken while the log is open.
     Crash,

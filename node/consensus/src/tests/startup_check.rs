@@ -32,7 +32,7 @@ async fn a_state_before_a_purged_log_is_not_applied_to() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = log_of(&folder, 9).await;
     log.purge(log_id(3, 4)).await.unwrap();
-    // The metadata are gone, or older.
+    // The metadata is missing or outdated.
     for state in [Position::default(), state(log_id(3, 3))] {
         let refused = reconcile_log(&log, &state).await.unwrap_err();
         assert!(

@@ -19,7 +19,7 @@ use quorumfs_metadata::{MetadataOptions, MetadataStore};
 
 struct OnDisk;
 
-/// Ends what `build` started; then the folder is removed.
+/// Ends what `build` started; then the directory is removed.
 struct Guard {
     flusher: Arc<Flusher>,
     _folder: tempfile::TempDir,

@@ -309,7 +309,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_written_in_pieces_is_there_and_nothing_else() {
-        // Not in the folder for temporary files, which may be in memory.
+        // Not in the directory for temporary files, which may be in memory.
         let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let path = folder.path().join("file");
         let before = vec![9; 5000];
@@ -322,7 +322,7 @@ mod tests {
             .unwrap();
         let mut writer = writer(&path, before.len() as u64).await;
         let mut expected = before;
-        // Within a block, to its end, from its start, over several, nothing.
+        // The writes lie within a block, end at its end, begin at its start, span several blocks, or are empty.
         for (number, length) in [100, 3092, 4096, 1, 9000, 0, 7383, 30].into_iter().enumerate() {
             let piece = vec![number as u8 + 1; length];
             writer.write(expected.len() as u64, &piece).await.unwrap();

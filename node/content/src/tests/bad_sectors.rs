@@ -41,7 +41,7 @@ pub(crate) fn check(file: &File, at: u64, bytes: u64) -> io::Result<()> {
 /// Whether `directory` can be listed.
 pub(crate) fn check_directory(directory: &Path) -> io::Result<()> {
     let mut bad = BAD_DIRECTORIES.lock();
-    // A folder that was renamed is another folder.
+    // A directory that was renamed is another directory.
     match bad.iter().position(|folder| folder == directory) {
         Some(at) if std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none()) => {
             bad.remove(at);
@@ -68,7 +68,7 @@ fn sealed(folder: &Path, count: u64) -> (Vec<Chunk>, PathBuf) {
 fn a_segment_that_cannot_be_read_whole_is_set_aside_and_what_can_be_is_kept() {
     const PAGE: u64 = 4096;
     let end_of = |segment: &Path| std::fs::metadata(segment).unwrap().len();
-    // The bad range of the segment, given the number of chunks that it may cost.
+    // Each case gives an unreadable range of the segment, and the number of chunks that may be lost.
     type RecordLocation = fn(u64) -> Range<u64>;
     let places: [(&str, RecordLocation, usize); 4] = [
         ("the header", |_| 0..PAGE, 1),
@@ -127,7 +127,7 @@ fn a_segment_with_too_much_that_is_unreadable_is_said_not_to_be_looked_at_to_the
         (1, 1),
         "{report:?}"
     );
-    // The records behind it are still readable in the file that was set aside.
+    // The later records are still readable in the quarantined file.
     assert!(!store.holds(chunks[119].id()));
     let aside = &store.quarantined_files()[0];
     find(aside, &chunks[119].payload()[..64]);
@@ -162,7 +162,7 @@ fn a_torn_segment_with_a_bad_sector_is_salvaged_too() {
     let (store, _) = open(folder.path());
     chunks.iter().for_each(|chunk| store.append(chunk).unwrap());
     drop(store);
-    // In a payload that must be read, because no watermark says that it is on disk.
+    // The bad sector is in a payload that must be read, because no watermark shows that it was flushed.
     let segment = segment_files(folder.path()).remove(0);
     let at = find(&segment, &chunks[7].payload()[..64]);
     spoil(&segment, at + 9_000..at + 9_001);

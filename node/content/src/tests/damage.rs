@@ -38,7 +38,8 @@ fn a_tail_torn_at_any_byte_costs_only_the_torn_record() {
     let segment = &segment_files(original.path())[0];
     let bytes = std::fs::read(segment).unwrap();
     for loss in [Loss::Zeros, Loss::Garbage, Loss::CutFile] {
-        // Every byte once; the other two kinds of loss differ in how the scan continues, not in where.
+        // Test every byte for zeroing, but only every seventh for the other two kinds of loss. They change how the scan continues,
+        // but not where.
         let step = if matches!(loss, Loss::Zeros) { 1 } else { 7 };
         for cut in (last.position..=last.end()).step_by(step) {
             let mut torn = bytes[..end as usize].to_vec();
@@ -111,7 +112,7 @@ async fn below_the_watermark_payloads_are_not_read_at_opening() {
     let (store, report) = open(folder.path());
     // Only the last put is above the watermark that a record carries.
     assert_eq!((report.chunks, report.rewritten_records), (4, 1));
-    // A record that was flushed and damaged later is not torn. A reader detects the damage.
+    // A record that was flushed and corrupted later is not torn. A reader detects the corruption.
     assert!(matches!(
         store.read(id(0), 0, 1),
         Err(ContentError::Corrupt { .. })

@@ -41,7 +41,7 @@ proptest! {
         for step in steps {
             match step {
                 Step::Append(counter, length) => {
-                    // Ids are never reused for other bytes: what is held stays what it was.
+                    // IDs are never reused for different data, so a stored chunk never changes.
                     let chunk = model.entry(counter).or_insert_with(|| chunk(counter, length)).clone();
                     store.append(&chunk).unwrap();
                 }

@@ -44,7 +44,7 @@ async fn what_was_put_is_read_and_still_there_after_reopening() {
         assert_eq!(store.counts(), (60, payload_bytes));
     }
     assert!(segment_files(folder.path()).len() > 1);
-    // One segment of small chunks was open, and one of whole ones where the disk has direct writes.
+    // One segment for small chunks was open, plus one for full-size chunks if the disk supports direct I/O.
     for scanned in [1..=2, 0..=0] {
         let (store, report) = open(folder.path());
         assert!(scanned.contains(&report.scanned_segments), "{report:?}");
@@ -210,7 +210,7 @@ async fn after_a_failed_flush_nothing_is_acknowledged_any_more() {
         store.put(chunk(2, 1000)).await,
         Err(ContentError::Fatal { .. })
     ));
-    // The disk works again: too late.
+    // The disk works again, but the store has already failed permanently.
     store.writer.fault.fail_flushes.store(false, Ordering::Relaxed);
     assert!(matches!(
         store.put(chunk(2, 1000)).await,
@@ -387,7 +387,7 @@ async fn holes_are_punched_at_the_next_opening_if_a_crash_came_before() {
 async fn sparse_segments_of_small_records_are_rewritten() {
     let folder = tempfile::tempdir().unwrap();
     let (store, _) = open(folder.path());
-    // Every eighth chunk lives: no page is free of live records.
+    // Every eighth chunk stays live, so every page contains a live record.
     let chunks: Vec<Chunk> = (0..4000).map(|counter| chunk(counter, 2000)).collect();
     for chunk in &chunks {
         store.append(chunk).unwrap();

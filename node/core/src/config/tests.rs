@@ -137,7 +137,7 @@ fn flags_are_stronger_than_the_file_and_unknown_fields_are_refused() {
     .unwrap();
     assert_eq!((config.slot, config.data.to_str().unwrap()), (1, "/from-flag"));
     assert_eq!(config.ntp, ["a:123", "b:9"]);
-    // What a flag overrides may be anything.
+    // A setting that a flag overrides need not be valid.
     std::fs::write(&file, "scrub-mib-per-s = 0\nlog = 7\n").unwrap();
     let flags = ["--scrub-mib-per-s", "5", "--log", "warn", "--config", file_name];
     let args: Vec<&str> = GOOD.into_iter().chain(flags).collect();

@@ -132,7 +132,7 @@ mod tests {
         }
     }
 
-    /// Returns what is left after something has changed before each of these minutes.
+    /// Returns the snapshots that remain if the filesystem changes before each of these minutes.
     fn after(minutes: impl IntoIterator<Item = i64>) -> Vec<Snapshot> {
         let mut all: Vec<Snapshot> = Vec::new();
         for minute in minutes {

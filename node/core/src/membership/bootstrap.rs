@@ -489,7 +489,7 @@ mod tests {
             of(4, Some(false))
         ]));
         assert!(!is_unknown(&[of(1, Some(false)), of(2, Some(true)), empty(3)]));
-        // Of another version, starting, or removed before this node came.
+        // The peers run another version, are starting, or were removed before this node joined.
         assert!(!is_unknown(&[
             of(1, None),
             Err(String::from("does not respond")),
@@ -515,7 +515,7 @@ mod tests {
         let wiped = decide(&answers, &member(1, 99), &config(), true);
         assert!(matches!(wiped, Decision::Join { reason, at, .. }
             if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]));
-        // With content of an earlier incarnation a node creates no cluster, even if all others would.
+        // A node with data from an earlier incarnation does not bootstrap a cluster, even if all others would.
         let all_empty = [empty(1), empty(2), empty(3)];
         assert!(matches!(
             decide(&all_empty, &member(1, 11), &config(), false),

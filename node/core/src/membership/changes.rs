@@ -449,7 +449,7 @@ mod tests {
             next(&voters, &[id(2, 9)]),
             Some(vec![id(1, 1), id(2, 9), id(3, 3)])
         );
-        // An even number of voters (made by hand, or one was lost for ever) is no reason to leave a slot empty.
+        // An empty slot is filled even if the number of voters is even (after a manual change, or the permanent loss of a voter).
         assert_eq!(next(&voters[..2], &[id(2, 9)]), Some(vec![id(1, 1), id(2, 9)]));
     }
 

@@ -151,7 +151,7 @@ async fn a_client_that_sends_nothing_or_half_a_head_is_closed() {
         let (_, took) = server.all_that_comes(said).await;
         assert!(took < LIMIT, "{said:?}");
     }
-    // A client with one request is answered, and its connection closed later.
+    // A client with one request gets its response, and its connection closed later.
     let (answer, took) = server
         .all_that_comes("GET /small HTTP/1.1\r\nhost: x\r\n\r\n")
         .await;
@@ -185,7 +185,7 @@ async fn a_client_that_does_not_read_is_closed_and_a_slow_one_is_not() {
     let read = quorumfs_runtime::blocking(move || {
         let mut buffer = vec![0; 128 << 10];
         let began = Instant::now();
-        // Slow enough to fill the buffers of the server, fast enough to be noticed.
+        // Read slowly enough to fill the server's buffers, but fast enough to count as progress.
         while began.elapsed() < TIMEOUTS.close_after * 5 {
             slow.read_exact(&mut buffer).expect("a slow reader is served");
             std::thread::sleep(Duration::from_millis(60));

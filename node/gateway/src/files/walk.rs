@@ -542,7 +542,7 @@ mod tests {
 
     #[test]
     fn outer_levels_are_forgotten_and_read_again() {
-        // Five levels, each with more siblings behind the way down than are kept of all together.
+        // Five levels. At each level, more siblings follow the directory being entered than the walk keeps for all levels together.
         let mut paths = BTreeSet::new();
         let mut prefix = Vec::new();
         for _ in 0..6 {

@@ -131,7 +131,7 @@ fn drain(history: &mut History, node: &mut Node) {
             false => assert!((written..=inode.bytes.len() as u64).contains(&allocated)),
         }
     }
-    // Each chunk that was ever named is still named or was reported dead, once.
+    // Each chunk that was ever referenced is either still referenced or was reported dead exactly once.
     let mut known: Vec<ChunkId> = history.dead.clone();
     known.extend(
         view.chunks_after(None, usize::MAX)
@@ -217,7 +217,7 @@ fn step(history: &mut History, batch: &mut Batch<'_>, store: &MetadataStore, eve
     }
 }
 
-/// The question comes from published state; by now the session may have answered, or ended.
+/// The query is based on published state. By now the session may have replied or ended.
 fn answer(
     history: &mut History,
     batch: &mut Batch<'_>,

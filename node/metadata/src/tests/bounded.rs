@@ -67,7 +67,7 @@ fn a_write_over_many_extents_is_not_done_and_not_remembered_until_there_is_room(
         unchanged(dump(&node.view())),
         "it left a trace"
     );
-    // Space is made as the leader makes it, and the same mutation is decided.
+    // Merge extents as the leader would, and then retry the same mutation.
     let mut rewrites = 0;
     while extents(&node, file) > 12 {
         let found = node.view().runs(file, 5, 35, RunTerms::Any).unwrap();
@@ -156,7 +156,7 @@ fn each_step_of_freeing_an_unlinked_file_begins_where_the_last_one_ended() {
         work_max: COMMAND_FREED_EXTENTS_MAX,
     });
     assert_eq!(node.view().reclaimable(10).unwrap(), [file]);
-    // A session that does not know that the file is being freed writes where it was freed already.
+    // A session that is unaware that the file is being freed writes to a range that was already freed.
     node.call(1, write_chunks(Target::Inode(file), 1, 1000, &[0], 1))
         .0
         .unwrap();

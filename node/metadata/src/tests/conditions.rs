@@ -37,7 +37,7 @@ fn operate_at(node: &mut Node, seconds: i64, operation: Operation) -> Result<(),
     }
 }
 
-/// Makes the directories and the file of a path, of which the last name may exist.
+/// Creates the directories and the file of a path. The last component may exist already.
 fn make(node: &mut Node, text: &str) {
     let names = path(text);
     let mut parent = ROOT;
@@ -56,7 +56,7 @@ fn make(node: &mut Node, text: &str) {
     }
 }
 
-/// Takes a lock at second 1, which ends at second 100. A path that ends in `/` is locked with all below.
+/// Takes a lock at second 1 that expires at second 100. A path that ends in `/` is locked recursively.
 fn lock(node: &mut Node, text: &str, number: u8, mode: LockMode) -> Result<(), FsError> {
     let lock = PathLock {
         token: token(number),
@@ -247,7 +247,7 @@ fn a_lock_ends_with_what_its_path_names() {
     make(&mut node, "a/f");
     lock(&mut node, "a/f", 1, LockMode::Exclusive).unwrap();
     let directory = node.view().lookup(ROOT, &name("a")).unwrap().inode;
-    // By a mount, which knows nothing of locks on paths.
+    // This change comes from a mount, and mounts ignore path locks.
     node.operate(unlink(directory, "f", Held::Open)).unwrap();
     assert!(node.view().path_locks(&path("a")).unwrap().is_empty());
     assert!(allows(&mut node, 2, "a", PathUse::Removes, &[]));

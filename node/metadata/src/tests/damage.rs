@@ -130,7 +130,7 @@ fn a_database_of_an_earlier_version_is_taken_over_if_it_is_in_order() {
         assert!(!std::fs::read(&plain).unwrap().starts_with(b"redb"));
     }
 
-    // Damaged rows do not get valid checksums.
+    // Corrupt rows do not get valid checksums.
     let mut bytes = std::fs::read(&damaged).unwrap();
     let needle = format!("file {} ", FILES / 2);
     let places: Vec<usize> = bytes
@@ -171,7 +171,7 @@ fn damage_of_a_snapshot_that_is_being_received_does_not_cost_the_state() {
     make(&sound);
     std::fs::copy(&sound, &path).unwrap();
     let options = MetadataOptions {
-        // Too little to keep what was written.
+        // The cache is too small to hold the written data.
         cache_bytes: 64 << 10,
         ..MetadataOptions::default()
     };

@@ -55,7 +55,7 @@ fn a_creation_has_its_number_and_its_time() {
         (FileKind::Symlink, later, 6)
     );
     assert!(node.attributes(ROOT).ctime > then, "it grows with every change");
-    // The numbers are used, and those of other sessions are not for this one.
+    // These inode numbers are already used, and a session cannot use the numbers of another session.
     assert_eq!(send(&mut node, 1, operations), Err(FsError::Exists));
     let used = deferred(then, link, None, create(ROOT, "e", NewKind::File));
     assert_eq!(send(&mut node, 1, used), Err(FsError::Stale));
@@ -139,6 +139,6 @@ fn a_write_changes_ctime_to_the_time_of_the_program() {
     let after = node.attributes(file);
     assert_eq!((after.mtime, after.ctime), (written, written));
     assert!(written > before);
-    // Those who have a lease on it are told, although its ctime is that of an earlier moment.
+    // Lease holders are notified, although the inode's ctime is set to an earlier time.
     assert!(changes.iter().any(|change| change.inode == file));
 }

@@ -3,9 +3,9 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-/// Sessions at a time.
+/// The number of concurrent sessions.
 pub const SESSIONS: u64 = 3;
-/// Bytes of the longest file.
+/// Maximum file size.
 const FILE_BYTES_MAX: u64 = 120;
 
 /// An operation with small numbers, so that operations affect the same inodes.
@@ -42,7 +42,7 @@ pub enum Event {
     Reclaim(u32),
     /// Runs of a file are combined as an earlier view showed them.
     Rewrite(u8, bool),
-    /// The session answers about this number of unlinked inodes, and holds those whose bit is set.
+    /// The session replies about this number of unlinked inodes, and holds those whose bit is set.
     Reply(u8, usize, u32),
     Publish,
     Freeze,

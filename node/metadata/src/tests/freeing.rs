@@ -36,7 +36,7 @@ fn truncating_a_long_file_takes_one_short_command_and_steps() {
     let (outcome, effects) = node.call(1, Command::single(truncate(file, 25)));
     assert_eq!(outcome.unwrap().attributes_of(file).unwrap().size, 25);
     assert_eq!(effects.dead.len(), COMMAND_FREED_EXTENTS_MAX as usize);
-    // When the file grows again, the part that was cut off is a hole, although its extents still exist.
+    // When the file grows again, the part that was truncated is a hole, although its extents still exist.
     node.operate(truncate(file, 200)).unwrap();
     let extents = |node: &Node| node.view().extents(file, 0, 200, 100).unwrap().extents;
     let lengths = |extents: Vec<Extent>| -> Vec<(u64, u32)> {
@@ -47,7 +47,7 @@ fn truncating_a_long_file_takes_one_short_command_and_steps() {
     };
     assert_eq!(lengths(extents(&node)), [(0, 10), (10, 10), (20, 5)]);
     assert_eq!(node.view().reclaimable(10).unwrap(), [file]);
-    // A new write among the dead extents is visible; a second cut hides what the first did not.
+    // A new write among the dead extents is visible; a second truncation hides what the first did not.
     node.call(1, write_chunks(target, 1, 50, &[95, 135], 20))
         .0
         .unwrap();
@@ -216,7 +216,7 @@ fn a_chunk_that_is_overwritten_by_its_own_command_is_dead_at_once() {
         (chunks[1], 10)
     );
     assert!(effects.named.is_empty());
-    // A chunk is named for the first time only once.
+    // A chunk can be introduced as new only once.
     let twice = node.call(1, write_chunks(Target::Inode(file), 1, 2, &[0], 10)).0;
     assert_eq!(twice, Err(FsError::InvalidArgument));
 }

@@ -52,7 +52,7 @@ fn a_snapshot_without_room_is_refused_and_the_next_is_taken() {
     let before = store.position();
     let filler = disk.0.path().join("filler");
     let mut file = std::fs::File::create(&filler).unwrap();
-    // Enough space to begin, too little for all of it.
+    // There is enough space to start, but not to finish.
     let room = |file: &mut std::fs::File, left: u64| {
         while nix::sys::statvfs::statvfs(disk.0.path())
             .unwrap()

@@ -14,7 +14,7 @@ use super::events::{Op, SESSIONS};
 use super::model::{Byte, Model};
 use super::support::*;
 
-/// The history so far, beside the model's.
+/// The history of commands so far, and the model that has applied it.
 pub struct History {
     pub model: Model,
     pub log: Vec<(LogCommand, ApplyResult)>,
@@ -29,7 +29,7 @@ pub struct History {
     pub contents: BTreeMap<InodeNumber, (u64, Vec<Byte>)>,
     /// The origin of each byte of a chunk made by a rewrite.
     pub rewritten: BTreeMap<ChunkId, Vec<Byte>>,
-    /// The index up to which each session has answered.
+    /// The index up to which each session has replied.
     pub marks: BTreeMap<SessionId, u64>,
 }
 
@@ -45,7 +45,7 @@ impl History {
         }
     }
 
-    /// Returns an inode number that is mostly in use, never of an inode that may be freed at any moment.
+    /// Returns an inode number that is usually in use. It never belongs to an inode that may be freed at any moment.
     pub fn inode(&self, at: u8) -> InodeNumber {
         let inode = InodeNumber(1 + u64::from(at) % self.model.next_inode);
         match self.model.inodes.get(&inode) {
@@ -273,7 +273,7 @@ impl History {
         applied
     }
 
-    /// Runs a command in both and compares verdict, results and touched attributes.
+    /// Runs a command in the state machine and the model, and compares errors, results and touched attributes.
     pub fn mutate(&mut self, batch: &mut Batch<'_>, session: SessionId, command: Command) {
         let mutation = self.mutation(session, command);
         let alive = self.model.living.contains(&session);
@@ -286,7 +286,7 @@ impl History {
         if let ApplyResult::TooFragmented(place) = applied.result {
             assert!(self.model.writes_drop_capabilities, "only from its level on");
             assert!(self.model.inodes.contains_key(&place.inode));
-            // Nothing was done, and the lane waits for the same.
+            // Nothing was applied, and the lane expects the same sequence number again.
             *self.sequences.get_mut(&session).unwrap() -= 1;
             return;
         }

@@ -69,7 +69,7 @@ impl Files {
         file.decider.is_none() && file.held.covers(lock)
     }
 
-    /// Checks that the tables by session are what the locks say.
+    /// Checks that the per-session tables are consistent with the locks.
     fn check(&self) {
         let view = self.node.view();
         let all = || KeyRange::prefix(&[]);
@@ -100,7 +100,7 @@ fn a_session_that_is_alone_decides_until_another_wants_a_lock() {
         decides: Some(HeldLocks::from_iter([one])),
     };
     assert_eq!(files.take(inode, one, false), Ok(alone));
-    // It may hold anything by now, so even a request that does not wait is queued.
+    // The session with the delegation may hold any lock by now, so even a non-blocking request is queued.
     let (free, taken) = (lock(2, 1, 100), lock(3, 1, 55));
     assert_eq!(files.take(inode, free, false), Ok(LockResult::Queued));
     assert_eq!(files.take(inode, taken, false), Ok(LockResult::Queued));
@@ -148,7 +148,7 @@ fn queued_locks_are_granted_in_turn_and_their_sessions_are_told() {
     assert_eq!(batch.take_lock_news(), [(SessionId(2), inode)]);
     batch.publish(at(index));
     assert!(files.holds(inode, &lock(2, 1, 0)));
-    // The third gives up, and the second ends.
+    // The third session stops waiting, and the second session ends.
     let stop = LockAction::StopWaiting { lock: lock(3, 1, 0) };
     assert_eq!(files.act(3, inode, stop.clone()), Ok(LockResult::Released));
     assert_eq!(files.take(inode, lock(3, 1, 0), true), Ok(LockResult::Queued));
@@ -175,7 +175,7 @@ fn programs_that_would_wait_for_each_other_are_told() {
     // Another program of the second mount may wait.
     assert_eq!(files.take(one, lock(2, 2, 0), true), Ok(LockResult::Queued));
 
-    // While a session decides, nobody knows what it holds: the circle is found when it says so.
+    // While a session has the delegation, its locks are unknown. The deadlock is detected when it reports them.
     let mut files = Files::new();
     let (one, other) = (files.one, files.other);
     for (session, inode) in [(1, one), (2, other)] {

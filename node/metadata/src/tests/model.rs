@@ -17,7 +17,7 @@ pub struct Inode {
     pub bytes: Vec<Byte>,
     pub target: Option<SymlinkTarget>,
     pub xattrs: BTreeMap<XattrName, bytes::Bytes>,
-    /// For an inode without a name: the sessions that may have it open, and its maker.
+    /// For an inode without a name: the sessions that may have it open, and its creator.
     pub held_by: BTreeSet<SessionId>,
     /// The sessions that are still asked whether they hold it (from feature level 3 on).
     pub awaited: BTreeSet<SessionId>,
@@ -39,7 +39,7 @@ pub struct Model {
     pub now: Timestamp,
     /// Whether every write drops file capabilities.
     pub writes_drop_capabilities: bool,
-    /// Whether sessions answer about unlinked inodes in order.
+    /// Whether sessions reply about unlinked inodes in order.
     pub asks: bool,
     session: SessionId,
 }

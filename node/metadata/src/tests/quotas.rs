@@ -62,8 +62,9 @@ fn used(node: &Node, directory: InodeNumber) -> QuotaUse {
     own.expect("a quota").used
 }
 
-/// Checks each quota against what states to count towards it; and when nothing is being counted, that each named inode
-/// states the innermost directory with a quota. Files that had several names, `linked`, may count where only one of them was.
+/// Checks each quota's usage against the inodes that are charged to it. If no count is in progress, also checks that each linked
+/// inode is charged to the innermost directory with a quota. The files in `linked` have had several names, and may be charged to the
+/// location of any one of them.
 fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
     let all = || KeyRange::prefix(&[]);
     let quotas = &view.summary.quotas;
@@ -222,7 +223,7 @@ fn a_quota_is_kept_and_says_what_is_left() {
     let third = node.operate(create(other, "c", NewKind::File));
     assert_eq!(third, Err(FsError::QuotaExceeded));
     assert_eq!(used(&node, home), QuotaUse { bytes: 60, inodes: 2 });
-    // A lower limit takes nothing away, and what frees is permitted.
+    // Lowering a limit removes nothing, and operations that free space are still allowed.
     node.operate(set_quota(home, limits(Some(10), Some(1)))).unwrap();
     assert_eq!(write(&mut node, 4, 0), Ok(()));
     node.operate(truncate(file, 30)).unwrap();
@@ -281,7 +282,7 @@ fn only_what_can_be_counted_at_once_moves_between_quotas() {
     );
     node.operate(rename((full, "a"), (ROOT, "a"))).unwrap();
     assert_eq!(used(&node, one), QuotaUse { bytes: 0, inodes: 1 });
-    // A directory with a quota of its own moves with everything.
+    // A directory with a quota of its own moves with all its contents.
     node.operate(rename((ROOT, "a"), (full, "a"))).unwrap();
     node.operate(set_quota(full, limits(None, None))).unwrap();
     count_all(&mut node, 10);

@@ -9,7 +9,7 @@ use super::super::LogBody;
 use super::support::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
-/// Where the random operations take place.
+/// The size of the range in which the random operations take place.
 const BYTES: usize = 120;
 
 /// A byte of a file: the chunk and the place in it, or `None` in a hole.
@@ -35,7 +35,7 @@ fn range(offset: usize, length: usize) -> FileRange {
     }
 }
 
-/// Repeats an operation on ranges until all of it is processed; returns how many bytes that were.
+/// Repeats an operation on ranges until all of it is processed; returns the number of bytes processed.
 fn process(node: &mut Node, length: usize, operation: impl Fn(usize) -> Operation) -> usize {
     let mut done = 0;
     while done < length {
@@ -71,7 +71,7 @@ fn steps() -> impl Strategy<Value = Vec<(bool, Step)>> {
     prop::collection::vec((any::<bool>(), step), 1..25)
 }
 
-/// Makes `bytes` at least as long, with a hole.
+/// Extends `bytes` with a hole if it is shorter than the given length.
 fn grow(bytes: &mut Vec<Byte>, length: usize) {
     if bytes.len() < length {
         bytes.resize(length, None);
@@ -203,7 +203,7 @@ fn space_is_reserved_until_something_is_written_there() {
     assert!(!is_reserved(&node, 0..20) && is_reserved(&node, 20..50));
     let content = bytes_of(&node, file);
     assert_eq!(content.iter().filter(|byte| byte.is_none()).count(), 40);
-    // Beyond the end nothing is set aside, and nothing twice.
+    // No space is reserved beyond the end of the file, and no range is reserved twice.
     node.operate(allocate(false, 0, 100)).unwrap();
     assert_eq!(node.attributes(file).allocated_bytes, 50);
     node.unlink_for_all("file");
@@ -290,7 +290,7 @@ fn an_access_control_list_and_the_mode_agree() {
     assert_eq!(listed(&node), Some(list([7, 7, 4, 4, 1])));
     let refused = node.operate(set_list(AclKind::Default, &list([7; 5])));
     assert_eq!(refused, Err(FsError::AccessDenied), "only directories have one");
-    // `user::rwx, group::r-x, other::---` is what a mode can say.
+    // `user::rwx, group::r-x, other::---` can be expressed by the mode alone.
     let mut plain = 2u32.to_le_bytes().to_vec();
     plain.extend([1, 0, 7, 0, 255, 255, 255, 255, 4, 0, 5, 0, 255, 255, 255, 255]);
     plain.extend([0x20, 0, 0, 0, 255, 255, 255, 255]);

@@ -20,7 +20,7 @@ mod rows;
 use rows::Listing;
 
 const SESSIONS: u64 = 2;
-/// If this variable is set, the answers are written into the scripts, and the test fails so that somebody reads them.
+/// If this variable is set, the actual results are written into the scripts, and the test fails so that they get reviewed.
 const REWRITE: &str = "QUORUMFS_TEST_REWRITE";
 
 #[test]
@@ -66,7 +66,7 @@ fn a_script_that_cannot_be_meant_is_refused() {
     }
 }
 
-/// Returns the script with the answers of a new state machine in place of those that it shows.
+/// Runs the script on a new state machine, and returns it with the expected results replaced by the actual ones.
 fn answer(script: &str) -> Result<String, String> {
     let mut run = Run {
         node: Node::at_newest_level(SESSIONS),
@@ -104,7 +104,7 @@ fn first_difference(shown: &str, answered: &str) -> Option<String> {
     })
 }
 
-/// A script under way.
+/// A running script.
 struct Run {
     node: Node,
     /// Each line takes a second.
@@ -113,7 +113,7 @@ struct Run {
 }
 
 impl Run {
-    /// Returns the verdict of a line, and the rows that it has changed.
+    /// Returns the result of a line, and the rows that it has changed.
     fn line(&mut self, line: &str) -> Result<Vec<String>, String> {
         self.now_s += 1;
         let before = Listing::of(&self.node.view());

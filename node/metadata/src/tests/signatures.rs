@@ -23,7 +23,7 @@ pub fn assert_kept(body: &LogBody, applied: &Applied) {
     let names = || command.signatures().flat_map(|signature| signature.names());
     for change in &applied.effects.changed {
         let inode = change.inode;
-        // What has no name, nobody can ask for.
+        // No client can query an inode that has no name.
         if outcome.attributes_of(inode).is_none_or(|after| after.links == 0) {
             continue;
         }

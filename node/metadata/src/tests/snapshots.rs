@@ -73,7 +73,7 @@ impl Node {
         file
     }
 
-    /// Returns the entries of the history, and the bytes that only they keep.
+    /// Returns the number of history entries, and the bytes that only they reference.
     fn kept(&self) -> (u64, u64) {
         self.view().kept_by_snapshots().unwrap()
     }
@@ -126,7 +126,7 @@ fn change(node: &mut Node, (what, one, other): (u8, usize, usize), past: &[Inode
         let picked = all.get(number % all.len().max(1)).copied().unwrap_or(ROOT);
         root.snapshot().map_or(picked, |id| picked.in_snapshot(id))
     };
-    // Names that begin alike: so do their keys.
+    // These names share a prefix, and so do their keys.
     let [text, second] = [other, one / 7].map(|number| ["a", "ab", "b"][number % 3]);
     let (directory, file) = (
         pick(ROOT, FileKind::Directory, one),
@@ -186,7 +186,7 @@ fn change(node: &mut Node, (what, one, other): (u8, usize, usize), past: &[Inode
                 privileges,
             }
         }
-        // The first is taken back.
+        // The second operation fails, so the first is rolled back.
         13 => {
             return drop(node.result_of(Command {
                 chunks: Vec::new(),
@@ -216,7 +216,7 @@ proptest! {
                     assert!(matches!(node.view().attributes(root), Err(Failure::Rejected(FsError::Stale))));
                 }
                 20 => node.free_all(),
-                // What the leader has found is applied after further changes.
+                // The work that the leader has planned is applied only after further changes.
                 21 => {
                     node.apply(LogBody::PruneHistory { rows: found.rows });
                     found = node.view().garbage(&found.goes_on_at.unwrap_or_default()).unwrap();
@@ -267,7 +267,7 @@ fn a_row_is_saved_once_and_what_no_snapshot_shows_never() {
         node.reclaim(10);
         assert_eq!(node.kept(), (3, 100), "the two inodes, and the extent");
     }
-    // A name that only a deleted snapshot had is not kept as an absence for the older one.
+    // A name that existed only in a deleted snapshot leaves no tombstone for the older snapshot.
     node.file(ROOT, "short-lived");
     node.snapshot("two");
     node.unlink_for_all("short-lived");

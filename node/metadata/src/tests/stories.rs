@@ -43,7 +43,7 @@ fn a_retried_mutation_answers_what_it_answered_first() {
     let answer = node.apply(LogBody::Call(first.clone())).result;
     assert!(matches!(answer, ApplyResult::Outcome(Ok(_))));
     assert_eq!(node.apply(LogBody::Call(first.clone())).result, answer);
-    // A verdict is stored too, even if its reason no longer exists.
+    // An error is stored too, and is returned again even if its cause is gone.
     let refused = ApplyResult::Outcome(Err(FsError::Exists));
     assert_eq!(node.apply(LogBody::Call(again.clone())).result, refused);
     let mut other_lane = node.mutation(
@@ -60,7 +60,7 @@ fn a_retried_mutation_answers_what_it_answered_first() {
         ApplyResult::Outcome(Ok(_))
     ));
     assert_eq!(node.apply(LogBody::Call(again.clone())).result, refused);
-    // A mutation with an old sequence or after a gap is not decided.
+    // A mutation is not executed if its sequence number is old or follows a gap.
     assert_eq!(
         node.apply(LogBody::Call(first)).result,
         ApplyResult::StaleSequence
@@ -98,7 +98,7 @@ fn a_session_that_ended_is_not_opened_again_and_is_forgotten_on_request() {
     );
     assert!(node.view().session(session).unwrap().unwrap().ended.is_some());
     assert_eq!(node.apply(open()).result, ApplyResult::UnknownSession);
-    // Earlier results are still returned; nothing new is decided.
+    // Earlier results are still returned; nothing new is executed.
     assert_eq!(node.apply(LogBody::Call(decided.clone())).result, answer);
     let new = node.mutation(session, Command::single(create(ROOT, "b", NewKind::File)));
     assert_eq!(node.apply(LogBody::Call(new)).result, ApplyResult::NeverDecided);
@@ -119,7 +119,7 @@ fn a_command_with_a_chunk_below_the_low_water_mark_is_refused() {
     let mut node = Node::with_sessions(1);
     let file = node.entry(create(ROOT, "f", NewKind::File));
     let target = Target::Inode(file);
-    // The mark that comes with a command does not refuse the command's own chunks, only later ones.
+    // A command's low-water mark applies only to the chunks of later commands, not to its own.
     let mut mutation = node.mutation(SessionId(1), write_chunks(target, 1, 5, &[0], 10));
     mutation.chunk_low_water = 9;
     assert!(matches!(

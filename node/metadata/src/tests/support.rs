@@ -56,14 +56,13 @@ impl Node {
         let sequence = mutation.request.sequence;
         let result = self.apply(LogBody::Call(mutation)).result;
         if !matches!(result, ApplyResult::Outcome(_)) {
-            // Nothing was decided: the lane expects the same sequence again.
+            // Nothing was applied: the lane expects the same sequence again.
             self.sequences.insert((SessionId(1), Lane(0)), sequence - 1);
         }
         result
     }
 
-    /// Makes a node at the newest feature level, with open sessions 1 to `sessions`, which answer about unlinked inodes
-    /// in order.
+    /// Makes a node at the newest feature level, with open sessions 1 to `sessions`, which reply about unlinked inodes in order.
     pub fn at_newest_level(sessions: u64) -> Node {
         let mut node = Node::new();
         node.apply(LogBody::RaiseFeatureLevel { level: level::NEWEST });
@@ -82,7 +81,7 @@ impl Node {
         assert_eq!(opened.result, ApplyResult::Done);
     }
 
-    /// The session answers everything it is asked about, and holds `held`. Returns how many inodes it was asked about.
+    /// Replies to all queries about unlinked inodes, reporting `held` as in use. Returns the number of inodes queried.
     pub fn answer_all(&mut self, session: u64, held: &[InodeNumber]) -> usize {
         let page = self.view().unlinked_page(SessionId(session), usize::MAX).unwrap();
         let Some(page) = page else { return 0 };
@@ -163,7 +162,7 @@ impl Node {
         self.call(1, Command::single(operation)).0
     }
 
-    /// Returns the inode that an operation of session 1 answers.
+    /// Runs an operation of session 1, and returns the inode in its result.
     pub fn entry(&mut self, operation: Operation) -> InodeNumber {
         match self.operate(operation).unwrap().results[..] {
             [OperationResult::Entry { inode, .. }] => inode,
@@ -196,7 +195,7 @@ pub fn key(session: SessionId) -> SessionKey {
     }
 }
 
-/// Whether this is the result for a session that does not, or no longer, live.
+/// Whether this is the result for an unknown or ended session.
 pub fn is_of_no_living_session(result: &ApplyResult) -> bool {
     matches!(result, ApplyResult::UnknownSession | ApplyResult::NeverDecided)
 }

@@ -33,7 +33,7 @@ fn link(inode: InodeNumber, parent: InodeNumber, text: &str) -> Operation {
     }
 }
 
-/// Lets all sessions answer, and frees what can be freed, until nothing changes. `held` is what session 1 has open.
+/// Lets all sessions reply, and frees what can be freed, until nothing changes. `held` is what session 1 has open.
 fn settle(node: &mut Node, held: &[InodeNumber]) -> Vec<ChunkId> {
     let mut dead = Vec::new();
     loop {

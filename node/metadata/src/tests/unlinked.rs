@@ -179,7 +179,7 @@ fn what_was_unlinked_before_the_level_drains_and_older_clients_are_asked_about_e
             .unwrap()
     };
     assert_eq!(held(&node, 1).len(), 2);
-    // From now on session 1 answers in order; it still releases separately what it was asked about before.
+    // From now on session 1 replies in order. It still releases the inodes of earlier queries individually.
     assert_eq!(node.answer_all(1, &[]), 0);
     node.open_with_key(1);
     let later = unlinked_file(&mut node, "later", 2);

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::tls::{Certificates, DAY_S, IdentityFiles, TlsFiles, ending, now_unix_s};
 
-/// Writes a certificate that is its own authority, and its key.
+/// Writes a self-signed certificate and its key.
 fn write(folder: &Path, role: &str, last_year: i32) {
     let key = KeyPair::generate().unwrap();
     let mut certificate = CertificateParams::default();
@@ -75,7 +75,7 @@ fn a_month_before_its_end_a_certificate_is_to_be_renewed() {
 async fn a_peer_that_is_silent_in_the_handshake_is_given_up() {
     let folder = tempfile::tempdir().unwrap();
     let certificates = first(folder.path());
-    // The kernel accepts, and nobody reads.
+    // The kernel accepts the connection, but nothing reads from it.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
     let ended =

@@ -40,25 +40,25 @@ const OPTIONS: LeaseOptions = LeaseOptions {
 enum Rule {
     /// None is left out.
     None,
-    /// An answer waits until no other client may answer with an older state.
+    /// A response waits until no other client can serve an older state from its cache.
     RepliesWait,
     /// A new leader waits for the leases of the earlier one.
     NewLeaderWaits,
     /// Only the newest state is leased.
     NewestIsLeased,
-    /// A client does not keep an answer that a recall has overtaken.
+    /// A client does not cache a response that a recall has overtaken.
     OvertakenIsNotKept,
-    /// What a client keeps ends with its lease.
+    /// A client's cached state expires with its lease.
     LeaseExpiry,
-    /// A client does not answer from what its own change in progress concerns: others may see the change already.
+    /// A client does not serve an inode from its cache while it is changing that inode, because others may see the change already.
     OwnChangesCount,
-    /// A quorum confirms the leader for each query of a client that holds no lease of it.
+    /// A quorum confirms the leader for each query of a client that holds no lease from that leader.
     OthersAreConfirmed,
-    /// An answer that no quorum has confirmed does not extend the lease.
+    /// A response that no quorum has confirmed does not extend the lease.
     UnconfirmedDoesNotExtend,
 }
 
-/// What is checked, and how far.
+/// The protocol variant to check, and the bounds of the search.
 struct Protocol {
     without: Rule,
     changes_max: usize,
@@ -77,33 +77,33 @@ struct State {
     deposed_at: usize,
     clients: [Client; CLIENTS],
     queries_sent: usize,
-    /// Changes that are applied and not answered.
+    /// Changes that are applied and not yet acknowledged.
     changes: Vec<PendingChange>,
-    /// Answers to recalls on their way to the leader.
+    /// Replies to recalls on their way to the leader.
     returns: Vec<(usize, u64)>,
-    /// The newest version of each inode that a call has shown that has ended.
+    /// The newest version of each inode that any completed call has returned.
     shown: [u64; INODES],
     is_wrong: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Client {
-    /// The node with which it has a stream.
+    /// The node to which the client is connected.
     node: usize,
     stream: VecDeque<Message>,
     query: Option<Query>,
     lease: SessionLease,
     changes: Option<RecentChanges>,
-    /// The version of each inode that it keeps, and the number of the lease.
+    /// The cached version of each inode, and the number of the lease.
     kept: [Option<(u64, u64)>; INODES],
 }
 
-/// A query from its sending until it is answered.
+/// A query in flight.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Query {
     inode: usize,
     sent_at: Time,
-    /// The version that the answer must at least show.
+    /// The minimum version that the response must show.
     least: u64,
     /// Set if no quorum confirms the leader for this query: what was left of the client's lease when it was sent.
     unconfirmed_for: Option<Time>,
@@ -118,9 +118,9 @@ enum Stage {
         arrived: Time,
         as_of: u64,
     },
-    /// The leases are granted; a recall may still overtake the answer.
+    /// The leases are granted; a recall may still overtake the response.
     Granted(Message),
-    /// The answer is on its way.
+    /// The response is on its way.
     Answered,
 }
 
@@ -160,7 +160,7 @@ enum Step {
     Finish(usize),
     Deliver(usize),
     Return(usize),
-    /// The stream of a client ends, with all that is on its way, and it finds the present leader.
+    /// A client's stream closes, losing all messages in flight, and the client connects to the current leader.
     Reconnect(usize),
     Elect,
     Tick,
@@ -186,7 +186,7 @@ impl State {
             .map_or(0, |at| at as u64 + 1)
     }
 
-    /// Whether `node` may answer `client` now.
+    /// Whether `node` may respond to `client` now.
     fn may_reply(&mut self, without: Rule, node: usize, client: usize, inode: usize, as_of: u64) -> bool {
         let (now, shown) = (self.now(), ShownInodes::These(vec![number(inode)]));
         let wait = self.nodes[node].must_wait(session(client), &shown, as_of, now);
@@ -236,7 +236,7 @@ impl State {
         }
     }
 
-    /// Whether a client would answer a new call with an older state than an earlier call has shown.
+    /// Whether a client would serve a state older than one that an earlier call has returned.
     fn keeps_outdated(&self, without: Rule) -> bool {
         let is_changing = |client: usize, inode: usize| {
             let mut changes = self.changes.iter();
@@ -410,7 +410,7 @@ impl Model for Protocol {
                     return None;
                 }
                 state.changes.remove(at);
-                // Its own cache: the outcome is newer than what it kept.
+                // Update the client's own cache, because the outcome is newer than the cached state.
                 let own = &mut state.clients[client];
                 own.changes
                     .get_or_insert_with(|| RecentChanges::new(100, 0))
@@ -434,7 +434,7 @@ impl Model for Protocol {
                 let reconnecting = &mut state.clients[client];
                 reconnecting.node = state.leader;
                 reconnecting.stream.clear();
-                // The client sends it again, and does not keep the answer.
+                // The client retries, and does not cache the response.
                 reconnecting.query = None;
                 let expires_in = reconnecting.lease.expires_in(now);
                 state.nodes[state.leader].report(session(client), expires_in, now);

@@ -20,7 +20,7 @@ use quorumfs_leases_model::table::LeaseTable;
 mod steps;
 
 const DIRECTORY: InodeNumber = InodeNumber(1);
-/// The shortest silence after which a leader evicts a holder: that of a mount whose connection was closed.
+/// The shortest silence after which a leader evicts a holder: it applies to a mount whose connection was closed.
 const EVICTION_TIME: Time = OPTIONS.length;
 const TICKS_MAX: u32 = 2;
 const IS_COMPLETE: &str = "a listing shows all names";
@@ -54,7 +54,7 @@ enum Rule {
     LeasesAreInherited,
 }
 
-/// What is checked, and how far. Each run defers one name.
+/// The protocol variant to check, and the bounds of the search. Each run defers one name.
 struct Protocol {
     without: Rule,
     /// Maximum number of creations that are not deferred, each of which may grant a lease.
@@ -85,7 +85,7 @@ struct State {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Client {
     node: usize,
-    /// Messages on their way to it. The last one arrives first, so that they can overtake each other.
+    /// Messages in flight to the client. The last one arrives first, so that they can overtake each other.
     stream: Vec<Message>,
     lease: SessionLease,
     writes: WriteLeases,
@@ -186,8 +186,8 @@ impl Model for Protocol {
         }
         for (number, client) in state.clients.iter().enumerate() {
             let is_connected = client.node == state.leader;
-            // The clients are alike, so the first name is that of the first client. Later creations than the deferred one, and
-            // listings before it or by its creator, cannot lack anything.
+            // The clients are symmetric, so the first client creates the first name. Creations after the deferred one cannot miss a
+            // name, nor can listings that precede it or come from its creator.
             let may_create = state.deferrer.is_none() && (state.names > 0 || number == 0);
             let lists = state.deferrer.is_some_and(|deferrer| deferrer != number);
             let has_read = lists && state.listing.is_some_and(|listing| listing.read.is_some());

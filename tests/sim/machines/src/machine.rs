@@ -172,8 +172,8 @@ impl Machine {
         address_of(self.0)
     }
 
-    /// Starts a process in place of the present one. It ends, with all its threads, when `main` returns. A process may replace
-    /// itself as its last step.
+    /// Starts a process in place of the current one. It ends, with all its threads, when `main` returns. A process may replace itself
+    /// as its last step.
     pub fn start(self, main: impl FnOnce() + Send + 'static) {
         self.kill();
         let mut call = call();

@@ -108,7 +108,7 @@ impl Call {
         self.hand_on(next);
     }
 
-    /// Lets a thread of this machine that was just woken run before any other, this one included.
+    /// Runs a thread of this machine that was just woken before any other thread, including the caller.
     pub fn make_way_for(&mut self, woken: usize) {
         let Caller { thread, host, .. } = self.caller;
         if self.threads[&woken].host == host {

@@ -34,7 +34,7 @@ impl Turn {
     pub fn wait(&'static self) {
         #[cfg(target_arch = "x86_64")]
         if lending::is_possible() {
-            // SAFETY: the turn lives for ever.
+            // SAFETY: the turn lives forever.
             return unsafe { lending::lend(self) };
         }
         self.wait_for_signal();
@@ -78,7 +78,7 @@ impl Turn {
 
     fn futex(&self, operation: i32, value: u32) {
         let operation = operation | libc::FUTEX_PRIVATE_FLAG;
-        // SAFETY: the word lives longer than the call, and there is no time-out to read.
+        // SAFETY: the word lives longer than the call, and there is no timeout to read.
         unsafe { libc::syscall(libc::SYS_futex, self.signal.as_ptr(), operation, value, 0_usize) };
     }
 }

@@ -20,7 +20,7 @@ use crate::time::wait_until;
 
 const PATH: &str = "/diaries";
 const NAMES: u32 = 8;
-/// Never reached.
+/// These limits are never reached.
 const LIMITS: QuotaLimits = QuotaLimits {
     bytes: Some(1 << 40),
     inodes: None,
@@ -36,7 +36,7 @@ struct Diary {
     states: Vec<Files>,
     /// The changes that have returned, each with the index of its state.
     returned: Vec<(usize, Receipt)>,
-    /// A change has failed, so it is not known what follows.
+    /// Whether a change has failed, which leaves the directory's state unknown.
     is_closed: bool,
 }
 
@@ -49,7 +49,8 @@ impl Diary {
 }
 
 pub struct Diaries {
-    /// No other program runs. Nothing conflicts with a diary, so then no entry is rejected, not even after an eviction.
+    /// Whether this is the only workload. Nothing conflicts with a diary, so in that case no entry is rejected, even after an
+    /// eviction.
     is_alone: bool,
     has_visitors: bool,
     has_quotas: bool,

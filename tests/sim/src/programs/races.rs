@@ -17,7 +17,7 @@ const ROUND_MS: u64 = 300;
 struct Round {
     /// Mounts that have begun, and were not told that the name is taken.
     runners: Vec<u32>,
-    /// Mounts that were told that they made the name. A second one needs a crash or an eviction.
+    /// Mounts whose creation of the name succeeded. There can be more than one only after a crash or an eviction.
     winners: Vec<(u32, Receipt)>,
 }
 

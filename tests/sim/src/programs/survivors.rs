@@ -8,7 +8,7 @@ use quorumfs_proto::{FileKind, FsError};
 use crate::files::{Mount, Outcome};
 use crate::risk::Receipt;
 
-/// The cluster stores files here that could not take their place after an eviction.
+/// The directory in which mounts save files whose deferred commit was rejected.
 const RECOVERED: &str = "/quorumfs-recovered";
 
 /// Returns the values in all files below `directory` and below the recovery directory.

@@ -38,9 +38,9 @@ fn forget_name(database: &Path, name: &str) -> bool {
     true
 }
 
-/// Restarts a node without a row of its names.
+/// Restarts a node with one directory entry deleted from its database.
 fn make_wrong(cluster: &Cluster, slot: usize, name: &str) {
-    // What was applied goes to disk two seconds later.
+    // Applied changes are flushed to disk two seconds later.
     wait_for("the name is on disk", LIMIT, || {
         std::thread::sleep(Duration::from_secs(4));
         cluster.terminate(slot);

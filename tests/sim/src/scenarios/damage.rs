@@ -32,7 +32,7 @@ fn write_tree(mount: &Mount) {
     }
 }
 
-/// Every name is there, no other is, and every byte is right.
+/// Asserts that the tree has exactly the expected names and data.
 fn assert_tree(mount: &Mount) {
     for folder in 0..DIRECTORIES {
         let mut names = mount.list(format!("folder-{folder}"));
@@ -58,7 +58,7 @@ fn json(cluster: &Cluster, slot: usize, path: &str) -> Value {
     }
 }
 
-/// A bit of the file, in a block that holds something.
+/// Chooses a random bit in a non-empty block of the file.
 fn random_bit(random: &mut Random, file: &Path) -> (u64, u8) {
     let bytes = std::fs::read(file).expect("read the metadata of a node that is down");
     loop {
@@ -105,7 +105,7 @@ fn is_readable(file: &Path) -> bool {
     std::panic::catch_unwind(read).is_ok_and(|read| read == Some(true))
 }
 
-/// Flips bits, one in each round, in the metadata of a node that is down for a moment, alone or with all others.
+/// In each round, stops one node or all nodes, and flips a bit in one node's metadata.
 fn flip_bits(sandbox: &Sandbox, rounds: u64) {
     let mut random = Random::announced();
     let cluster = Cluster::start(sandbox);

@@ -65,7 +65,7 @@ fn a_dead_node_is_named_and_healthy_again_when_it_is_back() {
     println!("named after {:?}", begun.elapsed());
     assert!(begun.elapsed() < HANG);
     for slot in &lives {
-        // The other one's view comes with the next probe.
+        // The other node's view arrives with the next probe.
         let problems = wait_until("the merged view says so in words", HANG, || {
             let report = health(&cluster, *slot);
             let merged = entry(&report, "nodes", dead)["state"] == "unhealthy";
@@ -98,7 +98,7 @@ fn a_dead_node_is_named_and_healthy_again_when_it_is_back() {
     }
 }
 
-/// Kills two of three and looks at the one that is left; then starts them again.
+/// Kills two of three nodes, checks the survivor's report, and restarts them.
 fn the_last_one_says_why(cluster: &Cluster, last: usize) {
     let killed: Vec<usize> = cluster.slots().filter(|slot| *slot != last).collect();
     killed.iter().for_each(|slot| cluster.kill(*slot));
@@ -172,7 +172,7 @@ fn a_single_node_is_healthy_and_ready_however_long_it_is_idle() {
     let sandbox = stage("health-single");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     wait_for("ready", HANG, || not_ready(&cluster, 1).is_none());
-    // Above twice the longest election: a leader of three that heard nothing for so long has lost its quorum.
+    // Wait more than twice the maximum election timeout. A leader that has heard from neither follower by then has lost its quorum.
     std::thread::sleep(Duration::from_secs(4));
     assert_eq!(not_ready(&cluster, 1), None);
     assert!(cluster.status(1).expect("it answers").writable);
@@ -247,7 +247,7 @@ fn a_leader_whose_clock_leaps_ahead_does_not_stamp_with_it() {
     let leader = cluster.leader();
     let set_shift = |shift_s| machine_of(cluster, leader).set_clock_error(shift_s);
     set_shift(3600);
-    // From the first command on, before any probe could tell.
+    // Timestamps are correct from the first command, before any probe could detect the clock error.
     let ahead = stamped_ahead("at-once");
     assert!(ahead.abs() <= 60, "stamped {ahead} s ahead");
     let problem = wait_until("health names the clock", HANG, || {

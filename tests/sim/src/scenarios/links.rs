@@ -132,7 +132,7 @@ fn several_mounts_write_faster_than_the_link_of_the_leader_unless_all_data_must_
     eprintln!(
         "measured: {spread:.2} of the time that one link needs, and {through_leader:.2} through the leader"
     );
-    // Five links that carry three replicas need 0.6.
+    // The ideal ratio for three replicas over five links is 0.6.
     assert!(spread < 0.8, "{spread:.2}");
     assert!((1.0..1.3).contains(&through_leader), "{through_leader:.2}");
 }

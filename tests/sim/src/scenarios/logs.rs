@@ -12,7 +12,7 @@ use quorumfs_tests::{Cluster, Random};
 use super::mount::Mount;
 use super::stage::stage;
 
-/// The files of a node's log, by what their path says.
+/// Returns a node's log files, identified by their paths.
 fn log_files(cluster: &Cluster, slot: usize) -> Vec<PathBuf> {
     let data = cluster.data_directory(slot);
     let is_log = |path: &PathBuf| {
@@ -61,7 +61,7 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
     places.iter().for_each(|(file, at)| flip(file, *at + 3));
     cluster.start_node(damaged);
     let line = cluster.wait_log(damaged, "is corrupt at byte", Duration::from_secs(20));
-    // It names the file, and where the first corrupt record begins.
+    // The message names the file and the offset of the first corrupt record.
     let (file, first) = places.iter().min().expect("not empty");
     let byte: Option<u64> = line
         .split_once(&format!("log file {} is corrupt at byte ", file.display()))
@@ -114,7 +114,7 @@ fn a_torn_tail_of_the_log_is_cut_and_the_node_goes_on() {
     let before = cluster.status(torn).expect("status").node.incarnation;
     for round in 0..5 {
         cluster.kill(torn);
-        // The newest file's last bytes, as a power cut in the middle of a write leaves them.
+        // Tear the last bytes of the newest file, as a power failure during a write would.
         let newest = log_files(&cluster, torn)
             .into_iter()
             .filter(|path| last_used_byte(path).is_some())

@@ -186,7 +186,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     let (leader, followers) = cluster.roles();
     let (away, leaving) = followers.split_at(2);
     away.iter().for_each(|slot| cluster.kill(*slot));
-    // Of the three that are to remain only the leader can say that it holds everything.
+    // Of the three remaining nodes, only the leader can confirm that it holds all chunks.
     let start = Instant::now();
     let remove = || {
         cluster
@@ -234,7 +234,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
         "measured: they are out {:?} after the others are back",
         start.elapsed()
     );
-    // The members are those of the last entry in the log; the removal is over when that entry is committed.
+    // The reported members come from the latest log entry. The removal is complete only when that entry is committed.
     wait_for("the removal is over", CHANGE_LIMIT, || {
         ask(&cluster, leader, "/membership")["removal"].is_null()
     });
@@ -381,7 +381,7 @@ fn a_data_folder_of_another_cluster_is_refused() {
         Duration::from_secs(30),
     );
     eprintln!("said: {line}");
-    // It has not joined: with it and one other there is no quorum.
+    // The node has not joined, so it cannot form a quorum with one other node.
     ours.kill(2);
     std::thread::sleep(Duration::from_secs(3));
     let reply = ours.http(1).post("/upload/file", "x").expect(&[503]);

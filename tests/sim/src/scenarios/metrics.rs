@@ -108,7 +108,7 @@ fn metrics_count_what_mounts_and_http_clients_did() {
         let (now, then) = (operation(&after, origin, kind), operation(&before, origin, kind));
         [now[0] - then[0], now[1] - then[1], now[2] - then[2]]
     };
-    // A new file appears by a link if it was created in advance; there is one hard link more.
+    // A new file counts as a link if its inode was created in advance. The test also makes one hard link.
     let [created, linked] = ["create", "link"].map(|kind| counted("mount", kind));
     assert_eq!([created[0] + linked[0], created[1] + linked[1]], [FILES + 2, 0]);
     let [count, failures, _] = counted("mount", "mkdir");

@@ -71,7 +71,7 @@ fn p7_a_node_that_was_away_while_much_was_written_is_whole_again() {
     let mut files = upload(&cluster, leader, "many", small, &mut random);
     let large = [scaled(128).max(32) << 20].into_iter();
     files.extend(upload(&cluster, leader, "large", large, &mut random));
-    // Until the leader has given up its pushes.
+    // Wait until the leader has given up its pushes.
     std::thread::sleep(Duration::from_secs(30));
     cluster.start_node(away);
     cluster.wait_ready();
@@ -195,7 +195,7 @@ fn p7_of_many_who_ask_for_a_pass_at_once_one_begins_it() {
     let slot = cluster.followers()[0];
     let status = || ask(&cluster, slot, "/recovery/status");
     let before = number(&status(), "complete_passes");
-    // A pass takes no simulated time, so requests meet only if they wait for the node.
+    // A pass takes no simulated time, so requests overlap only if they wait for the node.
     cluster.signal(slot, Signal::SIGSTOP);
     let answers: Vec<Value> = std::thread::scope(|scope| {
         let ask_often = || {

@@ -13,7 +13,7 @@ use super::stage::stage;
 
 /// Scrubs all stored data every second or two.
 const BUSY_SCRUB: [&str; 4] = ["--scrub-mib-per-s", "2000", "--scrub-interval-s", "1"];
-/// Reads nearly nothing.
+/// Settings with which the scrub reads almost nothing.
 const IDLE_SCRUB: [&str; 4] = ["--scrub-mib-per-s", "1", "--scrub-interval-s", "3600"];
 
 #[test]
@@ -229,7 +229,7 @@ fn p7_verifying_a_file_tells_and_repairs() {
 fn p7_what_no_node_has_a_good_copy_of_is_named() {
     let sandbox = stage("repair-unrepairable");
     let mut random = Random::announced();
-    // A busy scrub would repair the first copy while the second is being corrupt.
+    // A busy scrub would repair the first replica while the test is corrupting the second.
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
     let files = upload(&cluster, 1, "deep/down", (0..5).map(|_| 100 << 10), &mut random);
     cluster.wait_at_rest();

@@ -50,7 +50,7 @@ fn p5_every_node_answers_with_what_was_acknowledged_before() {
     mount.unmount();
 }
 
-/// Writes at the start of a file that is there.
+/// Overwrites the start of an existing file.
 fn overwrite(mount: &Mount, path: &str, bytes: Vec<u8>) {
     let written = mount.at(path, async |files, path| {
         files
@@ -133,7 +133,7 @@ fn rest_downloads_have_lengths_tags_and_ranges() {
 fn rest_status_tells_who_leads_and_whether_it_can_write() {
     let sandbox = stage("rest-status");
     let cluster = Cluster::start(&sandbox);
-    // A follower may still be reading its log when the leader and another can write.
+    // A follower may still be reading its log when the leader and the other follower already accept writes.
     wait_for("every node can write", Duration::from_secs(30), || {
         let mut slots = cluster.slots();
         slots.all(|slot| cluster.status(slot).is_ok_and(|status| status.writable))

@@ -98,7 +98,7 @@ fn a_mount_of_a_version_before_leases_is_named_with_what_to_do() {
     let sandbox = stage("old-mount");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);
-    // Like those versions it does not ask for leases.
+    // Like older versions, this client does not request leases.
     let old = WireClient::connect(&cluster.members());
     let keep_alive = ClientRequest::KeepAlive {
         session: old.session(),

@@ -109,7 +109,7 @@ fn what_a_slow_writer_has_put_stays_until_its_session_has_ended() {
         Duration::from_secs(20),
         || others_hold(2),
     );
-    // A chunk is forgotten before its hole is punched.
+    // A chunk is removed from the index before its hole is punched.
     wait_for(
         "the space of three chunks comes back",
         Duration::from_secs(20),

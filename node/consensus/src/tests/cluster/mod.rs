@@ -121,7 +121,7 @@ async fn a_node_that_was_away_too_long_gets_a_snapshot() {
     cluster.open_sessions(1..11).await;
     let others = cluster.others(leader);
     let (away, stays) = (others[0], others[1]);
-    // What is on its way to it would still reach its log after a look at it.
+    // Wait for entries in flight, which could otherwise reach the node's log after its last index is read.
     eventually("the node that will be away has all", || {
         sessions(cluster.node(away)) == opened(11)
     })
@@ -138,14 +138,14 @@ async fn a_node_that_was_away_too_long_gets_a_snapshot() {
         next += 100;
     }
     cluster.restart(away).await;
-    // An installed state is seen before its effects are told.
+    // An installed state becomes visible before its effects are announced.
     let mut told = Vec::new();
     eventually("the returned node has caught up by a snapshot", || {
         told.extend(cluster.node_mut(away).take_effects());
         told.iter().any(is_installed) && sessions(cluster.node(away)) == opened(next)
     })
     .await;
-    // The installed state outlives the node, and the log continues after it.
+    // The installed state survives a restart, and the log continues after it.
     cluster.open_sessions(next..next + 10).await;
     cluster.kill(away);
     cluster.restart(away).await;
@@ -211,7 +211,7 @@ async fn the_next_leader_completes_a_change_of_voters_that_stopped_half_way() {
         cluster.node(id).flush_delay_ms().store(300, Ordering::Relaxed);
     }
     {
-        // Whoever makes the second entry goes away before the first is committed.
+        // The caller that would propose the second entry is cancelled before the first entry is committed.
         let change = consensus.change_voters(remaining.clone());
         let is_half = eventually("there are two configurations", || {
             consensus.voter_sets().are_changing()
@@ -313,7 +313,7 @@ async fn a_command_is_not_proposed_when_what_it_relies_on_has_changed_while_it_w
         }
     };
     assert!(matches!(refused, Err(ProposeError::Overtaken)), "{refused:?}");
-    // The lane has not seen the command: it is decided now.
+    // The lane has no result for the command, so it is executed now.
     let result = cluster.propose(command).await;
     assert!(matches!(result, ApplyResult::Outcome(Ok(_))), "{result:?}");
     cluster.shutdown().await;
@@ -329,7 +329,7 @@ async fn content_inside_commands_reaches_every_content_store_and_outlives_a_kill
         let (command, id) = create_inline(1, sequence, &format!("file {sequence}"), payload.clone());
         let result = cluster.propose(command.clone()).await;
         assert!(matches!(result, ApplyResult::Outcome(Ok(_))), "{result:?}");
-        // Sent again, the command gets the same answer and takes effect only once (P4).
+        // Sent again, the command gets the same response and takes effect only once (P4).
         assert_eq!(cluster.propose(command).await, result);
         chunks.push(id);
     }
@@ -353,7 +353,7 @@ async fn content_inside_commands_reaches_every_content_store_and_outlives_a_kill
     cluster.shutdown().await;
 }
 
-/// Most time for a log to be purged.
+/// Maximum time to wait for a log to be purged.
 const PURGED_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
@@ -375,7 +375,7 @@ async fn a_snapshot_leaves_the_content_that_the_log_alone_had() {
     let result = cluster.propose(command).await;
     assert!(matches!(result, ApplyResult::Outcome(Ok(_))), "{result:?}");
     let acknowledged = cluster.node(leader).consensus().status().last_log.unwrap();
-    // It has acknowledged the entry, and a loss of power loses what was not flushed: only the log is left.
+    // The node has acknowledged the entry. A power failure loses all unflushed data, so only the log remains.
     cluster.kill(holder);
     std::fs::remove_dir_all(cluster.node(holder).content_directory()).unwrap();
     cluster.restart(next_leader).await;
@@ -386,7 +386,7 @@ async fn a_snapshot_leaves_the_content_that_the_log_alone_had() {
     let purged = |cluster: &Cluster, node| cluster.node(node).consensus().status().purged;
     let begun = Instant::now();
     while purged(&cluster, leader).min(purged(&cluster, next_leader)) <= Some(acknowledged + 1) {
-        // Logs are purged behind flushed entries, which a busy disk or processor delays.
+        // A log is purged only after its entries are flushed, which a busy disk or CPU delays.
         assert!(
             begun.elapsed() < PURGED_WITHIN,
             "the log is purged beyond what the absent node has"
@@ -443,7 +443,7 @@ async fn readers_in_a_row_share_a_stream_which_is_replaced_when_its_voter_restar
     for _ in 0..200 {
         consensus.barrier().await.unwrap();
     }
-    // Each heartbeat has one, too.
+    // Each heartbeat also opens a stream.
     let streams = cluster.node(voter).append_streams() - before;
     assert!(streams < 50, "{streams} streams for 200 readers");
     cluster.kill(voter);
@@ -458,7 +458,7 @@ async fn a_leader_without_a_quorum_says_so_and_serves_no_reads() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
     cluster.open_sessions(1..2).await;
-    // The answers to this one must not count for the next.
+    // The responses to this barrier must not count for the next one.
     cluster.barrier().await;
     for id in cluster.others(leader) {
         cluster.kill(id);
@@ -481,7 +481,7 @@ async fn a_leader_without_a_quorum_says_so_and_serves_no_reads() {
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn leadership_goes_to_who_is_asked() {
-    // Nothing else moves it.
+    // With these settings, only a transfer changes the leader.
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
     cluster.open_sessions(1..5).await;
@@ -493,7 +493,7 @@ async fn leadership_goes_to_who_is_asked() {
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn a_leader_whose_disk_is_slow_hands_leadership_on() {
-    // Every flush counts as slow, so the first leader hands on leadership at once.
+    // Every flush counts as slow, so the first leader transfers leadership immediately.
     let mut cluster = Cluster::start(3, |options| options.slow_flush_ms = 0).await;
     eventually("leadership was handed on", || {
         let mut terms = cluster.running().map(|node| node.consensus().term());
@@ -526,7 +526,7 @@ async fn what_takes_more_than_may_be_under_way_waits_its_turn() {
     for decided in futures::future::join_all(proposals).await {
         assert_eq!(decided, ApplyResult::Done);
     }
-    // It is larger than the bound of admission, so it is admitted alone.
+    // The command exceeds the admission limit, so it is admitted alone.
     let large = cluster.propose(open_session(5000, "d".repeat(200 << 10))).await;
     assert_eq!(large, ApplyResult::Done);
     cluster.shutdown().await;

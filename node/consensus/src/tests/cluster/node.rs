@@ -27,7 +27,7 @@ use quorumfs_transport::Transport;
 
 type Member = quorumfs_proto::Member;
 
-/// Longest wait for any condition: the machine may be very busy.
+/// Maximum wait for any condition: the machine may be very busy.
 const PATIENCE: Duration = Duration::from_secs(200);
 
 /// Waits until `condition` holds.
@@ -39,7 +39,7 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// It counts the streams of appends.
+/// A service that counts the append streams opened to it.
 struct Service(Member, Consensus, Arc<AtomicU64>);
 
 fn elsewhere<T>() -> Result<Response<T>, Status> {
@@ -209,7 +209,7 @@ impl Peer for Service {
 
 /// A running node.
 struct Running {
-    /// Dropping it ends everything of the node, including connections, as a kill does.
+    /// Dropping the runtime ends all of the node's tasks and connections, as a kill does.
     runtime: Runtime,
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
@@ -277,8 +277,8 @@ impl TestNode {
             tokio::spawn(
                 tonic::transport::Server::builder()
                     .add_service(service)
-                    // The builder's own `tcp_nodelay` does not apply to a listener given to it; without the option an
-                    // answer waits 40 ms for a delayed acknowledgement.
+                    // The builder's own `tcp_nodelay` does not apply to a listener given to it; without the option a response waits
+                    // 40 ms for a delayed acknowledgement.
                     .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
             );
             Ok(consensus)
@@ -302,7 +302,7 @@ impl TestNode {
         }
     }
 
-    /// Stops everything at once, without a message to other nodes.
+    /// Stops everything immediately, without a message to other nodes.
     fn kill(&mut self) {
         if let Some(running) = self.running.take() {
             let Running {
@@ -380,7 +380,7 @@ fn reserved_port() -> TcpSocket {
     socket
 }
 
-/// Lets a leader stay one while the machine stops for seconds. For tests that need the same leader from begin to end.
+/// Keeps the leader in place even if the machine stalls for seconds. For tests that need the same leader throughout.
 pub fn steady(options: &mut ConsensusOptions) {
     options.set_elections_after(5_000);
 }
@@ -471,7 +471,7 @@ impl Cluster {
         found.unwrap()
     }
 
-    /// Hands leadership to `to`. One attempt is not always enough: `to` may lack entries that the quorum did not wait for.
+    /// Transfers leadership to `to`. One attempt is not always enough: `to` may lack entries that the quorum did not wait for.
     pub async fn hand_leadership_to(&self, to: NodeId) {
         let began = Instant::now();
         loop {
@@ -480,13 +480,13 @@ impl Cluster {
                 return;
             }
             assert!(began.elapsed() < PATIENCE, "{leader} still leads");
-            // A refusal is one more reason for the next attempt.
+            // A rejected transfer is retried too.
             let _ = self.node(leader).consensus().transfer_leadership(to).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
-    /// Has the present leader do `what`, again if it cannot or is no longer the leader.
+    /// Runs `what` on the current leader, and retries if it fails or the leader has changed.
     async fn insist<T, E: std::fmt::Debug, Fut: Future<Output = Result<T, E>>>(
         &self,
         what: impl Fn(Consensus) -> Fut,
@@ -504,7 +504,7 @@ impl Cluster {
         }
     }
 
-    /// Has `command` decided by the leader.
+    /// Proposes `command` on the leader, and waits for the result.
     pub async fn propose(&self, command: LogCommand) -> ApplyResult {
         self.insist::<_, ProposeError, _>(|consensus| {
             let command = command.clone();

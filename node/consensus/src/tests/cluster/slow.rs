@@ -77,7 +77,7 @@ async fn p8_a_slow_follower_does_not_keep_the_log_and_catches_up_under_load() {
     assert!(longest < LOG_BYTES_MAX, "the longest log: {longest} bytes");
     assert_eq!(cluster.leader().await, leader, "the leader stayed");
 
-    // Its disk recovers while the others continue: it does not take one snapshot after another.
+    // The node's disk recovers while the others keep writing. It must catch up without installing one snapshot after another.
     cluster.node(slow).flush_delay_ms().store(20, Ordering::Relaxed);
     let over = AtomicBool::new(false);
     let load = async {
@@ -112,7 +112,7 @@ async fn a_log_that_was_without_its_reserve_has_it_as_soon_as_there_is_room_and_
     const FILE_BYTES: u64 = 256 << 10;
     const COMMANDS_MAX: u64 = 600;
     let disk = SmallDisk::of_kibibytes(2048);
-    // Space for one file and not for the reserve.
+    // There is space for one log file, but not for the reserve file.
     let filler = disk.0.path().join("filler");
     std::fs::write(&filler, vec![1; (2048 << 10) - (FILE_BYTES as usize) * 3 / 2]).unwrap();
     let cluster = Cluster::start(1, |options| {

@@ -28,7 +28,7 @@ async fn a_node_that_has_stood_down_is_not_made_leader() {
     assert!(consensus.is_leader(), "the leader is what it was");
     cluster.open_sessions(5..6).await;
 
-    // It has every entry, and so has the other: the node that steps aside chooses the one that can lead.
+    // Both followers have every entry. The leader that steps down must choose the healthy one.
     consensus.step_down(|_| true).await;
     eventually("the healthy node leads", || {
         cluster.node(healthy).consensus().is_leader()
@@ -48,7 +48,7 @@ async fn a_node_that_has_stood_down_refuses_leadership_that_comes_to_it_all_the_
     cluster.open_sessions(1..5).await;
     let damaged = cluster.others(leader)[0];
     cluster.node(damaged).consensus().step_down(|_| true).await;
-    // As if it had stood down after it was asked.
+    // Simulates a node that stood down after it was asked to lead.
     let consensus = cluster.node(leader).consensus();
     let term = consensus.term();
     consensus
@@ -96,7 +96,7 @@ async fn p1_a_node_is_not_let_go_while_the_others_lack_what_was_acknowledged() {
     let delay = cluster.node(behind).flush_delay_ms();
     delay.store(SLOW_FLUSH_MS, Ordering::Relaxed);
     cluster.restart(behind).await;
-    // It answers heartbeats long before it has all entries.
+    // The node responds to heartbeats long before it has all entries.
     let mut refused = 0;
     while consensus.quorum_without(leaving).await.is_err() {
         refused += 1;

@@ -106,7 +106,7 @@ mod tests {
             .collect()
     }
 
-    /// Simulates a pass that finds these marks; returns the stretches that it examines.
+    /// Simulates a pass that finds these marks; returns the ranges that it examines.
     fn pass(progress: &mut Progress, found: &[(u64, u64)]) -> Vec<Stretch> {
         let now = marks(found);
         let stretches = progress.stretches(&now);

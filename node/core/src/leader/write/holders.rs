@@ -112,7 +112,7 @@ mod tests {
         holders.remember(id(2), 7, nodes(&[3]));
         let now = Instant::now();
         assert!(holders.not_on_quorum(&[id(2)], 7, &voters, now).is_empty());
-        // They are not a quorum of other voters, and after a while it is unknown whether they still hold the chunk.
+        // The holders are not a quorum of a different voter set, and after a while it is unknown whether they still hold the chunk.
         let others = VoterSets::from_iter([nodes(&[2, 4, 5])]);
         assert_eq!(holders.not_on_quorum(&[id(1)], 7, &others, now), [id(1)]);
         let later = now + Duration::from_millis(HOLDERS_AGE_MS_MAX + 1);

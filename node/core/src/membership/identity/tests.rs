@@ -73,7 +73,7 @@ fn who_renounces_is_another_and_keeps_what_is_not_lost() {
     }
     directory.discard_state(&["wal", "metadata.redb"]).unwrap();
     drop(directory);
-    // A kill at this point leaves the new identity, and the next opening sets the old files aside.
+    // A kill at this point leaves the new identity, and the next start quarantines the old files.
     let text = std::fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
     let written = parse(&text).unwrap();
     assert_ne!(written.id, first);
@@ -88,7 +88,7 @@ fn who_renounces_is_another_and_keeps_what_is_not_lost() {
     assert!(!dir.path().join("wal").exists());
     let aside = dir.path().join(format!("damaged-{:016x}", first.incarnation));
     assert_eq!(std::fs::read_to_string(aside.join("wal/file")).unwrap(), "wal");
-    // Once: the new incarnation's log is left in place.
+    // The quarantine happens only once: the new incarnation's log is left in place.
     let second = reborn.id();
     reborn.note_took_part().unwrap();
     std::fs::create_dir(dir.path().join("wal")).unwrap();

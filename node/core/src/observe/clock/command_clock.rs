@@ -191,13 +191,13 @@ mod tests {
             Trace { clock, wall, now }
         }
 
-        /// Returns the stamp at `after` the beginning, from a wall clock that is then `ahead` of the right time.
+        /// Returns the timestamp at the time `after` since the start, when the wall clock is fast by `ahead`.
         fn stamp(&self, after: Duration, ahead: Duration) -> SystemTime {
             let anchor = *self.clock.anchor.lock();
             anchor.stamp(self.wall + after + ahead, self.now + after)
         }
 
-        /// Compares with others that have the right time.
+        /// Compares the clock with peers whose clocks are correct.
         fn compare(&self, after: Duration, ahead: Duration, others: usize) -> bool {
             let right = self.wall + after;
             self.clock

@@ -246,7 +246,7 @@ mod tests {
             estimate("b", 90, 600),
         ]);
         assert_eq!(best.unwrap().server, "b");
-        // One against one: it is unknown which is right, so the nearer one is used.
+        // When two clocks disagree, it is unknown which is right, so the nearer one is used.
         let best = best_estimate(vec![lying, estimate("a", 120, 800)]);
         assert_eq!(best.unwrap().server, "liar");
         assert_eq!(best_estimate(Vec::new()), None);

@@ -296,7 +296,7 @@ impl NtpTimestampGenerator for SteadyClock {
 mod tests {
     use super::*;
 
-    /// Starts a server on loopback that answers every question with `answer`.
+    /// Starts a server on loopback that responds to every request with `answer`.
     async fn server(answer: impl Fn([u8; 48]) -> Vec<u8> + Send + 'static) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
@@ -309,7 +309,7 @@ mod tests {
         address
     }
 
-    /// Returns a valid answer of a server whose clock is `ahead` of ours.
+    /// Returns a valid response of a server whose clock is `ahead` of ours.
     fn right(question: [u8; 48], ahead: Duration) -> Vec<u8> {
         let since_1900 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
             + Duration::from_secs(2_208_988_800)
@@ -355,7 +355,7 @@ mod tests {
         let stratum = server(spoilt(1, 16)).await;
         let other_question = server(spoilt(24, 0x55)).await;
         let short = server(|question| right(question, Duration::ZERO)[..40].to_vec()).await;
-        // Version 4, with a precision that no clock has (and by which sntpc must not shift).
+        // Version 4, with an impossible precision, which sntpc must not use as a shift count.
         let hostile = server(spoilt(3, 0x7f)).await;
         for (address, why) in [
             (leap, "leap indicator 3"),
@@ -369,8 +369,8 @@ mod tests {
         assert!(ask(vec![hostile.to_string()]).await.is_ok());
     }
 
-    /// Asks a server in so many rounds that refuses service with `code`. Returns the rounds in which it was asked, and the last
-    /// reason.
+    /// Runs `rounds` rounds against a server that denies service with `code`. Returns the rounds in which the server was queried, and
+    /// the last error.
     async fn asked_in(code: &'static [u8; 4], rounds: u64) -> (Vec<u64>, String) {
         let (asked, mut questions) = tokio::sync::mpsc::unbounded_channel();
         let address = server(move |question| {
@@ -387,7 +387,7 @@ mod tests {
             if let Err(why) = servers.ask().await {
                 reason = why;
             }
-            // The answer has been read, so the question was noted.
+            // The response has arrived, so the server has recorded the request.
             found.extend(questions.try_recv().map(|()| round));
             assert!(questions.try_recv().is_err(), "one question in a round");
         }
@@ -408,7 +408,7 @@ mod tests {
     async fn the_most_certain_of_the_last_samples_counts() {
         let (ahead, asked) = (Duration::from_secs(5), std::sync::atomic::AtomicU32::new(0));
         let address = server(move |question| {
-            // All answers but the first come late.
+            // All responses but the first come late.
             if asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed) > 0 {
                 std::thread::sleep(Duration::from_millis(100));
             }

@@ -20,7 +20,7 @@ async fn without_a_quorum_everything_is_503_in_time_and_works_again_after() {
         ("DELETE", "/upload/f"),
         ("GET", "/files"),
     ] {
-        // If the machine stops until both times are over, the answer counts.
+        // If the machine stalls until both deadlines have passed, the response takes precedence.
         let asked = tokio::time::timeout(Duration::from_secs(60), rest.ask(method, uri, &[], "body"));
         let reply = asked.await.unwrap_or_else(|_| panic!("{method} {uri} hangs"));
         assert_eq!(reply.status, 503, "{method} {uri}");

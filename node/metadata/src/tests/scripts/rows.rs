@@ -10,7 +10,7 @@ use crate::tables::{Chunks, Dirents, Extents, Holds, Inodes, RowOf, Rows, Symlin
 
 type Fields = Vec<(&'static str, String)>;
 
-/// The rows of files and names, by their table, their key's bytes and their key in words.
+/// The rows of files and names, indexed by table, raw key and human-readable key.
 pub(super) struct Listing(BTreeMap<(u8, Vec<u8>, String), Fields>);
 
 impl Listing {
@@ -69,7 +69,7 @@ impl Listing {
         }
     }
 
-    /// Returns a line for each row that is new (without its fields that are 0), gone or changed.
+    /// Returns a line for each row that was added, removed or changed. Added rows omit the fields that are 0.
     pub(super) fn changes_since(&self, before: &Listing) -> Vec<String> {
         let keys: BTreeSet<_> = before.0.keys().chain(self.0.keys()).collect();
         let change = |key| match (before.0.get(key), self.0.get(key)) {

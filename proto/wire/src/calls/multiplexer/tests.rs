@@ -159,7 +159,7 @@ async fn a_call_is_resent_on_the_same_stream_with_growing_delays() {
     assert_eq!(queued(&mut stream), [(1, 1)]);
     calls.answer(1, "one");
     assert_eq!(first.answer().await, Ok(("one", 2)));
-    // The second waits twice as long after an attempt with a full queue.
+    // The second call found the queue full, so its retry interval has doubled.
     tokio::time::sleep(ms(45)).await;
     calls.resend_due();
     assert_eq!(queued(&mut stream), [(2, 2)]);
@@ -203,7 +203,7 @@ async fn silence_is_counted_from_the_oldest_call_or_the_last_answer() {
     assert!(calls.silent_since().unwrap() >= before);
 }
 
-/// Numbers the sendings of a stream.
+/// Numbers the requests that are sent on a stream.
 #[derive(Default)]
 struct Stamp {
     sent: u32,

@@ -48,7 +48,7 @@ fn node(
     (calls, streams)
 }
 
-/// Answers with the requested offset, later requests first.
+/// Responds with the requested offset, later requests first.
 fn serve(requests: ReceiverStream<GetChunkRequest>) -> Replies {
     let answer = |request: GetChunkRequest| async move {
         tokio::time::sleep(Duration::from_millis(u64::from(20 - request.offset))).await;
@@ -185,7 +185,7 @@ async fn a_request_that_waits_for_admission_is_dropped_with_the_client() {
     });
     drop(answers);
     tokio::time::sleep(Duration::from_millis(20)).await;
-    // Without the second request the next in the queue gets the permit.
+    // The second request is gone, so the next waiter in the queue gets the permit.
     permits.add_permits(1);
     let freed = tokio::time::timeout(Duration::from_secs(60), queued);
     assert!(freed.await.is_ok());

@@ -258,7 +258,7 @@ impl State {
         }
     }
 
-    /// Clears what can have no more effect, so that states which differ only in it are checked once.
+    /// Clears state that no longer has any effect, so that otherwise equal states are checked only once.
     pub(super) fn forget_deposed_leader(&mut self) {
         if self.leader == 0 {
             return;

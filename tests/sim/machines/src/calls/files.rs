@@ -126,7 +126,7 @@ fn list(call: &mut Call, at: c_int, name: &Path) -> Reply {
     }
     let mut left = disk(call).list(&path);
     left.shuffle(&mut call.random);
-    // SAFETY: it consists of numbers.
+    // SAFETY: the struct contains only integers.
     let entry = Box::new(unsafe { zeroed() });
     Ok(call.open(host, Object::Listing(Listing { path, left, entry })) as usize)
 }

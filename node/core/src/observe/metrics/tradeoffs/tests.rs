@@ -11,7 +11,7 @@ fn micros(values: impl IntoIterator<Item = u64>) -> HistogramSnapshot {
     distribution.snapshot()
 }
 
-/// Three nodes; copies on this node always take 100 µs, those on others 200 to 1199 µs, evenly distributed.
+/// Three nodes. Storing a replica always takes 100 µs locally, and 200 to 1199 µs (uniformly distributed) on the other nodes.
 fn inputs() -> Inputs {
     Inputs {
         nodes: 3,
@@ -54,14 +54,14 @@ fn time_to_a_quorum_is_an_order_statistic_of_the_copies() {
             "{found}, not {expected}"
         );
     };
-    // The quicker of two others, evenly 200..1200: half of them by 200 + 1000 (1 - sqrt(1/2)).
+    // The faster of two peers, each uniform in 200..1200, has the median 200 + 1000 (1 - sqrt(1/2)).
     near(time(3, 2, 0.5), 200.0 + 1000.0 * (1.0 - 0.5f64.sqrt()));
-    // The slower of two: by 200 + 1000 sqrt(1/2).
+    // The slower of the two has the median 200 + 1000 sqrt(1/2).
     near(time(3, 3, 0.5), 200.0 + 1000.0 * 0.5f64.sqrt());
     assert!(time(1, 1, 0.5) <= 104, "only this node's own disk");
     assert!(time(3, 1, 0.99) <= 104, "the own disk is the quickest of all");
     assert!(time(3, 2, 0.5) < time(3, 2, 0.99));
-    // For even distributions the second of four is later than the first of two: 2/5 against 1/3.
+    // For uniform distributions the second of four is later than the first of two: 2/5 against 1/3.
     assert!(time(5, 3, 0.5) > time(3, 2, 0.5));
 }
 
