@@ -9,6 +9,22 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
+fn an_audit_accounts_for_every_node() {
+    let sandbox = Sandbox::light("admin-audit");
+    let cluster = Cluster::start(&sandbox);
+    let (leader, followers) = cluster.roles();
+    let audit = || text(&cluster.quorumfs(&[leader], &["audit"]).stdout);
+    let complete = audit();
+    assert!(complete.ends_with(": 1, 2, 3.\n"), "{complete}");
+    cluster.kill(followers[0]);
+    let partial = audit();
+    assert!(
+        partial.contains(&format!("not compared: {}.", followers[0])),
+        "{partial}"
+    );
+}
+
+#[test]
 fn the_admin_command_asks_and_changes_a_cluster() {
     let sandbox = Sandbox::light("admin");
     let cluster = Cluster::start_for_faults(&sandbox);
