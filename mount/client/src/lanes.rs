@@ -105,8 +105,10 @@ mod tests {
         let rest: Vec<TakenLane> = std::iter::from_fn(take).collect();
         assert_eq!(rest.len(), usize::from(LANES_MAX) - 1);
         let mut seen: Vec<Lane> = rest.iter().map(|taken| taken.lane).collect();
+        seen.push(first.lane);
+        seen.sort_unstable();
         seen.dedup();
-        assert_eq!(seen.len(), rest.len(), "no lane twice");
+        assert_eq!(seen.len(), usize::from(LANES_MAX), "no lane twice");
 
         first.decided();
         let again = take().unwrap();
