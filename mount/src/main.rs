@@ -92,7 +92,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
             );
         }
         if !request.dry_run {
-            remount(&request.directory, request.options.flags)?;
+            remount(&request.directory, request.options.flags, request.kept_flags)?;
         }
         return Ok(ExitCode::SUCCESS);
     }

@@ -34,6 +34,8 @@ pub struct MountRequest {
     pub source: String,
     /// The options of `-o`, and the flags that stand for them.
     pub options: MountOptions,
+    /// The flags that survive a remount if they are currently set. Empty for the helper, because mount(8) passes all flags.
+    pub kept_flags: MsFlags,
     /// Maximum time to wait for the cluster while mounting.
     pub mount_timeout: Duration,
     /// Files for TLS, if it is used.
@@ -184,6 +186,12 @@ impl PlainArguments {
         options.tls_key = self.tls_key.or(options.tls_key);
         options.log_file = self.log_file.or(options.log_file);
         let mut request = request_of(&self.spec, self.directory, options)?;
+        let mut not_cleared = MountOptions {
+            flags: MsFlags::from_bits_retain(!0),
+            ..MountOptions::default()
+        };
+        not_cleared.read(&self.options.join(","), Unknown::Refuse)?;
+        request.kept_flags = not_cleared.flags;
         request.foreground = self.foreground;
         request.verbose = self.verbose;
         Ok(request)
@@ -232,6 +240,7 @@ fn request_of(spec: &str, directory: PathBuf, options: MountOptions) -> Result<M
         foreground: false,
         verbose: false,
         dry_run: false,
+        kept_flags: MsFlags::empty(),
         namespace: None,
     })
 }

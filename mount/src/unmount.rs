@@ -13,7 +13,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Parser;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
@@ -21,6 +21,7 @@ use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 
 use crate::mount_table::{self, topmost};
 use crate::mountpoint::FILESYSTEM_TYPE;
+use crate::options::KERNEL_FLAGS;
 
 /// The prefix of the executable name that selects the unmount helper.
 const PREFIX: &[u8] = b"umount.";
@@ -90,14 +91,29 @@ impl UnmountRequest {
     }
 }
 
-/// Replaces the flags of the mount on `directory`. Commits everything before the mount becomes read-only.
-pub fn remount(directory: &Path, flags: MsFlags) -> anyhow::Result<()> {
+/// Sets `flags` on the mount on `directory`, and clears all others except `kept`. Commits everything before it becomes read-only.
+pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::Result<()> {
     let path = directory.display();
     let directory = directory
         .canonicalize()
         .with_context(|| format!("cannot resolve {path}"))?;
-    let is_ours = topmost(&mount_table::read()?, &directory).is_some_and(|top| top.kind == FILESYSTEM_TYPE);
-    ensure!(is_ours, "cannot remount {path}: it is not a QuorumFS mount point");
+    let mounts = mount_table::read()?;
+    let Some(current) = topmost(&mounts, &directory).filter(|top| top.kind == FILESYSTEM_TYPE) else {
+        bail!("cannot remount {path}: it is not a QuorumFS mount point");
+    };
+    for (name, _, flag) in KERNEL_FLAGS {
+        if kept.contains(flag) && current.option(name).is_some() {
+            flags |= flag;
+        }
+    }
+    // The user who runs a mount controls the modes that it reports, and must not gain privileges through them.
+    if current.option("user_id") != Some("0") {
+        flags |= MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    }
+    // The kernel leaves `noatime` set unless another access time flag replaces it.
+    if current.option("noatime").is_some() && !flags.contains(MsFlags::MS_NOATIME) {
+        flags |= MsFlags::MS_RELATIME;
+    }
     let read_only = flags.contains(MsFlags::MS_RDONLY);
     if read_only {
         commit(&directory, &[SYNC, LEAVING]).with_context(|| format!("{path} was not remounted"))?;
@@ -152,6 +168,12 @@ fn commit(directory: &Path, attributes: &[&CStr]) -> anyhow::Result<()> {
         Err(error) => Err(error),
     };
     committed.map_err(|error| {
+        if matches!(
+            error.kind(),
+            io::ErrorKind::NotConnected | io::ErrorKind::ConnectionAborted
+        ) {
+            return anyhow!("its mount process has died; remove it with `umount -l`, then mount it again");
+        }
         anyhow!(
             "some writes could not be committed: {error}. The mount's log lists the files, and says \
              which of them were saved in /{RECOVERY_DIRECTORY}. Run the command again; if the disks \
@@ -174,6 +196,7 @@ fn sync_as_owner(directory: &Path) -> Option<io::Result<()>> {
     match String::from_utf8_lossy(&output.stderr).trim() {
         _ if output.status.success() => Some(Ok(())),
         message if message.ends_with("Permission denied") => None,
+        message if message.ends_with("not connected") => Some(Err(io::ErrorKind::NotConnected.into())),
         message => Some(Err(io::Error::other(message))),
     }
 }

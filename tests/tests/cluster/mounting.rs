@@ -46,6 +46,10 @@ fn a_remount_switches_between_read_only_and_writable_and_commits_first() {
         fails 'not a QuorumFS mount' quorumfs-mount -o remount,ro $nodes /run/home
         mount -t quorumfs -o ro,durability=fsync,fsname=named $nodes $m
         fails Read-only mkdir $m/directory
+        quorumfs-mount -o remount,nosuid,noexec,noatime $nodes $m
+        grep " $m fuse.quorumfs ro,nosuid,noexec,noatime," /proc/mounts
+        quorumfs-mount -o remount,exec,atime $nodes $m
+        grep " $m fuse.quorumfs ro,nosuid,relatime," /proc/mounts
         mount -o remount,rw $m
         mkdir $m/directory
         exec 3>$m/open
@@ -57,6 +61,7 @@ fn a_remount_switches_between_read_only_and_writable_and_commits_first() {
         mount -o remount,ro $m
         fails Read-only touch $m
         kill -9 $pid
+        fails 'process has died' mount -o remount,ro $m
         [ "$(cat $sample/directory/last)" = last ]
         [ "$(cat $sample/directory/* | wc -l)" = 51 ]
     "#;
@@ -93,6 +98,8 @@ fn an_ordinary_user_mounts_and_unmounts() {
         grep "^$nodes $m fuse.quorumfs rw,nosuid,nodev,noexec" /proc/mounts
         [ "$(user cat $m/file)" = hello ]
         fails denied cat $m/file
+        quorumfs-mount -o remount,ro,suid,dev $nodes $m
+        grep " $m fuse.quorumfs ro,nosuid,nodev,noexec" /proc/mounts
         fails 'in use' user sh -c "cd $m; umount $m"
         user umount $m; gone $m
         # Root can unmount it too, as at shutdown.
