@@ -361,9 +361,7 @@ async fn start(
         filesystem_options(request, root, durability),
         &tasks,
     );
-    if request.options.claims_root {
-        claim_root(&filesystem).await.map_err(ServeError::ClaimRoot)?;
-    }
+
     let adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
         root,
@@ -397,7 +395,15 @@ async fn start(
         Ordering::Relaxed,
     );
     let (mounted, device) = mount_point.mount(&request.source, request.options.flags, access)?;
-    // From here on accesses to the directory wait for this process, so nothing may block in between.
+    // From here on, accesses to the directory wait for this process. The root is claimed before the kernel can cache its owner.
+    if request.options.claims_root
+        && !request.options.flags.contains(MsFlags::MS_RDONLY)
+        && let Err(error) = claim_root(&filesystem).await
+    {
+        drop(device);
+        unmount(&mounted, Urgency::Detach).await;
+        return Err(ServeError::ClaimRoot(error));
+    }
     let ended = match serve_kernel(adapter, device, access) {
         Ok(ended) => ended,
         Err(error) => {

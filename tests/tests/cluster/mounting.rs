@@ -138,3 +138,16 @@ fn doctor_says_whether_the_user_can_mount() {
     "#;
     run_isolated("doctor-fuse", script);
 }
+
+#[test]
+fn only_a_successful_writable_mount_claims_the_root() {
+    let script = r#"
+        scripts/cluster.sh up --nodes 1
+        fails 'write access' user quorumfs-mount -o claim-root $nodes /run/sbin
+        user quorumfs-mount -o claim-root,ro $nodes $m
+        [ "$(user stat -c %u $m)" = 0 ]; user umount $m
+        user quorumfs-mount -o claim-root $nodes $m
+        user touch $m/file
+    "#;
+    run_isolated("claim-root", script);
+}
