@@ -197,6 +197,11 @@ impl Acl {
         }
     }
 
+    /// Whether every entry, including the mask, grants search permission.
+    pub fn lets_everyone_search(&self) -> bool {
+        self.0.iter().all(|entry| entry.permissions & 1 != 0)
+    }
+
     /// Returns `mode` with its permission bits replaced by those of this ACL.
     pub fn merged_into(&self, mode: u16) -> u16 {
         mode & !PERMISSION_BITS | self.mode()

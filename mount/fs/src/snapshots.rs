@@ -74,11 +74,12 @@ impl<C: Cluster> Snapshots<C> {
     }
 
     /// Fails with [`FsError::AccessDenied`] unless the user `uid` could reach `directory` when its snapshot was taken. The kernel
-    /// checks only the current path to `.snapshots`, and the directory may have been moved or shared since.
+    /// checks only the current path to `.snapshots`, and the directory may have been moved or shared since. An unknown user
+    /// (`None`) could be anyone, and is admitted only if every user could reach the directory.
     pub async fn require_reachable(
         &self,
         directory: &Attributes,
-        uid: u32,
+        uid: Option<u32>,
         is_in_group: impl Fn(u32) -> bool + Sync,
     ) -> Result<(), FsError> {
         let Some(snapshot) = directory.inode.snapshot() else {
@@ -97,11 +98,16 @@ impl<C: Cluster> Snapshots<C> {
                 Err(FsError::NotFound | FsError::Stale) => return Err(FsError::AccessDenied),
                 above => above?,
             };
-            let may_pass = self.metadata.may_search(&above, uid, &is_in_group).await?
-                || (is_above_root
-                    && self
-                        .is_bypassed(above.inode.in_present(), uid, &is_in_group)
-                        .await?);
+            let may_pass = match uid {
+                None => self.metadata.may_everyone_search(&above).await?,
+                Some(uid) => {
+                    self.metadata.may_search(&above, uid, &is_in_group).await?
+                        || (is_above_root
+                            && self
+                                .is_bypassed(above.inode.in_present(), uid, &is_in_group)
+                                .await?)
+                }
+            };
             if above.inode == inode || !may_pass {
                 return Err(FsError::AccessDenied);
             }

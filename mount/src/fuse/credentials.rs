@@ -3,7 +3,7 @@
 //!
 //! FUSE requests carry neither supplementary groups nor capabilities, so these are read from `/proc` when a check needs them.
 //! With `allow_idmap`, requests carry no user or group either, and the ids in `/proc` cannot be compared with those of files
-//! because the mapping is unknown. Every caller except root then counts as an anonymous user without groups.
+//! because the mapping is unknown. Every caller except root then counts as anonymous, and gets only the rights that all users have.
 
 use std::fs;
 
@@ -26,9 +26,9 @@ impl Credentials {
         }
     }
 
-    /// Returns the user id. An anonymous caller gets -1, which owns no file.
-    pub fn uid(self) -> u32 {
-        self.uid.unwrap_or(u32::MAX)
+    /// Returns the user id, or `None` for an anonymous caller.
+    pub fn uid(self) -> Option<u32> {
+        self.uid
     }
 
     pub fn is_root(self) -> bool {

@@ -64,6 +64,16 @@ impl<C: Cluster> Metadata<C> {
         Ok(directory.mode & if is_in_group(directory.gid) { 0o010 } else { 0o001 } != 0)
     }
 
+    /// Whether every user may search `directory`, whatever their ids and groups.
+    pub(crate) async fn may_everyone_search(&self, directory: &Attributes) -> Result<bool, FsError> {
+        if directory.xattr_count > 0
+            && let Some(acl) = self.acl(directory.inode, AclKind::Access).await?
+        {
+            return Ok(acl.lets_everyone_search());
+        }
+        Ok(directory.mode & 0o111 == 0o111)
+    }
+
     /// Returns the default ACL of `directory`; `None` also if the directory is gone.
     pub async fn default_acl(&self, directory: InodeNumber) -> Result<Option<Acl>, FsError> {
         // Most directories have no ACL, which their cached attributes show.

@@ -221,3 +221,28 @@ fn a_mount_of_a_subdirectory_changes_snapshots_only_on_request() {
     );
     assert_eq!(shell_in(mount.directory(), "ls .snapshots"), "new\n");
 }
+
+#[test]
+fn an_anonymous_caller_enters_a_snapshot_only_where_nobody_was_denied() {
+    let access = crate::options::Access::Idmapped;
+    let mount = super::mount_for(
+        &MemoryCluster::new(),
+        1,
+        MsFlags::empty(),
+        FsOptions::default(),
+        access,
+    );
+    shell_in(
+        mount.directory(),
+        "all='owner group listed public'
+        for d in $all; do mkdir -p $d/moved; echo secret >$d/moved/file; done
+        chown 7 owner; chmod 055 owner; chgrp 7 group; chmod 705 group
+        setfacl -m u:7:r listed; setfacl -m u:8:x public
+        mkdir .snapshots/then
+        for d in $all; do mv $d/moved from-$d; done
+        visit() { setpriv --reuid 7 --regid 7 --clear-groups cat from-$1/.snapshots/then/file; }
+        for d in owner group listed; do cat from-$d/.snapshots/then/file; fails denied visit $d; done
+        visit public",
+    );
+    mount.unmount();
+}
