@@ -94,8 +94,10 @@ impl Contact {
 
     /// Excludes `duration` from the session's silence.
     fn pass_over(&mut self, duration: Duration) {
-        self.at += duration;
-        self.ended_at = self.ended_at.map(|at| at + duration);
+        // The session may already have called after the outage.
+        let shift = |at: Instant| (at + duration).min(Instant::now());
+        self.at = shift(self.at);
+        self.ended_at = self.ended_at.map(shift);
     }
 }
 
@@ -277,27 +279,26 @@ impl SessionTracker {
 
     async fn run_expiry(self: Arc<Self>) {
         let mut term: Option<Term> = None;
-        // When this leader lost its quorum. It rejects calls during that time, so the time does not count as session silence.
-        let mut alone_since: Option<Instant> = None;
-        let mut asked_at = Instant::now();
+        let (mut checked_at, mut asked_at) = (Instant::now(), Instant::now());
         for check in 0u64.. {
             tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
             let leads_in = self.consensus.claims_to_lead().then(|| self.consensus.term());
             if leads_in.is_none() || term.as_ref().is_some_and(|term| Some(term.number) != leads_in) {
-                (term, alone_since) = (None, None);
+                term = None;
                 self.contacts.lock().clear();
             }
             if !self.consensus.is_leader() {
-                alone_since.get_or_insert_with(Instant::now);
                 continue;
             }
-            if let Some(since) = alone_since.take() {
-                let alone = since.elapsed();
-                term.iter_mut().for_each(|term| term.since += alone);
+            // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach it during that
+            // time, so at most two intervals count as their silence.
+            let gap = std::mem::replace(&mut checked_at, Instant::now()).elapsed();
+            if let Some(outage) = gap.checked_sub(Duration::from_millis(2 * CHECK_INTERVAL_MS)) {
+                term.iter_mut().for_each(|term| term.since += outage);
                 self.contacts
                     .lock()
                     .values_mut()
-                    .for_each(|contact| contact.pass_over(alone));
+                    .for_each(|contact| contact.pass_over(outage));
             }
             let done = async {
                 let term = match &mut term {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
 use quorumfs_proto::call::{ClientRequest, ClientResponse, Refusal};
 use quorumfs_proto::command::NewKind;
 use quorumfs_tests::Cluster;
@@ -44,6 +45,27 @@ fn p7_processes_that_are_gone_are_not_waited_for() {
     cluster.wait_log(follower, "ended the session of the previous process", SOON);
     wait_for_sessions(&cluster, 4);
     mount.unmount();
+}
+
+#[test]
+fn a_pause_of_the_leader_does_not_count_as_session_silence() {
+    let sandbox = stage("paused-leader");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let client = WireClient::connect(&cluster.members());
+    wait_for_sessions(&cluster, 2);
+    // Let the leader check its sessions before and after a pause that is longer than the session timeout of 60 s.
+    std::thread::sleep(Duration::from_secs(3));
+    cluster.signal(1, Signal::SIGSTOP);
+    std::thread::sleep(Duration::from_secs(70));
+    cluster.signal(1, Signal::SIGCONT);
+    std::thread::sleep(Duration::from_secs(3));
+    let reply = client.call(&ClientRequest::KeepAlive {
+        session: client.session(),
+    });
+    assert!(matches!(reply, ClientResponse::Session(_)), "{reply:?}");
+    // Real silence still ends the session.
+    std::thread::sleep(Duration::from_secs(50));
+    wait_for_sessions(&cluster, 1);
 }
 
 #[test]
