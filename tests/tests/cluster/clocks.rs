@@ -100,7 +100,7 @@ fn clocks_are_compared_with_ntp_servers_right_wrong_and_none() {
     wait_for("it is named in health", HANG, || {
         let problems = texts(&health(&cluster, 1)["clock_problems"]);
         cluster.slots().all(|slot| {
-            let begins = format!("the clock of node {slot} is unsynchronized: no NTP server answers");
+            let begins = format!("the clock of node {slot} is unsynchronized: no NTP server responds");
             problems.iter().any(|problem| problem.starts_with(&begins))
         })
     });
