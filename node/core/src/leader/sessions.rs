@@ -95,9 +95,9 @@ impl Contact {
     /// Excludes `duration` from the session's silence.
     fn pass_over(&mut self, duration: Duration) {
         // The session may already have called after the outage.
-        let shift = |at: Instant| (at + duration).min(Instant::now());
-        self.at = shift(self.at);
-        self.ended_at = self.ended_at.map(shift);
+        let now = Instant::now();
+        self.at = now.min(self.at + duration);
+        self.ended_at = self.ended_at.map(|at| now.min(at + duration));
     }
 }
 
