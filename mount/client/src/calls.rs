@@ -89,7 +89,7 @@ impl Protocol for Calls {
         }
         match codec::decode::<Recall>(&response.recall) {
             Ok(recall) => link.take_recall(&recall),
-            // The recall stays unacknowledged, so the leader waits for the leases to end.
+            // The recall stays unacknowledged, so the leader waits for the leases to expire.
             Err(error) => tracing::error!(%error, "cannot decode a recall of leases"),
         }
         true

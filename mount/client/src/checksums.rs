@@ -14,7 +14,7 @@ use quorumfs_flow::BULK_BYTES_MIN;
 
 use crate::chunk::{FreshChunk, WeakChunk};
 
-/// The number of lanes of the widest vector registers.
+/// Maximum number of chunks in a batch: the number of SIMD lanes of the widest vector registers.
 const BATCH_CHUNKS_MAX: usize = 16;
 /// The maximum number of remembered chunks: more than the write buffers of a mount hold.
 const WAITING_MAX: usize = 1_024;

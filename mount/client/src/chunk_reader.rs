@@ -29,12 +29,12 @@ use crate::connector::{Backoff, Connector, Purpose};
 use crate::disk_cache::DiskCache;
 use crate::sources::{self, Health};
 
-/// Maximum time without data from a node before the next is asked. With one of three nodes stopped, one read is delayed by this
+/// Maximum time without data from a node before the next node is tried. With one of three nodes stopped, one read is delayed by this
 /// time.
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
-/// Maximum time for a response while the node keeps answering later requests.
+/// Maximum time for a response while the node keeps responding to later requests.
 const ATTEMPT_MS_MAX: u64 = 10_000;
-/// Maximum time for a failed node to answer a probe.
+/// Maximum time for a failed node to respond to a probe.
 const PROBE_TIMEOUT_MS: u64 = 1_000;
 /// Time for which replicas that are missing or corrupt are tolerated while other nodes cannot be reached: enough for a restart,
 /// and for a repair from another replica.
@@ -116,7 +116,7 @@ impl ChunkReader {
         }
     }
 
-    /// Ends the streams; later reads fail.
+    /// Ends the streams. A later read would open new ones, so the caller must prevent further reads.
     pub(crate) fn close(&self) {
         self.readers.lock().clear();
     }
@@ -245,7 +245,7 @@ struct NodeReader {
     calls: NodeCalls<GetChunkRequest, GetChunkResponse>,
     health: Mutex<Health>,
     meter: LinkMeter,
-    /// The number of requests so far, and the number of the latest one that was answered.
+    /// The number of requests so far, and the number of the latest one that got a response.
     asked: AtomicU64,
     answered: AtomicU64,
     /// When reading this node's files directly last failed.

@@ -281,7 +281,7 @@ impl Client {
     }
 
     /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as already stored; they are
-    /// put again if a new leader asks for them. Waits for a lane, and for a leader.
+    /// put again if a new leader requests them. Waits for a lane, and for a leader.
     ///
     /// Dropping the future has the same effect as a timeout.
     ///
@@ -355,7 +355,7 @@ impl Client {
         &self.inner.cluster.put_progress
     }
 
-    /// Returns the record of when bytes of its reads last arrived.
+    /// Returns the record of when bytes of this client's reads last arrived.
     pub fn read_progress(&self) -> &Activity {
         &self.inner.cluster.read_progress
     }

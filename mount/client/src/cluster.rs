@@ -74,7 +74,7 @@ pub(crate) struct Cluster {
 enum Phase {
     /// There is a leader, and no problem was reported.
     Stable,
-    /// The leader does not respond; the other nodes are asked about it while calls still wait for it.
+    /// The leader does not respond; the other nodes are queried for another leader while calls still wait for it.
     Suspected,
     /// There is no leader, or users reported that it is lost.
     Searching { hint: Option<String> },
@@ -84,7 +84,7 @@ struct State {
     nodes: NodeAddresses,
     phase: Phase,
     suspect: Suspect,
-    /// Reports of a lost leader since a leader last answered a call.
+    /// Reports of a lost leader since a leader last responded to a call.
     failures: u32,
     /// Start of the current pause, during which calls wait.
     pause_began: Option<Instant>,
@@ -184,7 +184,7 @@ impl Cluster {
         self.leader.borrow().address.clone()
     }
 
-    /// Whether a member is known to be at `address`. A configured one may be that of a node that has left.
+    /// Whether a member is known to be at `address`. A configured address may belong to a node that has left.
     pub(crate) fn has_member_at(&self, address: &str) -> bool {
         self.state.lock().nodes.member_at(address).is_some()
     }
@@ -194,7 +194,7 @@ impl Cluster {
         std::mem::take(&mut self.state.lock().former_leaders)
     }
 
-    /// Describes why calls are not answered, with one clause for each node that has a problem.
+    /// Describes why calls get no response, with one clause for each node that has a problem.
     pub(crate) fn problems(&self) -> String {
         let state = self.state.lock();
         let suspicion = state.suspicion.as_ref().map(|reason| {
@@ -242,7 +242,7 @@ impl Cluster {
     }
 
     /// Reports that the leader of `version` has decided nothing since `since`, because of `reason`. The other nodes
-    /// are asked whether there is another leader.
+    /// are queried for another leader.
     pub(crate) fn report_unresponsive(&self, version: u64, since: Instant, reason: &str) {
         let mut state = self.state.lock();
         if version != self.leader_version() || matches!(state.phase, Phase::Searching { .. }) {
@@ -259,8 +259,8 @@ impl Cluster {
         }
     }
 
-    /// Reports that the leader of `version` makes progress, or that no call waits for it any more. The reason for the suspicion is kept until the
-    /// leader answers a call.
+    /// Reports that the leader of `version` makes progress, or that no call waits for it any more. The reason for the suspicion is
+    /// kept until the leader responds to a call.
     pub(crate) fn clear_suspicion(&self, version: u64) {
         let mut state = self.state.lock();
         if version == self.leader_version() && matches!(state.phase, Phase::Suspected) {
@@ -269,7 +269,7 @@ impl Cluster {
         }
     }
 
-    /// Reports that the leader of `version` has answered a call.
+    /// Reports that the leader of `version` has responded to a call.
     pub(crate) fn confirm(&self, version: u64) {
         let mut state = self.state.lock();
         if version != self.leader_version() || matches!(state.phase, Phase::Searching { .. }) {
@@ -393,7 +393,7 @@ impl Cluster {
         });
     }
 
-    /// One round of a search: asks every node for the leader and evaluates the responses as they arrive.
+    /// One round of a search: queries every node for the leader and evaluates the responses as they arrive.
     async fn discover_all(
         &self,
         search: Search,

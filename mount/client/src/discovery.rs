@@ -13,7 +13,7 @@ use quorumfs_proto::{Member, NodeId};
 /// The purpose of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Search {
-    /// There is no leader, its connection broke, or it answered that it does not lead.
+    /// There is no leader, its connection broke, or it responded that it does not lead.
     AnyLeader,
     /// The leader does not respond: only another node with at least the same number of votes replaces it.
     OtherLeader,
@@ -80,7 +80,7 @@ impl Replies {
     pub(crate) fn final_leader(&self) -> Option<Member> {
         let (leader, votes) = self.most_named()?;
         match self.search {
-            // A node that does not respond now will not answer calls either.
+            // A node that does not respond now will not respond to calls either.
             Search::AnyLeader => {
                 (!self.suspect.is(&leader) || self.claims_leadership(&leader)).then_some(leader)
             }

@@ -236,7 +236,7 @@ impl Header {
 }
 
 /// # Errors
-/// [`ErrorKind::NotFound`] if some of the blocks were never kept; [`ErrorKind::InvalidData`] if one is corrupt.
+/// [`ErrorKind::NotFound`] if some of the blocks were never cached; [`ErrorKind::InvalidData`] if one is corrupt.
 fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes> {
     let file = File::open(path)?;
     let header = Header::read(&file, id)?;

@@ -43,7 +43,8 @@ pub trait WriteBackHolder: Send + Sync + 'static {
     /// Commits all deferred changes after write leases were given up. The future resolves when the commit completes, without a
     /// timeout. Dropping the future does not cancel the commit.
     fn commit(&self) -> BoxFuture<'static, ()>;
-    /// Like [`WriteBackHolder::commit`], if only the leases on `idle` were given up, so that work elsewhere need not be disturbed.
+    /// Like [`WriteBackHolder::commit`], for the case that only the leases on `idle` were given up. Changes to new inodes elsewhere
+    /// can still be deferred afterwards.
     fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()>;
 }
 

@@ -1,7 +1,7 @@
-//! One long stream to the current leader for one kind of request: a multiplexer of calls that follows the leader.
+//! One long-lived stream to the current leader for one kind of request: a multiplexer of calls that follows the leader.
 //!
-//! Every submitted request is sent until it is answered. When the stream breaks, the leader changes or the leader does not
-//! respond, all outstanding requests are sent again in the order of submission; a request with a single lost response is sent
+//! Every submitted request is sent until it gets a response. When the stream breaks, the leader changes or the leader does not
+//! respond, all outstanding requests are sent again in the order of submission; if only one response is lost, its request is sent
 //! again on the same stream. The leader's progress reports postpone both, so a slow link repeats nothing. Requests must be
 //! idempotent (a mutation carries its request id, a chunk its id).
 //!
@@ -29,14 +29,14 @@ use crate::lease::BootTime;
 
 /// Interval at which outstanding requests are checked: a quarter of [`SILENCE_MS_MAX`].
 const CHECK_INTERVAL_MS: u64 = 150;
-/// Silence after which the other nodes are asked for the leader; less than the time of an election. This costs little,
-/// and the client only switches when a majority names another leader.
+/// Silence after which the other nodes are queried for the leader; less than the time of an election. This costs little,
+/// and the client only switches when another leader is named by at least as many nodes as the current one.
 const SILENCE_MS_MAX: u64 = 600;
 /// Silence after which a new stream is opened even if no node names another leader.
 const SILENCE_BREAK_MS: u64 = 10_000;
 /// Time for a node to accept a stream; a stopped process still accepts TCP connections.
 const OPEN_TIMEOUT_MS: u64 = 1_500;
-/// A stream that ends sooner counts as failed, even if calls were answered on it.
+/// A stream that ends sooner counts as failed, even if responses arrived on it.
 const STREAM_LIFETIME_MS_MIN: u64 = 100;
 /// Maximum time between two transmissions of a request on one stream.
 const RESEND_AFTER_MS_MAX: u64 = 30_000;
@@ -61,7 +61,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         requests: ReceiverStream<Self::Request>,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Response>>, Status>> + Send;
 
-    /// Completes `request` just before it is sent. `announced` is the session that the stream knows, 0 for none; it is
+    /// Completes `request` just before it is sent. `_greeted` is the session that the stream knows, 0 for none; it is
     /// updated if `request` announces another.
     fn prepare(_request: &mut Self::Request, _cluster: &Cluster, _greeted: &mut u64) {}
 
@@ -248,7 +248,7 @@ impl<P: Protocol> LeaderLink<P> {
             P::ended(&self.cluster);
             // Even an idle client must show the next leader that it is alive.
             self.cluster.request_keep_alive();
-            // Without this condition, a node that answers one call and refuses the next would be called without a
+            // Without this condition, a node that serves one call and refuses the next would be called without a
             // delay.
             if answered && began.elapsed() >= Duration::from_millis(STREAM_LIFETIME_MS_MIN) {
                 failed_streams = 0;

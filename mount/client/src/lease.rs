@@ -138,12 +138,12 @@ impl Lease {
         self.state.lock().writes.terms()
     }
 
-    /// Gives up the write leases on `inodes`, as the recall `number` asks.
+    /// Gives up the write leases on `inodes` in response to recall `number`.
     pub(crate) fn give_up_writes(&self, number: u64, inodes: &[InodeNumber]) {
         self.state.lock().writes.recalled(number, inodes);
     }
 
-    /// Gives up those write leases on `inodes` that are not in use, as the recall `number` asks, and returns them.
+    /// Gives up those write leases on `inodes` that are not in use, in response to recall `number`, and returns them.
     pub(crate) fn give_up_idle_writes(&self, number: u64, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let mut state = self.state.lock();
         state.writes.give_up_idle(number, inodes, BootTime::now().0)

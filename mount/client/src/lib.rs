@@ -9,10 +9,10 @@
 //!    it (P2).
 //! 3. [`Client::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over the stream of calls
 //!    to the current leader. It retries with the same ID until there is a result (P4, P6). A new leader that does not know
-//!    whether the chunks are durable asks for them again first. A mutation whose caller stops waiting is voided in the
+//!    whether the chunks are durable requests them again first. A mutation whose caller stops waiting is voided in the
 //!    background; no other mutation is sent until that is decided, so no later change is overtaken by it.
 //!
-//! A read: [`Client::query`] asks the leader for extents. [`Client::get_chunk`] reads the bytes from the holder with the lowest
+//! A read: [`Client::query`] queries the leader for extents. [`Client::get_chunk`] reads the bytes from the holder with the lowest
 //! expected latency, or from the next one if that fails, and verifies them (P3).
 //!
 //! The modules, from the top down:

@@ -81,7 +81,7 @@ impl Drop for AbandonedGuard {
     }
 }
 
-/// The end of a mutation.
+/// How a mutation ended.
 enum Settled {
     /// The result of the cluster, or why the command was voided before it took effect.
     Decided(Covered<Result<Outcome, FsError>>),

@@ -65,7 +65,7 @@ impl NodeAddresses {
         addresses
     }
 
-    /// Returns the address at which `member` last answered, or its address in the cluster.
+    /// Returns the address at which `member` last responded, or its address in the cluster.
     pub(crate) fn address_of(&self, member: &Member) -> String {
         let known = self.reached.get(&member.id);
         known.unwrap_or(&member.addresses.grpc).clone()

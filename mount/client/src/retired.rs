@@ -23,7 +23,7 @@ const SOCKETS_MAX: usize = 8;
 pub(crate) struct RetiredSockets(Arc<Mutex<Vec<TcpStream>>>);
 
 impl RetiredSockets {
-    /// Returns the sockets that were retired so far. The caller drops them after a later keep-alive has been answered.
+    /// Returns the sockets that were retired so far. The caller drops them after a later keep-alive has received its response.
     pub(crate) fn take(&self) -> Vec<TcpStream> {
         std::mem::take(&mut self.0.lock())
     }

@@ -122,7 +122,7 @@ impl StandIns {
         None
     }
 
-    /// Whether the put that was sent to `node` at `began` should have been answered long ago, judging by a later put. The meters take
+    /// Whether the put that was sent to `node` at `began` should have completed long ago, judging by a later put. The meters take
     /// longer to show this, because the time that they measure includes the whole chain.
     fn is_overtaken(&self, node: &StandIn, began: Instant) -> bool {
         let waits_since = node.answered_at.lock().map_or(began, |at| at.max(began));

@@ -40,7 +40,7 @@ pub enum Scope {
 #[derive(Debug)]
 pub struct SharedInode<Put> {
     pub inode: InodeNumber,
-    /// Held while commands that change the content of this file are sent, so that they take effect in the order of the writes.
+    /// Held while commands that change the data of this file are sent, so that they take effect in the order of the writes.
     pub commit_lock: tokio::sync::Mutex<()>,
     /// Held while the kernel's pages of this file are dropped.
     pub page_drop_lock: Arc<tokio::sync::Mutex<()>>,
@@ -64,7 +64,7 @@ pub struct InodeState<Put> {
     pub held_append: Option<HeldAppend>,
     /// Puts in flight or done, by the sequence of their pack.
     pub puts: BTreeMap<u64, Put>,
-    /// The extents of the committed content.
+    /// The extents of the committed data.
     pub extents: ExtentCache,
     /// The state of the kernel's pages beyond the end of the file.
     pub tail: PageTail,
@@ -123,7 +123,7 @@ impl Queued {
     pub const UNSEALED: u64 = u64::MAX;
 }
 
-/// The last byte of a file at a version of its content.
+/// The last byte of a file at a version of its data.
 #[derive(Clone, Copy, Debug)]
 pub struct LastByte {
     pub version: u64,
@@ -164,7 +164,7 @@ impl HeldAppend {
 const UNREPORTED_FILES_MAX: usize = 1024;
 
 impl<Put> InodeState<Put> {
-    /// Whether the file is open for writing and its latest known attributes show no extended attributes.
+    /// Whether the file is open for writing through the page cache, and its latest known attributes show no extended attributes.
     pub fn has_no_attributes_for_writers(&self) -> bool {
         let attributes = self.committed.as_ref();
         self.page_writers > 0 && attributes.is_some_and(|attributes| attributes.xattr_count == 0)
@@ -180,7 +180,7 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Whether the file has never had committed content.
+    /// Whether the file has never had committed data.
     pub fn is_unwritten(&self) -> bool {
         self.committed
             .as_ref()
@@ -226,7 +226,7 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Like [`InodeState::update_attributes`], after a command of this mount has changed the content.
+    /// Like [`InodeState::update_attributes`], after a command of this mount has changed the file's data.
     pub fn content_committed(&mut self, attributes: &Attributes) {
         self.update_attributes(attributes);
         // A gap means that another session has written, and the queued data must not overwrite that.

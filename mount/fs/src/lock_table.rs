@@ -62,7 +62,7 @@ impl LockedFile {
         state
     }
 
-    /// Returns the state if nobody uses it, and no application has a lock.
+    /// Returns the state if no task is using it and no application holds a lock on the file.
     fn idle(&self) -> Option<OwnedMutexGuard<LockState>> {
         let state = Arc::clone(&self.state).try_lock_owned().ok()?;
         state.held.is_empty().then_some(state)

@@ -266,7 +266,7 @@ impl<C: Cluster> KernelPages<C> {
         }
     }
 
-    /// Drops pages of `node` from the offset `from` on, after a write that bypassed them.
+    /// Drops pages of `node` from the offset `from` on, because they may be stale.
     pub(crate) async fn drop_pages(&self, node: &OpenInode<C>, from: u64) {
         let Some(page_cache) = self.page_cache.get().cloned() else {
             return;

@@ -45,7 +45,7 @@ pub(crate) enum Deferral {
 /// A new file before its first close.
 #[derive(Clone, Copy, Debug)]
 struct Unclosed {
-    /// The number of its creation, and its quota.
+    /// The number of the entry that creates the file, and the file's quota.
     creation: (u64, Quota),
     /// Its directory; `None` once it has had a name in another one too.
     directory: Option<InodeNumber>,
@@ -81,7 +81,7 @@ pub(crate) struct WriteBackQueue<File> {
     created: HashMap<InodeNumber, (u64, Quota)>,
     /// New files until their first close, even if their creation is already committed.
     unclosed: HashMap<InodeNumber, Unclosed>,
-    /// The content versions that files with a deferred removal or rename have if no other session has written to them.
+    /// For each file with a deferred removal or rename, the content version that it has if no other session has written to it.
     versions: HashMap<InodeNumber, u64>,
     /// Files with deferred appends that are not entries yet, with their bytes. One entry for each append would make a chunk of each
     /// line of a log.

@@ -1,7 +1,7 @@
 //! Reads file data from this mount's dirty data, the chunk cache or any node, in that order.
 //!
-//! Futures that contact the cluster are boxed. The future of a read is moved several times before it runs, and moving them inline
-//! would take longer than a cache hit.
+//! Futures that contact the cluster are boxed. The future of a read is moved several times before it runs, and moving it with those
+//! futures inline would take longer than a cache hit.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -44,10 +44,10 @@ const GROWTH_RETRIES_MAX: u32 = 100;
 /// Concurrent fetches of one read.
 const CONCURRENT_FETCHES_MAX: usize = 16;
 
-/// The content of a range as of one moment.
+/// The data of a range as of one moment.
 #[derive(Debug)]
 struct RangeView {
-    /// The version of the committed content.
+    /// The version of the committed data.
     version: u64,
     /// The requested range, clipped to the end of the file.
     range: Range<u64>,
@@ -416,7 +416,7 @@ impl<C: Cluster> Reads<C> {
     }
 }
 
-/// Clears the cached extents, so that they are queried again: a chunk is missing, so the content has changed or has
+/// Clears the cached extents, so that they are queried again: a chunk is missing, so the data has changed or has
 /// moved to other chunks.
 async fn forget_extents<Put>(node: &SharedInode<Put>, attempt: u32) {
     tracing::debug!(inode = %node.inode, attempt, "no node has a chunk; the extents are queried again");

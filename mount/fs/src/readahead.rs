@@ -1,8 +1,9 @@
 //! Distinguishes sequential from random readers, and decides what to fetch ahead.
 //!
-//! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to its limit, or
-//! is full immediately if the end of the reader is known. The limit is doubled while a long reader has to wait for its chunks. Only
-//! such a reader gains from that, and many slower ones would push each other's chunks out of the cache.
+//! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to its limit,
+//! or is full immediately if the offset at which the reader will stop is known. The limit is doubled while a reader in a long
+//! sequential run has to wait for its chunks. Only such a reader gains from that, and many slower ones would push each other's
+//! chunks out of the cache.
 //!
 //! This module does no I/O and must not know extents, caches or the cluster.
 
@@ -23,7 +24,7 @@ const REORDER_BYTES_MAX: u64 = CHUNK;
 pub enum Pattern {
     /// From front to back: whole chunks are fetched.
     Sequential,
-    /// Anywhere: only the requested bytes are fetched.
+    /// Anywhere: only the blocks that contain the requested bytes are fetched.
     Random,
 }
 

@@ -1,9 +1,9 @@
 //! Inodes that applications on this mount have recently looked up and may be about to open.
 //!
 //! A call by name is two requests: a lookup, then an open (or a stat, a chmod, …) of that inode. If another session removes the
-//! inode's last name in between, the call must not fail, because the name referred to it when the call began. So the cluster is asked
-//! to keep recently looked-up inodes, and they can be opened without a name. Every open of a file that is replaced again and again
-//! then sees one complete version.
+//! inode's last name in between, the call must not fail, because the name referred to it when the call began. So the cluster is
+//! told to keep recently looked-up inodes, and they can be opened without a name. Every open of a file that is replaced again and
+//! again then sees one complete version.
 //!
 //! If a creation fails because the file exists, the kernel repeats the lookup. For the thread that tried to create it, that lookup
 //! returns the existing file even if it has been unlinked meanwhile. Only that one lookup does: the open may end without a request
@@ -143,7 +143,7 @@ impl RecentLookups {
     }
 
     /// Allows opens of all inodes that are not revoked. This is for a mount that holds every inode that its kernel uses: the
-    /// kernel opens a bind-mounted file or an O_PATH descriptor without a lookup, possibly before the cluster has asked about it.
+    /// kernel opens a bind-mounted file or an O_PATH descriptor without a lookup, possibly before the cluster has polled for it.
     pub(crate) fn allow_opens_without_lookup(&self) {
         self.state.lock().opens_need_lookup = false;
     }

@@ -12,7 +12,7 @@ use crate::recent_lookups::RecentLookups;
 use crate::unlinked::{Unlinked, UnlinkedBy};
 use crate::{Cluster, Put};
 
-/// Inodes in one `ReleaseUnlinked` command, which has about 10 KiB.
+/// Maximum number of inodes in one `ReleaseUnlinked` command, which then takes about 10 KiB.
 const INODES_PER_RELEASE_MAX: usize = 1000;
 
 /// Queries whether the kernel still references an unlinked inode.

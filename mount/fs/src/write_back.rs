@@ -470,7 +470,7 @@ impl<C: Cluster> WriteBack<C> {
         rejected.map_err(|error| self.note_sent(number, error))
     }
 
-    /// Commits the packs of `file` up to `last`, which are the oldest entry. The caller holds the commit lock.
+    /// Commits the packs of `file` up to `last`, which form the oldest entry. The caller holds the commit lock.
     async fn commit_content(
         &self,
         file: &OpenInode<C>,

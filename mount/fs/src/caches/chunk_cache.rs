@@ -1,7 +1,7 @@
 //! An in-memory cache of chunk data, limited by its total size.
 //!
-//! For a sequential reader a chunk is fetched and cached whole (from its start to the last byte that the file uses); for a random
-//! reader in blocks of [`BLOCK_FETCH_BYTES`]. Each entry is an allocation of its own, so its weight is the memory it takes.
+//! For a sequential reader a chunk is fetched and cached as one entry (from its start to the last byte that the file uses); for a
+//! random reader in blocks of [`BLOCK_FETCH_BYTES`]. Each entry is an allocation of its own, so its weight is the memory it takes.
 //! Concurrent readers of the same bytes share one fetch.
 //!
 //! Chunks are immutable, so entries are never stale. This module must not know files or the network: its caller passes the fetch.
@@ -153,7 +153,7 @@ impl ChunkCache {
         Ok(joined.freeze())
     }
 
-    /// Returns `range` (an offset in the chunk) of the entry `key`, which is fetched up to `end`.
+    /// Returns `range` (offsets in the chunk) of the entry `key`, which is fetched up to `end`.
     async fn read_entry<F, Fetching>(
         &self,
         key: (ChunkId, Span),

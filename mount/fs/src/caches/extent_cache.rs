@@ -1,4 +1,4 @@
-//! The extents of one file at one version of its content.
+//! The extents of one file at one version of its data.
 //!
 //! Invariants: extents are disjoint; all are of the same version; an unknown range is never taken for a hole. The size is bounded by
 //! [`EXTENTS_MAX`]: beyond that, only the ranges around the newest reply are kept. The caches of all files of a mount share one count

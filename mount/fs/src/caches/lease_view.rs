@@ -22,7 +22,7 @@ use super::known_names::{KnownNames, NameState};
 const ATTRIBUTES_MAX: usize = 64 << 10;
 /// Maximum number of files with cached extents.
 const EXTENTS_MAX: usize = 16 << 10;
-/// Maximum number of cached extents per file, which is as many as an open queries.
+/// Maximum number of cached extents per file, equal to the number that is queried when a file is opened.
 const EXTENTS_OF_FILE_MAX: u32 = 64;
 /// Maximum memory for the names of all directories. At the limit, all directories are evicted.
 const NAMES_BYTES_MAX: usize = 32 << 20;
@@ -41,9 +41,9 @@ pub struct LeaseView {
     extents: Cache<InodeNumber, ExtentsPage>,
     directories: HashMap<InodeNumber, KnownNames>,
     names_bytes: usize,
-    /// Changes of all sessions.
+    /// Changes made by any session.
     changes: RecentChanges,
-    /// Changes of other sessions alone.
+    /// Only the changes made by other sessions.
     recalls: RecentChanges,
     clears: u64,
 }
@@ -188,7 +188,7 @@ impl LeaseView {
         self.with_names(directory, false, |names| names.set(name, state));
     }
 
-    /// Adds an inode that nobody else knows, and that has no content.
+    /// Adds an inode that nobody else knows, and that has no data or directory entries.
     pub fn add_new(&mut self, attributes: &Attributes) {
         self.set_attributes(attributes);
         match attributes.kind {

@@ -61,7 +61,7 @@ impl PageVersions {
         drop_id
     }
 
-    /// Records that no page is cached that was read before this version: the file was created now, or all were dropped.
+    /// Records that no cached page is older than `version`: the file was just created, or all its pages were dropped.
     pub fn none_before(&self, inode: InodeNumber, version: u64) {
         let drop_id = None;
         let pages = Pages { version, drop_id };
@@ -77,7 +77,8 @@ impl PageVersions {
         }
     }
 
-    /// Records that this mount changed the content from version `before` to `after`, and that the kernel's pages contain the change.
+    /// Records that this mount changed the file's data from version `before` to `after`, and that the kernel's pages contain the
+    /// change.
     pub fn changed_here(&self, inode: InodeNumber, before: u64, after: u64) {
         if let Some(mut pages) = self.state.lock().files.get_mut(&inode)
             && pages.version == before

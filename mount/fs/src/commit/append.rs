@@ -96,7 +96,7 @@ impl<C: Cluster> Committer<C> {
         Ok(())
     }
 
-    /// Joins `data` to the held append, if both fit into one command and nothing was written behind the first part
+    /// Joins `data` to the held append, if both fit into one command and nothing was written beyond the end of the first part
     /// meanwhile. Otherwise closes the held append. Returns whether `data` was joined.
     fn join_held_append(&self, node: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
         let mut state = node.state.lock();

@@ -77,7 +77,7 @@ impl<C: Cluster> Filesystem<C> {
         bytes
     }
 
-    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the content with this `version`
+    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the data with this `version`
     /// ([`quorumfs_proto::Attributes::content_version`]).
     ///
     /// # Errors

@@ -89,7 +89,7 @@ impl<C: Cluster> Filesystem<C> {
         Ok(self.pages.present(attributes).await)
     }
 
-    /// Like [`Filesystem::lookup`], for a thread whose creation may just have failed because the file exists.
+    /// Like [`Filesystem::lookup`], for a thread that may just have failed to create the file because it exists.
     pub async fn lookup_for(
         &self,
         caller: ThreadId,

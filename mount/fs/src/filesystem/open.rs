@@ -48,7 +48,7 @@ pub struct NewFile {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Like [`Filesystem::open`], for a thread whose creation may just have failed because the file exists.
+    /// Like [`Filesystem::open`], for a thread that may just have failed to create the file because it exists.
     pub async fn open_for(
         &self,
         caller: ThreadId,

@@ -28,9 +28,9 @@ use crate::send::{ChunkRetries, describe_chunks, entry_of};
 use crate::write_buffer::{Pack, PackRange};
 use crate::{Cluster, FreshContent as _};
 
-/// Directories created by one command, which holds at most 256 operations. Longer paths take several commands.
+/// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;
-/// The lower limit for directories that each inherit two ACLs of up to 4 KiB.
+/// The smaller maximum that applies if each directory inherits two ACLs of up to 4 KiB.
 const INHERITING_DIRECTORIES_PER_COMMAND_MAX: usize = 8;
 
 /// The path at which a file is linked.
@@ -62,12 +62,12 @@ pub struct Destination {
 pub struct Stored {
     /// Attributes of the file.
     pub attributes: Attributes,
-    /// SHA-256 of the content.
+    /// SHA-256 of the file's data.
     pub sha256: Sha256,
 }
 
 impl Destination {
-    /// Adds the operations that create the missing directories; returns the last of them.
+    /// Adds the operations that create the missing directories; returns the innermost directory.
     fn add_directories(&self, operations: &mut Vec<Operation>, names: &[Name]) -> Target {
         let mut parent = Target::Inode(self.directory);
         for name in names {

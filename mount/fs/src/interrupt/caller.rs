@@ -9,7 +9,7 @@ use std::fs;
 /// A set of signals as in `/proc`: signal N is bit N - 1.
 type SignalSet = u64;
 
-/// Signals whose default action does not terminate the program: they are ignored, stop it or continue it.
+/// Signals whose default action does not terminate the process: they are ignored, stop it or continue it.
 const NON_TERMINATING: SignalSet = set(&[
     libc::SIGCHLD,
     libc::SIGCONT,
@@ -43,7 +43,7 @@ const fn set(signals: &[i32]) -> SignalSet {
 pub(super) enum SignalState {
     /// No pending signal terminates the thread or asks it to terminate.
     None,
-    /// A termination request is pending, and the program handles it when the call returns.
+    /// A termination request is pending, and the application handles it when the call returns.
     TerminationRequested,
     /// A pending signal will terminate the thread, or it is already being killed.
     Fatal,
@@ -101,7 +101,7 @@ fn parse_status(status: &str) -> Option<SignalState> {
     })
 }
 
-/// Whether `/proc/TID/stat` shows a thread that exits because of a signal and is closing its files. (A program that
+/// Whether `/proc/TID/stat` shows a thread that exits because of a signal and is closing its files. (An application that
 /// exits by itself waits until its files are written, as close(2) does.)
 fn is_being_killed(stat: &str) -> bool {
     // The name, in parentheses, may contain anything. Field 3 follows it.

@@ -54,7 +54,7 @@ impl<C: Cluster> Metadata<C> {
         if directory.uid == uid {
             return Ok(directory.mode & 0o100 != 0);
         }
-        // The kernel ignores a list whose mask is empty.
+        // The kernel ignores an ACL whose mask is empty.
         if directory.xattr_count > 0
             && directory.mode & 0o070 != 0
             && let Some(acl) = self.acl(directory.inode, AclKind::Access).await?

@@ -1,6 +1,6 @@
 //! File data in the write-back queue: closed files and deferred appends.
 //!
-//! The data stays in the write buffer of its file. An entry only records up to which pack it is committed at that position.
+//! The data stays in the write buffer of its file. An entry only records the last pack to commit at that position in the queue.
 //!
 //! Invariants:
 //! - Queued packs are committed only by the queue, and the queue accepts no data of a file with a pending [`DirectCommit`]. Thus

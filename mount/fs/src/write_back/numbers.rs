@@ -39,7 +39,7 @@ impl Numbers {
         }
     }
 
-    /// Returns the number of the next creation.
+    /// Returns the inode number for the next creation.
     pub(super) fn next(&self) -> Option<InodeNumber> {
         self.free.front().copied()
     }

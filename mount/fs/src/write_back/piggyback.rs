@@ -38,7 +38,8 @@ impl<C: Cluster> WriteBack<C> {
         self.wait_for_commit(last, committed).await
     }
 
-    /// Returns the file and the last pack of the only entry, if that is the first content of a file with a write lease.
+    /// Returns the file and the last pack of the only entry, if that entry holds the first data ever written to the file and this
+    /// mount has a write lease on the file.
     fn carrier(&self, queue: &WriteBackQueue<OpenInode<C>>) -> Option<(OpenInode<C>, u64)> {
         let (_, Entry::Content { file, last, .. }) = queue.entries().front()? else {
             return None;
@@ -92,7 +93,7 @@ impl<C: Cluster> WriteBack<C> {
         self.open.remove_if_idle(&file);
         match sent {
             Ok(mut outcome) => {
-                // The other results are those of the content.
+                // The other results belong to the write of the deferred data.
                 outcome.results.truncate(1);
                 Ok(outcome.has_piggyback().then_some(outcome))
             }
