@@ -12,7 +12,7 @@ use nix::fcntl::OFlag;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
 
-/// The process in which the function returned.
+/// The process in which `into_background` returned.
 #[derive(Debug)]
 pub enum Side {
     /// The process that the user started.
@@ -65,7 +65,7 @@ const WAITING: u8 = u8::MAX;
 const EXIT_MOUNT_FAILED: u8 = 32;
 
 /// Forks. The child leaves the terminal and the working directory, and closes every descriptor it inherited. Its
-/// standard streams go to `/dev/null`, standard error to `log`, if given.
+/// standard streams go to `/dev/null`, except that standard error goes to `log` if one is given.
 ///
 /// # Errors
 /// If the kernel cannot create a process.
@@ -98,7 +98,7 @@ fn leave_everything(parent: Pid, pipe: OwnedFd, log: Option<File>) -> io::Result
     // SAFETY: prctl with these arguments touches no memory.
     unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) };
     if nix::unistd::getppid() != parent {
-        // The parent died before the line above.
+        // The parent died before the parent-death signal was set up.
         return Err(io::Error::other("the mount command was terminated"));
     }
     nix::unistd::setsid()?;

@@ -101,7 +101,8 @@ pub struct MountPoint {
 }
 
 impl MountPoint {
-    /// Examines `directory` without changing it. Fails if it is missing, is not a directory, or is already a QuorumFS mount.
+    /// Examines `directory` without changing it. Fails if it is missing, is not a directory, or has a live QuorumFS mount that
+    /// `stacking` does not allow to be covered.
     pub fn find(directory: &Path, stacking: Stacking) -> Result<MountPoint, MountPointError> {
         let path = match directory.canonicalize() {
             Ok(path) => path,
@@ -214,7 +215,7 @@ impl MountPoint {
         let device_number = topmost(&mounts()?, &self.path).map(|mount| mount.device.clone());
         let mounted = Mounted {
             path: self.path.clone(),
-            // The mount may already be gone again: `unmount` will find that too.
+            // The mount may already be gone again: `unmount` then has nothing to do.
             device_number: device_number.unwrap_or_default(),
         };
         Ok((mounted, device))

@@ -111,7 +111,7 @@ pub fn serve(
     readiness: &mut Readiness,
 ) -> Result<(), ServeError> {
     // SAFETY: prctl with these arguments touches no memory.
-    // The kernel must not wait for this mount when it needs memory for a thread of this process. Threads inherit this.
+    // The kernel must not wait for this mount when it needs memory for a thread of this process. New threads inherit the flag.
     if unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) } != 0 {
         tracing::debug!(error = %io::Error::last_os_error(), "cannot become an I/O flusher");
     }
@@ -211,7 +211,8 @@ struct Service<C: Cluster> {
 }
 
 impl<C: Cluster> Service<C> {
-    /// Serves until the mount is unmounted or asked to `stop`. Then its users have `stop_timeout` to finish.
+    /// Serves until the mount is unmounted or a `stop` request arrives. After such a request, the mount's users have `stop_timeout`
+    /// to finish.
     async fn run(mut self, stop: &mut mpsc::Receiver<()>, stop_timeout: Duration) -> Result<(), FsError> {
         let early = tokio::select! {
             ended = &mut self.ended => {

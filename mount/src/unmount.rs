@@ -91,7 +91,8 @@ impl UnmountRequest {
     }
 }
 
-/// Sets `flags` on the mount on `directory`, and clears all others except `kept`. Commits everything before it becomes read-only.
+/// Sets `flags` on the mount on `directory`, and clears all others except `kept`. Commits everything before the mount becomes
+/// read-only.
 pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::Result<()> {
     let path = directory.display();
     let directory = directory

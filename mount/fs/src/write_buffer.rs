@@ -3,9 +3,9 @@
 //! Guarantees: reads through the buffer see the newest bytes; bytes that are committed together fill as few chunks as possible; a
 //! full chunk of a sequential writer is sealed immediately.
 //!
-//! It has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple of [`CELL_BYTES`] (the border of
-//! a *cell*), so that a fully written cell becomes one chunk. A [`Pack`] is *sealed*: the immutable content of one future chunk, with
-//! the file ranges of its bytes.
+//! The buffer has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple of [`CELL_BYTES`] (the
+//! border of a *cell*), so that a fully written cell becomes one chunk. A [`Pack`] is *sealed*: the immutable data of one future
+//! chunk, with the file ranges of its bytes.
 //!
 //! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier one, active segments
 //! override all packs.
@@ -27,8 +27,8 @@ pub const CELL_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 /// Maximum number of ranges in one pack: four such packs fill a command.
 pub const PACK_RANGES_MAX: usize = COMMAND_EXTENTS_MAX / 4;
 
-/// Memory of a range in addition to its bytes (map node, buffer header, extent), so that many tiny writes are charged
-/// with what they take.
+/// Memory of a range in addition to its bytes (map node, buffer header, extent), so that many tiny writes are charged for the
+/// memory that they use.
 const RANGE_OVERHEAD_BYTES: u64 = 128;
 
 /// Maximum number of active ranges before a commit of everything is due: as many as fit into one pack.
@@ -57,7 +57,7 @@ impl PackRange {
     }
 }
 
-/// The sealed content of one future chunk.
+/// The sealed data of one future chunk.
 #[derive(Debug)]
 pub struct Pack {
     /// Increases by 1 with each pack of the buffer.
@@ -74,7 +74,7 @@ impl Pack {
         self.payload.len() <= INLINE_BYTES_MAX as usize
     }
 
-    /// Returns where the content will be in the file `inode`: the beginning of the first range.
+    /// Returns where the pack's data will be in the file `inode`: the beginning of the first range.
     pub fn place(&self, inode: InodeNumber) -> Option<FilePlace> {
         let first = self.ranges.first()?;
         Some(FilePlace {
@@ -93,7 +93,7 @@ impl Pack {
         })
     }
 
-    /// Returns the parts of the file that the pack has.
+    /// Returns the parts of the file that the pack contains.
     pub fn parts(&self) -> impl Iterator<Item = DirtyPart> + '_ {
         self.ranges.iter().map(|range| DirtyPart {
             offset: range.file_offset,
@@ -113,7 +113,7 @@ impl Pack {
 pub struct DirtyPart {
     /// Offset in the file.
     pub offset: u64,
-    /// Its content, not empty.
+    /// The data, which is never empty.
     pub bytes: Bytes,
 }
 

@@ -60,8 +60,8 @@ pub fn bare_attr(inode: INodeNo, kind: FileKind) -> FileAttr {
 
 /// Returns, for a listing from `start`, the offset at which the kernel continues after each item.
 ///
-/// That is the item's cookie. If several items share a cookie, only the last one has it: if the kernel's buffer ends
-/// between them, they are listed again rather than skipped.
+/// That is the item's cookie. If several items share a cookie, only the last one gets it, and the others repeat the preceding
+/// offset. If the kernel's buffer ends between them, they are listed again rather than skipped.
 pub fn resume_offsets(start: u64, items: &[DirectoryItem]) -> impl Iterator<Item = u64> {
     let mut before = start;
     (0..items.len()).map(move |at| {

@@ -26,7 +26,7 @@ const COPY_BYTES_MAX: u64 = 1 << 30;
 const FMODE_EXEC: i32 = 0x20;
 
 impl<C: Cluster> FuseAdapter<C> {
-    /// Converts the flags of open(2), and adds O_NOATIME if the mount options ask for it.
+    /// Converts the flags of open(2), and adds O_NOATIME if the mount is `ro` or `noatime`.
     fn effective_flags(&self, flags: i32) -> OpenFlags {
         let noatime = self.noatime.load(Ordering::Relaxed);
         (flags | if noatime { libc::O_NOATIME } else { 0 }).into()

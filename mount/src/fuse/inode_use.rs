@@ -48,7 +48,8 @@ impl KernelInodes for InodeUse {
             }
         }
         let is_dropped = self.drop_names(plain);
-        // If a cached name may remain, treat the inode as unused. Otherwise that name could pin the file's space for days.
+        // If another mount unlinked the inode and a cached name may remain, treat the inode as unused. Otherwise that name could
+        // pin the file's space for days.
         (is_dropped || unlinked_by == UnlinkedBy::ThisMount) && self.may_know(inode)
     }
 }

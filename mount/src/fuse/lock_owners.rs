@@ -1,9 +1,10 @@
 //! Determines whether an fcntl(2) lock belongs to a process or to an open file description (an OFD lock).
 //!
-//! FUSE sends both kinds as the same request, but they differ in when they are released and in deadlock detection. The caller
-//! is blocked in its system call, so the command is read from `/proc`. That fails if the caller is in another PID namespace or
-//! this process may not trace it. The lock then counts as a process lock, and is tracked here until its owner closes the file.
-//! The kernel reports such a close only for processes, so an owner that remains when the handle is released was the open file.
+//! FUSE sends both kinds as the same request, but they differ in when they are released and in deadlock detection. The caller is
+//! blocked in its system call, so the command is read from `/proc`. That fails if the caller is in another PID namespace or this
+//! process may not trace it. The lock then counts as a process lock, and is tracked here until its owner closes the file. The
+//! kernel reports such a close only for processes, so an owner that remains when the handle is released must be the open file
+//! description.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

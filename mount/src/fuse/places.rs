@@ -52,7 +52,7 @@ impl EntryLocation {
 #[derive(Clone, Debug)]
 struct Known {
     parent: INodeNo,
-    /// Empty if this mount moved it there, and the kernel has not looked it up since.
+    /// Empty if this mount moved the directory into `parent`, and the kernel has not looked it up since.
     name: Bytes,
     /// The locations from before other mounts moved the directory, oldest first. There is at most one per tag.
     left: Vec<(INodeNo, Bytes)>,
@@ -73,7 +73,7 @@ pub struct Places {
 }
 
 struct PlaceTable {
-    /// By the number without a tag.
+    /// Keyed by the untagged inode number.
     directories: Cache<INodeNo, Known>,
     last_tag: u16,
 }
@@ -97,7 +97,7 @@ impl PlaceTable {
 }
 
 impl Places {
-    /// Returns the number for the kernel of the directory `plain` (a number without a tag) at `place`.
+    /// Returns the kernel's inode number for the directory `plain` (a number without a tag) at `place`.
     pub fn number(&self, plain: INodeNo, place: EntryLocation) -> INodeNo {
         if plain == INodeNo::ROOT {
             return plain;
@@ -137,7 +137,8 @@ impl Places {
         number
     }
 
-    /// Records that this mount moved the directory `plain` to another parent: the kernel moves its record.
+    /// Records that this mount moved the directory `plain` to another parent. No new tag is needed, because the kernel moves its
+    /// cached entry itself.
     pub fn moved(&self, plain: INodeNo, to_parent: INodeNo) {
         let mut state = self.state.lock();
         let known = state.directories.get(&plain);
@@ -158,7 +159,7 @@ impl Places {
         given.chain([plain]).collect()
     }
 
-    /// Returns the place by which the kernel knows `plain`, if that is known.
+    /// Returns the parent and name under which the kernel knows `plain`, if they are recorded.
     pub fn place(&self, plain: INodeNo) -> Option<(INodeNo, Bytes)> {
         let state = self.state.lock();
         let known = state.directories.get(&plain)?;

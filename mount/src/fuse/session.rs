@@ -12,7 +12,7 @@ use super::notifications::Notifications;
 use crate::options::Access;
 use quorumfs_fs::Cluster;
 
-/// The threads only decode and copy, so a few saturate any kernel.
+/// The threads only decode and copy, so a few are enough to keep up with the kernel.
 const THREADS_MAX: usize = 8;
 
 /// Replies to the INIT request in `device` and starts fuser's threads. The returned receiver resolves when the kernel has

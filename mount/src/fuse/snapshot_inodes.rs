@@ -51,7 +51,8 @@ pub fn entrance_of(number: INodeNo) -> Option<SnapshotId> {
 }
 
 impl Entrances {
-    /// Returns the kernel's number for `directory`, found at `place`. It is either in a snapshot or a `.snapshots` directory.
+    /// Returns the kernel's number for `directory`, found at `place`. `directory` either lies in a snapshot or is a `.snapshots`
+    /// directory.
     pub fn number(&self, directory: InodeNumber, place: &EntryLocation) -> INodeNo {
         let (EntryLocation::In(from, _) | EntryLocation::Itself(from) | EntryLocation::Above(from)) = place;
         let tag = match directory.snapshot() {
@@ -71,7 +72,7 @@ impl Entrances {
         )
     }
 
-    /// Returns the directory `.snapshots` above `number`, if that is an entrance itself.
+    /// Returns the directory `.snapshots` above `number`, if `number` is itself an entrance.
     pub fn list_above(&self, number: INodeNo) -> Option<InodeNumber> {
         let top = self.top(entrance_of(number)?)?;
         (top.in_present() == InodeNumber(number.0).in_present()).then(|| top.in_snapshot(SnapshotId::LIST))

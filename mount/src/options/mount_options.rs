@@ -128,7 +128,7 @@ pub enum OptionError {
         /// The valid values.
         expected: &'static str,
     },
-    /// The option asks for a feature that does not exist.
+    /// The option is recognized but not supported.
     #[error("mount option `{0}` is not supported: {1}")]
     NotSupported(String, &'static str),
 }

@@ -8,7 +8,7 @@ use quorumfs_proto::Name;
 /// A parsed spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Spec {
-    /// `HOST:PORT` of nodes, at least one.
+    /// `HOST:PORT` of the nodes. Empty only for a remount, which does not parse its source.
     pub addresses: Vec<String>,
     /// The directory in the filesystem that becomes the root of the mount, outermost name first; empty for the whole
     /// filesystem.
@@ -27,7 +27,7 @@ pub enum SpecError {
     /// A port is not a number from 1 to 65535.
     #[error("`{address}`: port `{port}` is not a number from 1 to 65535")]
     BadPort {
-        /// The whole address.
+        /// The complete address.
         address: String,
         /// The invalid port.
         port: String,

@@ -161,7 +161,7 @@ pub enum Command {
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
         interval: f64,
     },
-    /// Compare the nodes' metadata. Finishes as soon as a majority agrees.
+    /// Compare the nodes' metadata. Once a majority agrees, waits about 5 more seconds at most for the other nodes.
     Audit {
         /// Show the result of the last audit instead of starting a new one.
         #[arg(long)]

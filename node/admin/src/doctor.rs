@@ -23,7 +23,7 @@ use crate::settings::Settings;
 
 /// Timeout for connecting to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// With less free space a node is of little use.
+/// Free space below this threshold produces a notice, because such a node is of little use.
 const FREE_BYTES_MIN: u64 = 10 << 30;
 
 /// The statfs(2) type of the newer SMB client. nix defines only the older one.

@@ -1,4 +1,4 @@
-//! The database header. It is the only data that is overwritten in place, so it is stored in two slots.
+//! The database header. It is the only live block that redb overwrites in place, so it is stored in two slots.
 //!
 //! - An unsynced header never overwrites the only synced one: until the next sync, all headers go to the other slot. A crash
 //!   therefore leaves the last synced header or an intact newer one.
@@ -18,7 +18,7 @@ const MAGIC: [u8; 8] = *b"QFSblock";
 const VERSION: u32 = 1;
 /// Bytes of block 0 that are stored: redb uses the first 320.
 const CONTENT_BYTES: usize = 1024;
-/// Magic, version, number, content and checksum.
+/// The size of a slot: magic, version, header number, the stored bytes of block 0, and checksum.
 const SLOT_BYTES: usize = 8 + 4 + 4 + CONTENT_BYTES + 4;
 
 /// The result of reading both slots.
@@ -139,7 +139,7 @@ impl Header {
     }
 }
 
-/// Returns the version, number and content of a slot, or `None` if it is corrupt.
+/// Returns the version, header number and data of a slot, or `None` if it is corrupt.
 fn decode(bytes: &[u8; SLOT_BYTES]) -> Option<(u32, u32, [u8; CONTENT_BYTES])> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
     if crc32c::crc32c(body) != u32::from_le_bytes(*crc) || !body.starts_with(&MAGIC) {

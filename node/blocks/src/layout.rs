@@ -6,7 +6,7 @@
 //!                  slot A   slot B
 //! ```
 //!
-//! Block 0 of the database, its header, is stored in the two slots. Block `n` above it is data block `n − 1`. A block
+//! Block 0 of the database, its header, is stored in the two slots. Every later block `n` is data block `n − 1`. A block
 //! of sums has eight bytes for each data block of its group.
 
 use std::ops::Range;
@@ -15,7 +15,7 @@ use std::ops::Range;
 pub const BLOCK_BYTES: u64 = 4096;
 /// Physical blocks before the first group.
 const SLOT_BLOCKS: u64 = 2;
-/// Data blocks of a group: as many as one block of sums has entries.
+/// The number of data blocks in a group, which equals the number of entries in one block of sums.
 const GROUP_BLOCKS: u64 = BLOCK_BYTES / SUM_BYTES;
 /// Physical blocks of a group, its block of sums included.
 const GROUP_PHYSICAL_BLOCKS: u64 = GROUP_BLOCKS + 1;
@@ -35,7 +35,7 @@ pub fn physical_bytes(logical_bytes: u64) -> Option<u64> {
     Some((SLOT_BLOCKS + groups + data_blocks) * BLOCK_BYTES)
 }
 
-/// Returns the length of the database in a file of `physical_bytes`; `None` if the file was truncated or extended.
+/// Returns the length of the database in a file of `physical_bytes`; `None` if that is not a valid file length.
 pub fn logical_bytes(physical_bytes: u64) -> Option<u64> {
     if !physical_bytes.is_multiple_of(BLOCK_BYTES) {
         return None;
@@ -55,7 +55,7 @@ pub fn logical_bytes(physical_bytes: u64) -> Option<u64> {
 /// Consecutive blocks of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The first block, as a block of the database.
+    /// The logical number of the first block, as the database sees it.
     pub block: u64,
     /// The number of blocks.
     pub count: u64,

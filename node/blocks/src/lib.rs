@@ -176,7 +176,7 @@ impl BlockFile {
         sync: impl FnOnce(&File) -> io::Result<()>,
     ) -> io::Result<BlockFile> {
         let bytes = file.metadata()?.len();
-        // An empty file was never completed.
+        // A file without data blocks is left over from an interrupted creation.
         if layout::logical_bytes(bytes).is_none_or(|logical| logical == 0) {
             return Err(corrupt(&format!("the file size of {bytes} bytes is invalid")));
         }
@@ -335,7 +335,7 @@ const MEDIUM_ERRORS: [i32; 6] = [
 ];
 
 /// Whether the error says that the disk or the filesystem cannot return data. Meaningful for reads only: after a failed
-/// write or flush the content of the disk is unknown.
+/// write or flush the state of the disk is unknown.
 pub fn is_medium_error(error: &io::Error) -> bool {
     error
         .raw_os_error()

@@ -44,14 +44,14 @@ struct Loaded {
     after: Attributes,
 }
 
-/// An operation that is being evaluated. The view stays unchanged until it has succeeded.
+/// An operation that is being evaluated. The view stays unchanged until the operation has succeeded.
 struct Prediction<'a> {
     known: Known<'a>,
     inodes: Vec<Loaded>,
-    /// The inodes that it has found by their names.
+    /// The inodes that the operation has looked up by name.
     found: Vec<InodeNumber>,
     names: Vec<(InodeNumber, Name, Option<Entry>)>,
-    /// The quota of the directories whose names it has read.
+    /// The quota of the directories in which the operation has looked up names.
     quota: Option<Quota>,
 }
 
@@ -181,8 +181,8 @@ impl Prediction<'_> {
     }
 
     /// Whether the change of an inode can be deferred. An inode that this mount does not own may still lose or change its only name
-    /// in a directory that it owns; otherwise `rm -r` would need a lease on every file. Only a process that has the file open can
-    /// notice the delay, through ctime and the link count.
+    /// in a directory that the mount owns; otherwise `rm -r` would need a lease on every file. Only a process that has the file
+    /// open can notice the delay, through ctime and the link count.
     fn may_change(&self, Loaded { before, after }: &Loaded) -> bool {
         let Some(before) = before else {
             return true;
@@ -195,8 +195,8 @@ impl Prediction<'_> {
         (self.found.contains(&before.inode) && keeps_the_rest) || (self.known.own)(before.inode).is_some()
     }
 
-    /// Checks that `inode` is owned by this mount, and counts towards the same quota as the rest. Only the cluster knows whether
-    /// something fits into another quota.
+    /// Checks that `inode` is owned by this mount, and counts towards the same quota as the inodes checked before. Only the cluster
+    /// knows whether something fits into another quota.
     fn require_own(&mut self, inode: InodeNumber) -> Result<(), Unknown> {
         let quota = (self.known.own)(inode).ok_or(Unknown)?;
         if *self.quota.get_or_insert(quota) == quota {

@@ -155,7 +155,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
         Ok(None)
     }
 
-    /// Returns the copy that is being filled; makes an empty one like `seen` if there is none.
+    /// Returns the copy that is being filled. If there is none, creates an empty file with the owner and mode of `seen`.
     async fn create_copy(
         &self,
         seen: &Attributes,
@@ -272,7 +272,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             .await
     }
 
-    /// Returns the parent and the name of a directory; `None` if it has none.
+    /// Returns the parent and the name of a directory; `None` if the directory is no longer in its parent's listing.
     async fn place_of(&self, directory: InodeNumber) -> Result<Option<ParentAndName>, FsError> {
         let Some(Attributes { parent, .. }) =
             unless_rejected(self.cluster.ask(Query::attributes(directory)).await)?

@@ -1,5 +1,5 @@
-//! Handles entries that the cluster rejects. That happens only if this mount was evicted and another mount made a conflicting
-//! change.
+//! Handles entries that the cluster rejects. That happens only if the disks are full, or if this mount was evicted and another
+//! mount made a conflicting change.
 //!
 //! Applications were told that the entry succeeded and may have acted on that; `gzip`, for example, has removed its input. Therefore:
 //! - Later entries in the queue do not remove, replace or overwrite anything.
@@ -46,7 +46,7 @@ impl Incident {
         }
     }
 
-    /// Whether `packs` must not be written to `file`, because they overwrite something.
+    /// Whether `packs` must not be written to `file`, because they would overwrite committed data during an incident.
     pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
         self.is_open() && !self.diverted.contains(&file.inode) && {
             let state = file.state.lock();

@@ -90,7 +90,7 @@ fn ranges(text: &str) -> Option<Vec<Range<u64>>> {
     text.split(',').map(range).collect()
 }
 
-/// Copies `ranges` to the same offsets. Filesystems that can share blocks between files do so.
+/// Copies `ranges` to the same offsets. On filesystems with reflinks, the two files may share the blocks.
 pub(super) fn copy_ranges(mut from: &File, mut to: &File, ranges: &[Range<u64>]) -> io::Result<()> {
     for range in ranges {
         from.seek(SeekFrom::Start(range.start))?;
