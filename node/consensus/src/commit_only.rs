@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// Maximum delay of a request without entries. Far below a heartbeat, far above the time between two calls of one busy client.
+/// Maximum delay of a request without entries. It is far below the heartbeat interval, and far above the time between two calls
+/// of one busy client.
 const WAIT: Duration = Duration::from_millis(5);
 /// Time for which commits are batched. It is less than [`WAIT`], so that a request with entries usually delivers them before the
 /// timer fires.

@@ -150,7 +150,7 @@ pub enum BarrierError {
         /// The leader, if known.
         leader: Option<Member>,
     },
-    /// No quorum is reachable, or the state has not been recovered yet.
+    /// No quorum confirmed the leadership, the state is not up to date yet, or the node has stopped serving.
     #[error("{reason}")]
     Unavailable {
         /// A human-readable reason.

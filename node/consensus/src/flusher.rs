@@ -338,7 +338,7 @@ impl Flusher {
         }
     }
 
-    /// Whether [`Flusher::wait_for_space`] would return immediately.
+    /// Whether the overlay is less than half full and the log has its reserve, so that [`Flusher::wait_for_space`] cannot block.
     pub fn has_room(&self) -> bool {
         self.metadata.overlay_bytes() < self.overlay_bytes_max / 2 && !self.log.is_out_of_reserve()
     }

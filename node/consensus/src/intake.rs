@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use super::log::LogStore;
 use super::types::TypeConfig;
 
-/// Bounds the delay until space that other streams free is noticed.
+/// Interval at which a waiting request checks whether other streams have freed space.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Counts the bytes admitted by all streams into one log. Clones share the count.

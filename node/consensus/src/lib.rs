@@ -359,7 +359,7 @@ impl Consensus {
         }
     }
 
-    /// Creates the cluster. All `members` must be empty; can be done once.
+    /// Creates the cluster. All `members` must have empty logs, so this succeeds only once.
     ///
     /// # Errors
     /// [`ConsensusError::Initialize`] if this node's log is not empty.

@@ -47,9 +47,9 @@ pub struct LogStore(Arc<Handle>);
 
 /// Progress of saving a vote, as reported to [`LogStore::on_vote`].
 pub enum VoteStep<'a> {
-    /// It is about to be saved.
+    /// The vote is about to be saved.
     Saving(&'a Vote),
-    /// It is on stable storage after this time.
+    /// The vote is on stable storage, and saving it took this long.
     Saved(Duration),
 }
 
@@ -304,8 +304,8 @@ impl LogStore {
         }
     }
 
-    /// Fails if the node must stop. A node that has lost only its state continues to vote and to keep the log: without
-    /// it there may be no majority from which the state can be rebuilt.
+    /// Fails if the node must stop. A node that has lost only its metadata continues to vote and to keep the log: without this
+    /// node, there may be no majority from which the metadata can be rebuilt.
     fn healthy(&self) -> io::Result<()> {
         match self.0.shared.fatal.raised() {
             Some(fatal) if !fatal.costs_state() => Err(fatal.into()),
@@ -563,7 +563,7 @@ where
     }
 }
 
-/// Returns the encoded size of `entry`.
+/// Returns the size of the log record for `entry`, including its header.
 fn encoded_bytes(entry: &Entry) -> io::Result<u32> {
     let bytes = codec::encoded_bytes(entry);
     u32::try_from(bytes + 1 + frame::RECORD_HEADER_BYTES).map_err(io::Error::other)

@@ -67,7 +67,7 @@ impl Consensus {
     async fn check_free_space(&self) {
         let status = self.0.log.status();
         if !status.reserve_held {
-            // Not awaited: creating the reserve takes long on a slow disk, and a lack of space is noticed immediately.
+            // Not awaited: creating the reserve can take a long time on a slow disk, and must not delay the check below.
             let log = self.0.log.clone();
             drop(quorumfs_runtime::blocking(move || log.ensure_reserve()));
         }

@@ -118,7 +118,7 @@ impl NetworkFactory {
         }
     }
 
-    /// Asks `member` whether it is running and could lead.
+    /// Queries `member` to check that it is running and could lead.
     pub async fn check_can_lead(&self, member: &Member) -> Result<(), String> {
         let ask = async {
             let peer = self.transport.peer(member, Purpose::Raft);

@@ -12,7 +12,7 @@ use super::wal::{WalOptions, WriterContext};
 use quorumfs_metadata::Position;
 use quorumfs_runtime::Tasks;
 
-/// Entries in one message to a follower; its bytes are bounded by the log reader.
+/// Maximum number of entries in one message to a follower. The log reader limits the message's size in bytes.
 const REPLICATION_ENTRIES_MAX: u64 = 1024;
 
 /// Heartbeat and election timeouts.
@@ -94,9 +94,9 @@ pub struct ConsensusOptions {
     pub hold_log_bytes_max: u64,
     /// A leader transfers leadership if its log flush takes longer than this.
     pub slow_flush_ms: u64,
-    /// Supervisor of its background tasks.
+    /// Supervisor of this crate's background tasks.
     pub tasks: Arc<Tasks>,
-    /// Notified of each applied entry.
+    /// Notified when applied entries change inodes or locks.
     pub observer: Arc<dyn Observer>,
 }
 
@@ -165,7 +165,7 @@ impl ConsensusOptions {
             // A follower whose disk lost acknowledged entries must not stop the leader.
             allow_log_reversion: Some(true),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
-            // Purging goes by bytes and whole files: see `maintenance`.
+            // Disable openraft's automatic purging: `maintenance` purges by size, in whole files.
             max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: REPLICATION_ENTRIES_MAX,
             replication_lag_threshold: 4 * self.snapshot_entries,

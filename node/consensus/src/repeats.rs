@@ -3,8 +3,8 @@
 //! While nothing is committed, all heartbeats to a peer are equal, and so are their acknowledgements. They are most of the traffic of an
 //! idle cluster. An empty payload, which is not a valid encoding of anything, stands for the previous payload in the same direction.
 //!
-//! Older nodes do not know this. So a client abbreviates only if the server has set [`REPEATS_KEY`], and a server only after its
-//! client has done so.
+//! Older versions do not understand abbreviations. So a client abbreviates only if the server has set [`REPEATS_KEY`], and a
+//! server only after its client has done so.
 
 use bytes::Bytes;
 use quorumfs_wire::RaftMessage;

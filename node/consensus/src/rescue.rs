@@ -1,9 +1,9 @@
 //! Saves inline chunks from the log before a snapshot replaces it.
 //!
 //! A snapshot references chunks but does not contain them, and installing it drops the log. An acknowledged replica that exists
-//! only in the log would be lost. So the chunks that the snapshot references are stored durably twice: before openraft sees the
-//! snapshot, because it may truncate a diverging log immediately, and again before installation, because more entries may have
-//! arrived.
+//! only in the log would be lost. So the chunks that the snapshot references are saved to the chunk store in two passes: before
+//! openraft sees the snapshot, because it may truncate a diverging log immediately, and again before installation, because more
+//! entries may have arrived.
 //!
 //! The entries need not be committed: a chunk is stored only if its SHA-256 matches the snapshot.
 
@@ -99,13 +99,13 @@ pub struct SpaceRefusals {
 }
 
 impl SpaceRefusals {
-    /// Whether the last refusal was a moment ago.
+    /// Whether the last refusal was less than `NEXT_ATTEMPT` ago.
     pub fn is_too_soon(&self) -> bool {
         self.first_and_last
             .is_some_and(|(_, last)| last.elapsed() < NEXT_ATTEMPT)
     }
 
-    /// Records a refusal. Returns whether snapshots have been refused long enough.
+    /// Records a refusal. Returns whether snapshots have been refused for so long that this one must be accepted.
     pub fn note(&mut self) -> bool {
         let now = Instant::now();
         // Old refusals say nothing about what other nodes hold now.

@@ -200,7 +200,7 @@ impl Consensus {
         Ok(to_wire(&answer.map_err(stopped)?))
     }
 
-    /// Stores the data that `state` references and the log has.
+    /// Copies the inline chunks that `state` references from the log to the chunk store.
     async fn rescue(&self, state: View) -> Result<Rescued, Status> {
         let (flusher, log) = (self.0.flusher.clone(), self.0.log.clone());
         let rescued = quorumfs_runtime::blocking(move || rescue_content(flusher.content(), &log, &state, 0));

@@ -31,11 +31,11 @@ use super::snapshot::{Builder, SnapshotData, SnapshotTraffic, held_snapshot};
 use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, Position, RaftSnapshot, View};
 
-/// Maximum number of entries in a batch, whose first entry has to wait for the last.
+/// Maximum number of entries in a batch. It bounds latency, because no result is sent until the last entry is applied.
 const BATCH_ENTRIES_MAX: usize = 1024;
 /// Maximum size of the inline data in a batch.
 const BATCH_CONTENT_BYTES_MAX: usize = 8 << 20;
-/// Up to this many entries are applied without yielding to other tasks …
+/// Up to this many entries are applied without moving the runtime's other tasks to another thread …
 const QUICK_ENTRIES_MAX: usize = 16;
 /// … if they have no more bytes of data than this.
 const QUICK_CONTENT_BYTES_MAX: usize = 128 << 10;
@@ -70,7 +70,7 @@ pub struct Outlets {
     pub takes_part: Arc<AtomicBool>,
     /// Whether nothing is applied, because there is no state to apply it to.
     pub log_only: bool,
-    /// Notified of each entry before its effect is visible.
+    /// Notified of inode changes before they are visible, and of lock changes afterwards.
     pub observer: Arc<dyn Observer>,
 }
 

@@ -44,7 +44,7 @@ pub struct ConsensusStatus {
     pub committed: Option<u64>,
     /// Index up to which it has applied entries.
     pub applied: Option<u64>,
-    /// Index up to which they are on disk in the metadata.
+    /// Index up to which applied entries are durable in the metadata database.
     pub durable: u64,
     /// Last index in its last snapshot.
     pub snapshot: Option<u64>,
@@ -60,7 +60,7 @@ pub struct ConsensusStatus {
     pub barrier_rounds: u64,
     /// Whether commands can be committed, as far as this node can tell.
     pub writable: bool,
-    /// The reason if they cannot.
+    /// Why commands cannot be committed, if `writable` is false.
     pub reason: Option<String>,
 }
 

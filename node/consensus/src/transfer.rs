@@ -135,8 +135,8 @@ impl Consensus {
         self.update_election_switch();
     }
 
-    /// Stands down, and transfers leadership to a voter for which `may_lead` returns true. Returns when this node does not lead,
-    /// or after [`STEP_DOWN_TIMEOUT`].
+    /// Stops serving and campaigning, and transfers leadership to a voter for which `may_lead` returns true. Returns when this
+    /// node does not lead, or after [`STEP_DOWN_TIMEOUT`].
     pub async fn step_down(&self, may_lead: impl Fn(NodeId) -> bool) -> SteppedDown {
         self.stand_down();
         let began = Instant::now();
@@ -155,7 +155,7 @@ impl Consensus {
             }
             tokio::time::sleep(4 * POLL_INTERVAL).await;
         }
-        // Callers that wait for entries that will not be applied here must ask the new leader.
+        // Callers that wait for entries that will not be applied here must retry on the new leader.
         self.0.barrier.close();
         if self.claims_to_lead() {
             stepped

@@ -45,7 +45,7 @@ openraft::declare_raft_types!(
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// The leader that made a log entry, identified by its term.
 pub type CommittedLeader = openraft::alias::CommittedLeaderIdOf<TypeConfig>;
-/// The leader that a node follows, and the term.
+/// A node's Raft vote: the term, and the candidate or leader that the node supports in it.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// A log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;

@@ -25,7 +25,7 @@ const BUFFER_BYTES: usize = RECORDS_TOGETHER_MAX * (PAGE + CHUNK_BYTES_MAX as us
 #[derive(Debug)]
 pub struct DirectFile {
     file: File,
-    /// Never grows beyond its capacity, so it does not move. The bytes of a write begin at `start`, on a page.
+    /// Never grows beyond its capacity, so it does not move. The bytes of a write begin at `start`, which is page-aligned.
     buffer: Vec<u8>,
     start: usize,
 }

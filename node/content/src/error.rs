@@ -1,6 +1,6 @@
 //! The errors of the chunk store, as its callers must distinguish them.
 //!
-//! Callers handle a full disk ([`ContentError::NoSpace`]) and a failed read. A failed flush ([`ContentError::Fatal`]) ends the
+//! Callers handle a full disk ([`ContentError::NoSpace`]) and a failed read. A failed flush ([`ContentError::Fatal`]) stops the
 //! node: it is unknown which bytes the disk holds.
 
 use std::io;
@@ -28,7 +28,7 @@ pub enum ContentError {
         /// The part of the replica that is wrong.
         what: &'static str,
     },
-    /// The requested range begins after the end of the chunk.
+    /// The requested range begins at or after the end of the chunk.
     #[error("chunk {id} has {held} bytes, none at offset {offset}")]
     OutOfRange {
         /// The requested chunk.

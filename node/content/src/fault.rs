@@ -1,7 +1,7 @@
 //! The first failed flush, or the first file found to be missing, remembered until the process ends.
 //!
 //! Invariant: after a failure no flush is retried and none is reported as successful. The kernel may have dropped the pages that
-//! it could not write, and would report success the second time. The data of a file without a name is lost when this process
+//! it could not write, and would report success the second time. The data of an unlinked file is lost when this process
 //! ends, so a flush of such a file is not reported as successful either.
 
 use std::fs::File;
@@ -37,7 +37,7 @@ impl Fault {
         }
     }
 
-    /// Returns an error if a flush has failed.
+    /// Returns an error if a flush has failed or a file was found to be missing.
     pub fn check(&self) -> Result<(), Stopped> {
         match self.first.get() {
             None => Ok(()),

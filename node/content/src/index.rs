@@ -8,7 +8,7 @@
 //! Invariants: a segment's count of live records is the number of locations in it, quarantined or not; both change under the same
 //! lock. The segment of every location is in `segments`.
 //!
-//! This module does not know files.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -227,7 +227,7 @@ impl Index {
         }
     }
 
-    /// Removes chunks, with the replicas of them that were quarantined.
+    /// Removes chunks, including their quarantined replicas.
     pub fn remove(&self, ids: &[ChunkId]) -> Vec<Removed> {
         let mut inner = self.inner.write();
         let mut gone = Vec::new();

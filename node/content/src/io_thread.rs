@@ -16,7 +16,7 @@ use quorumfs_proto::Chunk;
 
 /// Maximum total size of chunks in the queue: about a second of work for a slow disk, and more than one flush can use.
 const PUT_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of bytes written before a flush, so that the first of many puts does not wait for all of them.
+/// A flush starts once this many bytes have been written, so that the first of many puts does not wait for all of them.
 const FLUSH_BYTES_MAX: usize = 16 << 20;
 
 struct Put {

@@ -1,5 +1,5 @@
 //! Discarding: chunks are removed from the index, their records are marked dead in place, the marks are flushed, and only then
-//! holes are punched. A segment without a live record is unlinked, a sparse one is rewritten.
+//! are holes punched. A segment without a live record is unlinked, and a sparse one is rewritten.
 //!
 //! Small records in the active segment are not punched out until it is sealed, unless the disk is short of space: each hole
 //! delays the appends and flushes of its file, and most often the whole segment is soon dead or sparse.
@@ -213,7 +213,7 @@ impl ContentStore {
         for (entry, to, copy) in &copies {
             self.index.relocate(segment, entry, to, copy);
         }
-        // Their records are removed with the segment.
+        // The records of the corrupt chunks are removed with the segment.
         self.index.remove(&damaged);
         Ok(damaged)
     }
@@ -299,7 +299,7 @@ impl ContentStore {
                 Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
                     return Err(ContentError::io("remove", &segment.path, source));
                 }
-                // The file is already gone, as intended.
+                // The file was removed, or was already gone.
                 _ => {}
             }
             self.forget_file(&segment);

@@ -10,7 +10,7 @@
 //!
 //! All numbers are little-endian; positions are counted in units of 8 bytes, to which records are aligned. Small
 //! records are packed closely (a payload of 1 KiB costs 84 bytes more, not a page). A large payload begins on a page,
-//! so that reading a block touches one page and a dead payload can be punched out whole; that costs at most one page in
+//! so that reading a block touches one page and a dead payload can be punched out completely; that costs at most one page in
 //! 16.
 //!
 //! Invariants:
@@ -22,7 +22,7 @@
 //!   above the highest such value may be torn.
 //! - A footer's states are outside its CRC for the same reason.
 //!
-//! This module does not know files.
+//! This module does no I/O.
 
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::{ChunkId, SessionId, Sha256};
@@ -37,7 +37,7 @@ pub const PAGE_BYTES: u64 = 4096;
 pub const SEGMENT_HEADER_BYTES: u64 = 64;
 /// Size of a record's header.
 pub const RECORD_HEADER_BYTES: usize = 80;
-/// Payloads of this size and more begin on a page.
+/// Payloads of this size or larger begin on a page boundary.
 pub const PAGE_ALIGNED_FROM_BYTES: u32 = 64 << 10;
 /// Size of a footer's trailer.
 pub const TRAILER_BYTES: usize = 64;

@@ -9,7 +9,7 @@
 //! A record that cannot be read costs only that record: the scan looks for the next one. Records are independent, so it
 //! is correct to keep those after a torn one.
 //!
-//! Invariant: no record is returned as live that is not durable.
+//! Invariant: every record that is returned as live is durable.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -73,7 +73,7 @@ pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError>
     }
 }
 
-/// Opens the segment at `path`. Returns `Ok(None)` if it was created but never used, so that it can be removed.
+/// Opens the segment at `path`. Returns `Ok(None)` if it is unsealed and has no intact record, so that it can be removed.
 pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
     let failed = |action| {
         let path = path.clone();

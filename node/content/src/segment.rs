@@ -158,7 +158,7 @@ impl Segment {
         self.flushed.load(Ordering::Acquire)
     }
 
-    /// Records that a flush succeeded that began when the segment ended at `end`.
+    /// Records a successful flush. `end` is the position at which the segment ended when the flush began.
     pub fn set_flushed(&self, end: u64) {
         self.flushed.fetch_max(end, Ordering::AcqRel);
     }
@@ -178,7 +178,7 @@ impl Segment {
         self.unpunched.lock().extend_from_slice(positions);
     }
 
-    /// Whether the space of dead records is to be freed.
+    /// Whether any dead records are still waiting for their space to be freed.
     pub fn has_unpunched(&self) -> bool {
         !self.unpunched.lock().is_empty()
     }
@@ -399,8 +399,8 @@ pub fn punch(file: &File, from: u64, to: u64) -> io::Result<u64> {
     }
 }
 
-/// Punches the space that dead records of a sealed segment still occupy, if it is more than the disk's own granularity
-/// explains: a process ended between marking and punching. The marks are flushed first.
+/// Punches the space that dead records of a sealed segment still occupy, which happens if a process exited between marking and
+/// punching. Amounts that allocation granularity could explain are ignored. The marks are flushed first.
 pub fn punch_leftovers(file: &File, table: &Table) -> io::Result<()> {
     const SLACK_BYTES: u64 = 256 << 10;
     let dead: Vec<u32> = table

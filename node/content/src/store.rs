@@ -255,12 +255,12 @@ impl ContentStore {
         Ok((sha256, payload.len() as u32))
     }
 
-    /// Whether `id` is on disk here.
+    /// Whether the store has `id` and has flushed it.
     pub fn holds(&self, id: ChunkId) -> bool {
         self.index.holds_durably(id)
     }
 
-    /// Whether `id` is here, on disk or not.
+    /// Whether the store has `id`, flushed or not.
     pub fn contains(&self, id: ChunkId) -> bool {
         self.index.contains(id)
     }

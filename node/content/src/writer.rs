@@ -89,7 +89,7 @@ impl OpenSegment {
         (header.layout, head)
     }
 
-    /// Counts the record that was written at its end.
+    /// Counts the record that was written at the end of this segment.
     fn add(&mut self, chunk: &Chunk, layout: Layout) -> Entry {
         let entry = Entry::new(chunk.id(), layout);
         if let SegmentState::Open(table) = &mut *self.segment.state.lock() {
@@ -121,7 +121,7 @@ impl Tail {
 /// Whether an append left work for the I/O thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Appended {
-    /// There is no work for it.
+    /// No segment became full, so the I/O thread has nothing to do.
     Quietly,
     /// A segment is full and needs its footer.
     SegmentFull,

@@ -74,7 +74,7 @@ pub struct Settings {
     /// HTTP address that this node advertises to clients
     #[arg(long, env = "QUORUMFS_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,
-    /// Address to listen on for gRPC, if it differs from this node's entry in --members
+    /// Address to listen on for gRPC, if it differs from the advertised address
     #[arg(long, env = "QUORUMFS_LISTEN_GRPC", value_name = "HOST:PORT")]
     listen_grpc: Option<String>,
     /// Address to listen on for HTTP, if it differs from --http
@@ -192,8 +192,8 @@ pub enum ConfigError {
 pub struct Config {
     /// This node's slot, from 1.
     pub slot: u16,
-    /// gRPC addresses of other nodes: all members in the order of their slots, or any members if [`Config::bootstraps`] is
-    /// false.
+    /// gRPC addresses of all initial members in slot order, including this node; or the `--join` addresses if
+    /// [`Config::bootstraps`] is false.
     pub members: Vec<String>,
     /// Whether this node may bootstrap a cluster (`--members`) rather than only join one (`--join`).
     pub bootstraps: bool,

@@ -10,7 +10,7 @@ use super::LogStore;
 /// The log's part of the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LogStatus {
-    /// Size of all its files.
+    /// Bytes used in all log files, excluding preallocated space.
     pub bytes: u64,
     /// Number of flushes since the start.
     pub flushes: u64,

@@ -126,7 +126,7 @@ impl DirectWriter {
         unsafe { self.ring.write(&self.file, &self.blocks, first) }.await?;
         self.end = at + bytes.len() as u64;
         self.written = self.written.max(first + size_of_val(&self.blocks[..]) as u64);
-        // The next write begins in the last block, or in a new one behind it.
+        // The next write begins in the last block, or in the next block if the last one is full.
         match self.end % BLOCK_BYTES as u64 {
             0 => self.blocks[0] = ZEROS,
             _ => self.blocks.swap(0, count - 1),
@@ -188,7 +188,7 @@ struct Ring {
 
 impl Ring {
     fn new() -> io::Result<Ring> {
-        // SAFETY: it touches no memory; the descriptor that it returns is new.
+        // SAFETY: `eventfd` takes no pointers; the descriptor that it returns is new.
         let ended = unsafe {
             let descriptor = libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK);
             checked(descriptor.into())?;
@@ -205,7 +205,7 @@ impl Ring {
     /// Writes `blocks` to `file` at `offset` and returns when the write is done.
     ///
     /// # Safety
-    /// `blocks` must not be changed or freed before that, or before the ring is dropped.
+    /// `blocks` must not be changed or freed until the write has completed or the ring has been dropped.
     async unsafe fn write(&mut self, file: &File, blocks: &[Block], offset: u64) -> io::Result<()> {
         // SAFETY: the caller guarantees that `blocks` stays valid and unchanged.
         while let Err(error) = unsafe { self.submit(file, blocks, offset) } {
@@ -267,7 +267,7 @@ impl Ring {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        // SAFETY: there is space for the one completion that is asked for.
+        // SAFETY: there is space for the single completion that is requested.
         let count = checked(unsafe {
             libc::syscall(
                 libc::SYS_io_getevents,

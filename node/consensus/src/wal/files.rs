@@ -7,7 +7,7 @@
 //! - Opening always begins a new file, after the tail of the last one has been written again and flushed: bytes that a crashed
 //!   process left in the page cache are not known to be on disk, and an fsync after a failed one proves nothing.
 //! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file, so that commands
-//!   that free space can still be decided. Later files are small, so that purging one frees enough space for the next. A part of
+//!   that free space can still be committed. Later files are small, so that purging one frees enough space for the next. A part of
 //!   the disk is left to the metadata, because nothing is purged until the metadata is flushed.
 
 use std::fs::{File, OpenOptions};

@@ -10,7 +10,7 @@ use quorumfs_metadata::{LogBody, LogCommand};
 
 /// Average overhead of the allocator for each allocation: its header and the rounding.
 const ALLOCATION_BYTES: usize = 16;
-/// The reference counts before the entry.
+/// Size of the two reference counts in the entry's `Arc`.
 const COUNTS_BYTES: usize = 2 * size_of::<usize>();
 
 /// Returns the approximate memory of `entry`, whose encoded size is `encoded_bytes`: names and data, which have their encoded

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - `slots` are consecutive: slot `i` is entry `first + i`.
 //! - An entry without a location on disk is in memory; only entries with a location are evicted, oldest first.
-//! - The cache has at most `cache_bytes_max` bytes of entries with a location, as they are in memory (plus the entries without
+//! - The cache has at most `cache_bytes_max` bytes of entries with a location, by in-memory size (plus the entries without
 //!   one, which the writer's bound limits).
 //! - The index has a slot for each entry; bounds on the log count the slots: see [`FileInfo::weight_bytes`].
 
@@ -319,7 +319,7 @@ impl LogMemory {
         self.cached_bytes + (self.slots.capacity() * size_of::<Slot>()) as u64
     }
 
-    /// Returns the size of all files.
+    /// Returns the bytes used in all files, excluding preallocated space.
     pub fn wal_bytes(&self) -> u64 {
         self.files.values().map(|file| file.bytes).sum()
     }

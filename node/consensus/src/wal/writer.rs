@@ -36,7 +36,7 @@ use crate::blocking::blocking;
 use crate::fatal::{FatalError, FatalSignal};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Maximum size of a batch, which bounds the latency of one flush.
+/// A batch takes no more operations once it reaches this size, which bounds the latency of one flush.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// Idle time after which the end of the log is sealed (see [`WalWriter::seal`]).
 const IDLE_MS: u64 = 1_000;
@@ -116,7 +116,7 @@ pub struct WalWriter {
     shared: Arc<Shared>,
     directory: WalDirectory,
     open: OpenFile,
-    /// Writes to `open`, if the filesystem can do it.
+    /// The direct writer for `open`; `None` if direct writes are unavailable.
     direct: Option<DirectWriter>,
     queue: UnboundedReceiver<Queued>,
     buffer: Vec<u8>,

@@ -18,7 +18,7 @@ use crate::record::{PAGE_BYTES, encode_segment_header};
 /// The lock around this value must be held to write to `Tail::stream` or to end it.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
-    /// The file of that segment.
+    /// The file of the segment for full-size chunks, opened for direct writes.
     file: Option<DirectFile>,
     /// A direct write has failed, or is not possible here.
     is_given_up: bool,
@@ -61,7 +61,7 @@ impl SegmentWriter {
         tail.stream.take().map(|ended| tail.full.push(ended)).is_some()
     }
 
-    /// Writes a prefix of `chunks` with one system call, and returns its length.
+    /// Writes a prefix of `chunks` with one system call, and returns the number of chunks written.
     fn write_together(&self, stream: &mut Stream, chunks: &[&Chunk]) -> Result<usize, ContentError> {
         let (mut open, file) = self.stream_with_space(stream)?;
         let from = open.end;

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 /// The delay before a new leader is audited. [`SPACING`] limits the rate if leaders change frequently.
 const AFTER_CHANGE: Duration = Duration::from_secs(30);
-/// The delay before a started node requests an audit. It is longer than a new leader's delay, because that audit covers all nodes.
+/// The delay before a started node requests an audit. It is longer than a new leader's delay, because the leader's audit covers
+/// all nodes.
 const AFTER_START: Duration = Duration::from_secs(60);
 /// Minimum time between audits, unless the configured interval is shorter.
 const SPACING: Duration = Duration::from_secs(60);
@@ -20,7 +21,7 @@ const SPACING_DIGESTS: u32 = 20;
 pub enum Step {
     /// Begin an audit.
     Begin,
-    /// Ask the leader to begin one.
+    /// Request an audit from the leader.
     AskLeader,
 }
 
