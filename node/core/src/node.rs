@@ -117,8 +117,8 @@ impl Components {
             .count())
     }
 
-    /// Returns the number of entries in the recovery directory, by this node's own metadata. A query through a session would need
-    /// a quorum, and could wait for the write leases of a silent mount.
+    /// Returns the number of entries in the recovery directory, according to this node's own metadata. A query through a session
+    /// would need a quorum, and could wait for the write leases of a silent mount.
     fn recovered_incidents(&self) -> u64 {
         // Unreadable metadata is reported elsewhere, by `Node::trouble`.
         let (Ok(view), Ok(name)) = (self.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {

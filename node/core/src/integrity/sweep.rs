@@ -283,8 +283,8 @@ impl Sweeper {
         count
     }
 
-    /// Examines the chunks that sessions have moved past or, if something may have been missed, everything held;
-    /// returns the number of chunks freed.
+    /// Examines the chunks that sessions have moved past or, if a full pass is due, all local chunks. Returns the number of chunks
+    /// freed.
     async fn pass(&self, passes: &mut Passes) -> Result<u64, String> {
         let began = Instant::now();
         let (marks, misses) = self.marks_and_misses().await?;
@@ -327,7 +327,7 @@ impl Sweeper {
         in_words(looked.await)
     }
 
-    /// Frees the dead chunks among the held ones in `stretch`; returns their number.
+    /// Frees this node's dead chunks in `stretch`; returns their number.
     async fn sweep_range(&self, stretch: Stretch) -> Result<u64, String> {
         let mut after = stretch.after;
         let mut freed = 0;

@@ -40,7 +40,7 @@ pub struct LeaderCalls {
     pub removing: Removers,
     /// Commits commands, compacting extents first if necessary.
     pub rewriter: Arc<Rewriter>,
-    /// Records the write leases of listings.
+    /// Logs the write leases that are granted with directory listings.
     pub write_path: Arc<WritePath>,
     /// Executes queries.
     pub read_path: Arc<ReadPath>,

@@ -21,7 +21,7 @@ use super::write::WritePath;
 /// The interval between two checks. A check that comes later counts for no more than two intervals, because this process may have been
 /// stopped while the holders were not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The record is trimmed once in this many checks.
+/// Returned leases are removed from the log's record once in this many checks.
 const CHECKS_PER_TRIM: u64 = 2;
 /// Eviction timeout for a holder whose host has closed the connection. A running mount never closes its active connection, so either
 /// the process has exited, or something else reset the connection and the mount will reconnect.

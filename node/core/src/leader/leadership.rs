@@ -105,7 +105,7 @@ impl Leadership {
             tokio::time::sleep(POLL_INTERVAL).await;
             let members = self.health.members();
             let measured = self.health.shortest_round_trips();
-            // The reports count a write when it commits. On a slow link its chunks are in transit for a minute before that.
+            // The reports count a write when it commits. On a slow link, its chunks may be in transit for a minute before that.
             if self.peers.is_busy()
                 || members
                     .iter()
@@ -161,8 +161,8 @@ impl Leadership {
         }
     }
 
-    /// Transfers leadership to the node in `slot`, or else to the best other voter, and suspends the automatic rule there.
-    /// If this node is the one in `slot`, it only suspends the rule.
+    /// Transfers leadership to the node in `slot`, or else to the best other voter, and suspends the automatic rule on the new
+    /// leader. If `slot` is this node's own, only the rule is suspended.
     ///
     /// # Errors
     /// [`ChangeError`] if no transfer was started.

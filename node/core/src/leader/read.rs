@@ -28,7 +28,7 @@ use quorumfs_consensus::Consensus;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
 
-/// Time after which the next peer is asked as well, unless bytes are arriving. A client gives this node two seconds.
+/// Time after which the next peer is queried as well, unless bytes are arriving. A client gives this node two seconds.
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
 /// Maximum time to search peers for an unreferenced chunk. Such a chunk has almost always been deleted, and a powered-off peer would
 /// never respond. If this node is merely behind, the client finds the chunk on another node.

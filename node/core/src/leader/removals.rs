@@ -1,7 +1,7 @@
 //! Predicts where `rm -r` goes next, so that one log entry records the write leases for many directories.
 //!
-//! A lease that is not used is returned after a second, but blocks others if its mount vanishes before that. The size of a prediction
-//! is therefore limited to a small multiple of the directories already removed.
+//! A lease that is not used is returned after a second, but blocks other mounts if its holder becomes unreachable before that. The
+//! size of a prediction is therefore limited to a small multiple of the directories already removed.
 
 use std::time::{Duration, Instant};
 
@@ -58,7 +58,7 @@ impl Removers {
         });
     }
 
-    /// Returns how many directories `session` has removed recently; `None` if it has not removed any name.
+    /// Returns how many directories `session` has removed recently; `None` if it has not removed any name recently.
     pub fn directories(&self, session: SessionId) -> Option<usize> {
         let removers = self.0.lock();
         let remover = removers.iter().find(|remover| remover.session == session)?;

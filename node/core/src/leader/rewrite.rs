@@ -458,14 +458,14 @@ impl Rewriter {
             LogBody::EndSession { session: session.id },
             LogBody::ForgetSession { session: session.id },
         ] {
-            // If this is not committed, the next leader ends the session after its timeout.
+            // If this is not committed, this leader or a later one ends the session after its timeout.
             if let Err(error) = self.write_path.housekeep(body).await {
                 debug!(%error, "cannot end a session of this node; it will expire");
             }
         }
     }
 
-    /// Abandons the session and lets it expire, because the result of its last command is unknown.
+    /// Abandons the session and lets it expire, because its last command had an unknown or unexpected result.
     async fn forget_session(&self) {
         *self.session.lock().await = None;
     }

@@ -28,7 +28,7 @@ use quorumfs_runtime::Tasks;
 
 /// Interval at which the leader checks sessions.
 const CHECK_INTERVAL_MS: u64 = 500;
-/// Ended sessions are checked only once in this many checks.
+/// Old records of ended sessions are deleted once in this many checks.
 const CHECKS_PER_FORGETTING: u64 = 120;
 /// Time for which the results of an ended session are kept, in seconds: a day.
 const RESULTS_KEPT_S: i64 = 24 * 3600;
@@ -64,7 +64,7 @@ struct Contact {
     is_direct: bool,
     /// The time at which the connection ended.
     ended_at: Option<Instant>,
-    /// Asks the session for a keep-alive.
+    /// The channel that requests a keep-alive from the session.
     nudges: mpsc::WeakSender<()>,
     /// The last unlinked inode that the session was queried about.
     asked: InodeNumber,
@@ -109,7 +109,7 @@ pub struct SessionTracker {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     stamps: Arc<CommandClock>,
-    /// The live sessions; all are examined in each check.
+    /// The last contact of each session that has called this leader recently.
     contacts: Mutex<HashMap<SessionId, Contact>>,
     answers: mpsc::Sender<PendingReply>,
     answers_due: tokio::sync::Mutex<mpsc::Receiver<PendingReply>>,
@@ -245,7 +245,7 @@ impl SessionTracker {
             .map_or(InodeNumber(0), |contact| contact.asked);
         let mut inodes = view.unlinked_held_by(session, after, HELD_ASKED_MAX)?;
         if inodes.len() < HELD_ASKED_MAX && after != InodeNumber(0) {
-            // Start again from the first.
+            // Wrap around to the lowest inode number.
             let others = view.unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX - inodes.len())?;
             inodes.extend(others.into_iter().take_while(|inode| *inode <= after));
         }

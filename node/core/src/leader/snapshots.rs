@@ -128,7 +128,8 @@ impl SnapshotKeeper {
         ))
     }
 
-    /// Considers only the majority with the most space, so that a runaway log file on one node cannot cause snapshots to be deleted.
+    /// Whether space is low. Considers only the majority with the most space, so that a runaway log file on one node cannot cause
+    /// snapshots to be deleted.
     fn is_short_of_space(&self) -> bool {
         let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
         free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_space()

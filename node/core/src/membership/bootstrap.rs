@@ -34,7 +34,7 @@ use quorumfs_transport::{Purpose, Transport};
 
 /// Interval at which the members are polled.
 const ASK_INTERVAL_MS: u64 = 300;
-/// Interval at which the members are asked whether they still belong to the same cluster.
+/// Interval at which the members are polled to check that they still belong to the same cluster.
 const STRANGER_INTERVAL_MS: u64 = 5_000;
 /// Maximum number of these intervals between two rounds while all members have responded as expected and nothing changes.
 const CALM_INTERVALS_MAX: u32 = 6;

@@ -333,7 +333,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Returns how many of `voters` must be complete for every chunk to be on f + 1 of them.
+    /// Returns how many of `voters` must hold all their assigned chunks for every chunk to be on f + 1 of them.
     fn holders_needed(&self, voters: &BTreeSet<NodeId>) -> usize {
         let layout = Layout::new(voters.clone(), self.placement.replicas());
         voters.len() - layout.incomplete_max()

@@ -275,7 +275,7 @@ impl DataDirectory {
         self.change(|identity| *identity = next)
     }
 
-    /// Returns the cluster of the directory; `None` if it has never had a vote or a log entry.
+    /// Returns the cluster of the directory; `None` until this incarnation has been bound to a cluster.
     pub fn membership(&self) -> Option<Membership> {
         self.identity.lock().membership.clone()
     }
@@ -285,7 +285,7 @@ impl DataDirectory {
         self.identity.lock().replaces.contains(&cluster)
     }
 
-    /// Durably moves the directory to `cluster`, which replaces a cluster that has lost its majority.
+    /// Durably rebinds the directory to `cluster`, which replaces a cluster that has lost its majority.
     pub fn replace(&self, cluster: ClusterId) -> Result<(), IdentityError> {
         self.change(|identity| {
             let next = Membership {
@@ -299,7 +299,7 @@ impl DataDirectory {
         })
     }
 
-    /// Durably and permanently binds the directory to a cluster.
+    /// Durably binds the directory to a cluster.
     pub fn bind(&self, membership: Membership) -> Result<(), IdentityError> {
         self.change(|identity| identity.membership = Some(membership))
     }

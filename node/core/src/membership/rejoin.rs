@@ -58,7 +58,7 @@ pub enum StateDiscarded {
 }
 
 impl StateDiscarded {
-    /// Describes the corruption before the node has acted on it.
+    /// Describes only the problem, for messages that are shown before the node has discarded its state.
     pub fn trouble(&self) -> String {
         match self {
             StateDiscarded::Superseded => "the cluster was recovered from another node".to_string(),
@@ -179,7 +179,7 @@ impl RejoinRequest<'_> {
         }
     }
 
-    /// Asks the node at `address`. Returns the address of the leader if that node does not lead.
+    /// Sends the request to the node at `address`. Returns the address of the leader if that node does not lead.
     async fn ask_one(&self, address: &str) -> Result<Option<String>, String> {
         let request = wire::MayRenounceRequest {
             node: Some(self.own.clone().into()),

@@ -39,7 +39,7 @@ pub struct ClockBelief {
     pub offset_us: Option<i64>,
     /// Possible error of the offset, in microseconds.
     pub uncertainty_us: Option<u64>,
-    /// Why the offset is unknown.
+    /// The error of the last NTP round, if it failed, or a note that no round has run yet.
     pub reason: Option<String>,
 }
 
@@ -53,7 +53,8 @@ pub struct ClockReport {
     pub offset_us: Option<i64>,
     /// Round-trip time to the server, excluding its processing time, in microseconds.
     pub delay_us: Option<u64>,
-    /// Possible error of `offset_us`, in microseconds: half the delay, the server's own uncertainty, and drift since.
+    /// Possible error of `offset_us`, in microseconds: half the delay, the server's own uncertainty, and the possible drift since
+    /// the response.
     pub uncertainty_us: Option<u64>,
     /// The server of this estimate.
     pub server: Option<String>,

@@ -41,7 +41,8 @@ use quorumfs_transport::Transport;
 pub use self::metadata::MetadataCheck;
 pub use self::status::RepairStatus;
 
-/// Maximum number of corrupt replicas tracked until their replacement. Any others are still repaired, by a full recovery pass.
+/// Maximum number of corrupt replicas tracked until their replacement. Replicas beyond this limit are still repaired, by a full
+/// recovery pass.
 const UNDER_REPAIR_MAX: usize = 64 << 10;
 /// Number of attempts to read a replica before the scrub skips it for the rest of the pass.
 const READ_ATTEMPTS_MAX: u32 = 3;
@@ -83,15 +84,15 @@ pub struct RepairOptions {
 pub struct RepairComponents {
     /// Tracks the members.
     pub consensus: Consensus,
-    /// The chunks that should be held.
+    /// Records the referenced chunks and their checksums.
     pub metadata: Arc<MetadataStore>,
-    /// The chunks that are held.
+    /// The local chunk store.
     pub content: Arc<ContentStore>,
     /// The chunks of other nodes.
     pub peers: Arc<PeerChunks>,
     /// The nodes that should hold each chunk.
     pub placement: Arc<Placement>,
-    /// Fetches replicas that were quarantined.
+    /// Fetches replacements for quarantined replicas.
     pub recovery: Arc<Recovery>,
     /// The connection to the leader, to learn the commit index.
     pub transport: Arc<Transport>,
@@ -159,8 +160,8 @@ impl Repair {
         })
     }
 
-    /// Reports that this node's replica of `id` is corrupt. On return, the replica is no longer served, and another is
-    /// being fetched.
+    /// Reports that this node's replica of `id` is corrupt. The replica is checked again. If it is corrupt, it is no longer served
+    /// when this returns, and a replacement has been requested.
     pub async fn report_corrupt(self: &Arc<Self>, id: ChunkId, reason: String) {
         let repair = Arc::clone(self);
         let handled = quorumfs_runtime::blocking(move || repair.quarantine(id, &reason)).await;
@@ -381,7 +382,7 @@ impl Repair {
         }
     }
 
-    /// Counts the replicas that were replaced, and removes the corrupt ones. Blocking.
+    /// Counts and deletes the quarantined replicas that have been replaced or are no longer needed. Blocking.
     fn settle(&self) {
         let waiting: Vec<ChunkId> = self.state.lock().under_repair.keys().copied().collect();
         let mut repaired = Vec::new();

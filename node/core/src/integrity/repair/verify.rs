@@ -58,7 +58,7 @@ pub enum FileState {
     Healthy,
     /// Some replicas were corrupt or missing; intact ones have been written.
     Repaired,
-    /// Some replicas are still corrupt or missing; the other replicas that were read are intact.
+    /// Some replicas are still corrupt or missing, or could not be examined, but every chunk has an intact replica.
     Degraded,
     /// At least one chunk has no intact replica on any reachable node.
     Damaged,
@@ -151,7 +151,7 @@ pub struct FileResult {
 /// The file according to the metadata.
 struct Wanted {
     attributes: Attributes,
-    /// In the order of the file.
+    /// The ID, file offset and length of each chunk, ordered by offset.
     chunks: Vec<(ChunkId, u64, u32)>,
     known_to: u64,
 }
@@ -189,7 +189,8 @@ impl Repair {
         Ok(file_result(shown, &wanted, &members, &said, &repaired, belongs))
     }
 
-    /// Verifies this node's replicas, and repairs corrupt ones. Blocking work runs on other threads.
+    /// Verifies this node's replicas, quarantines corrupt ones, and requests replacements for corrupt and missing ones. Blocking
+    /// work runs on other threads.
     pub async fn verify_own(self: &Arc<Self>, ids: Vec<ChunkId>) -> Vec<ReplicaCheck> {
         let count = ids.len();
         let repair = Arc::clone(self);
@@ -213,7 +214,7 @@ impl Repair {
             .unwrap_or_else(|panic| vec![ReplicaCheck::Unknown(panic.to_string()); count])
     }
 
-    /// Asks `member` for the state of its replicas of `ids`.
+    /// Queries `member` for the state of its replicas of `ids`.
     async fn ask(self: &Arc<Self>, member: &Member, ids: &[ChunkId]) -> Vec<ReplicaCheck> {
         let mut verdicts = Vec::with_capacity(ids.len());
         for page in ids.chunks(VERIFY_IDS_MAX) {

@@ -17,7 +17,7 @@ use quorumfs_wire::LeaseGrant;
 
 use super::{Leases, OPTIONS, State};
 
-/// Whether a command waits for the leases of earlier leaders.
+/// Whether a command waits for leases that earlier leaders granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     /// The command waits.
@@ -27,7 +27,7 @@ pub enum Admission {
     First,
 }
 
-/// The write leases that a response grants if they are free.
+/// The write leases that a response grants if they are available.
 #[derive(Debug, Default)]
 pub struct WriteOffer {
     /// The inodes, each with the index of the log entry that has just recorded it, and with its quotas, the innermost first.

@@ -328,7 +328,8 @@ impl Replica {
         };
         self.of.span.copied(place, Ending::of(&result));
         let (of, node) = (Arc::clone(&self.of), self.member.id);
-        // Leave the backlog before the client gets its response, so that its next chunk does not see this one there.
+        // Remove this transfer from the backlog before the client gets its response, so that it does not affect how the client's
+        // next chunk is routed.
         drop(self);
         let _ = of.events.send((node, Event::Ended(result)));
     }
@@ -336,7 +337,7 @@ impl Replica {
     /// Signals that neither the client nor the next node of the chain should wait for this replica.
     fn report_lag(&self) {
         if self.relaying.send_replace(Relaying::Broken) != Relaying::Broken {
-            // Fails if the chunk is on a quorum already.
+            // Sending fails if the client's result is already known.
             let _ = self.of.events.send((self.member.id, Event::Lagging));
         }
     }

@@ -11,7 +11,7 @@ use quorumfs_consensus::VoterSets;
 /// queried again when needed.
 const HOLDERS_REMEMBERED_MAX: usize = 64 << 10;
 
-/// Time for which a node counts as a holder after it has confirmed the chunk; then it is asked again.
+/// Time for which a node counts as a holder after it has confirmed the chunk; then it is queried again.
 const HOLDERS_AGE_MS_MAX: u64 = 30_000;
 
 /// The holders of a chunk.

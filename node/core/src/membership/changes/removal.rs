@@ -38,11 +38,11 @@ pub enum Gone {
 /// The state of a removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// The nodes are removed, and the remaining ones hold everything.
+    /// The nodes are removed, and enough of the remaining voters hold all their assigned chunks.
     Done,
-    /// The nodes are removed; the remaining ones do not hold everything yet, for this reason.
+    /// The nodes are removed; too few of the remaining voters are known to hold all their assigned chunks, for this reason.
     Out(String),
-    /// The nodes are not removed yet, for this reason. The leader continues.
+    /// The nodes are not removed yet, for this reason. The leader continues the removal in the background.
     Pending(String),
 }
 

@@ -113,7 +113,7 @@ impl CommandClock {
             .send_if_modified(|compared| !std::mem::replace(compared, true));
     }
 
-    /// Returns the current time. Later results may be earlier, so it must not be used as a command timestamp.
+    /// Returns the current time. A later call may return an earlier time, so the result must not be used as a command timestamp.
     pub fn now(&self) -> Timestamp {
         let (moment, wall) = self.wall();
         let mut steady = self.steady.lock();
@@ -121,7 +121,7 @@ impl CommandClock {
         steady.at(moment, wall)
     }
 
-    /// Returns the current time, and ensures that no later result is earlier.
+    /// Returns the current time, and ensures that no later call returns an earlier time.
     fn advance(&self) -> Timestamp {
         let (moment, wall) = self.wall();
         let mut steady = self.steady.lock();

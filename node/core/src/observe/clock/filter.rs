@@ -1,9 +1,9 @@
 //! Estimates the offset of this node's clock from NTP samples. Does no I/O.
 //!
-//! For each server, the sample with the smallest error bound is used. That is usually the one with the shortest delay, because longer
-//! delays may be asymmetric. Among the servers that agree with a majority, the one with the shortest delay wins, so one of three
-//! servers may be wrong. While the servers are unreachable, the last estimate is kept until it is too old, and its uncertainty grows
-//! with the possible clock drift.
+//! For each server, the sample with the smallest error bound is used. That is usually the one with the shortest delay, because
+//! longer delays may be asymmetric. Among the servers that agree with a majority, the one with the shortest delay wins, so one
+//! wrong server out of three is tolerated. While the servers are unreachable, the last estimate is kept until it is too old, and
+//! its uncertainty grows with the possible clock drift.
 
 use std::time::{Duration, Instant};
 

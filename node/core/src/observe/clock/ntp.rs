@@ -270,7 +270,7 @@ struct SteadyClock {
 
 impl SteadyClock {
     fn anchored() -> SteadyClock {
-        // A clock before 1970 is wrong anyway; the offset from 1970 shows it too.
+        // Treat a time before 1970 as 1970. The measured offset still shows that the clock is wrong.
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         SteadyClock {
             wall,

@@ -16,7 +16,7 @@ use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::replication::rpc;
 use quorumfs_transport::Purpose;
 
-/// Pause between rounds of status requests while there is a leader and every member is settled.
+/// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause at all other times.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
@@ -185,7 +185,8 @@ impl HealthMonitor {
         let members = self.consensus.members();
         let requests = members.iter().map(|member| self.request_status(member, due));
         let reports = futures::future::join_all(requests).await;
-        // Publish the round as a whole, because the leader compares the members' applied indexes. Rounds can overlap.
+        // Publish all reports of the round atomically, because the leader compares the members' applied indexes. Rounds can
+        // overlap.
         {
             let mut peers = self.peers.lock();
             for (member, report) in members.iter().zip(reports) {

@@ -171,7 +171,7 @@ impl ResponseTimes {
         self.latest_us.len()
     }
 
-    /// Returns the last time, in microseconds.
+    /// Returns the latest response time, in microseconds.
     pub fn last_us(&self) -> Option<u64> {
         self.latest_us.back().copied()
     }

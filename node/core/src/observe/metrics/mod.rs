@@ -183,7 +183,7 @@ impl Metrics {
         (&counter.calls, classes)
     }
 
-    /// Returns the origin of a session; `describe` is called once for each session.
+    /// Returns the origin of a session; `describe` is called only if the origin is not cached.
     pub fn origin(&self, session: SessionId, describe: impl FnOnce() -> Option<String>) -> Origin {
         if let Some(known) = self.origins.read().get(&session) {
             return *known;

@@ -24,14 +24,15 @@ pub struct Replication {
     pub to_all: Distribution,
     /// Replicas made on this node.
     pub own_replicas: CallCounter,
-    /// Replicas written to peers, timed from the first byte until the peer confirms that the chunk is on disk.
+    /// Replicas written to peers, timed from the start of the chunk's replication until the peer confirms that the chunk is on
+    /// disk.
     pub peer_replicas: CallCounter,
     /// Bytes of data inside commands (they are in every node's log, then in its chunk store).
     pub inline_bytes: AtomicU64,
 }
 
 impl Replication {
-    /// Begins the replication of a chunk to `places` nodes.
+    /// Starts measuring the replication of a chunk to `places` nodes.
     pub fn begin(self: &Arc<Self>, bytes: u64, places: usize) -> Arc<ReplicationSpan> {
         Arc::new(ReplicationSpan {
             replication: Arc::clone(self),
