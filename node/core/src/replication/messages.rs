@@ -8,7 +8,7 @@ use quorumfs_wire::{ChunkStatus, GetChunkRequest, GetChunkResponse, MalformedChu
 
 use quorumfs_content::{ChunkPlace, ContentError};
 
-/// Returns the chunk, offset and length that `request` asks for, in bytes.
+/// Returns the chunk, offset and length given in `request`. The offset and length are in bytes.
 ///
 /// # Errors
 /// [`MalformedChunk::Invalid`] if the chunk ID is missing or the range is empty or beyond the largest chunk.

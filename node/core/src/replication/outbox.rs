@@ -1,7 +1,7 @@
 //! Keeps the leader from receiving chunks faster than it can send them on.
 //!
 //! If the leader read whatever its clients send, its downlink would be saturated. The acknowledgements of its own pushes would then wait
-//! in that queue, and its uplink, which limits the whole cluster, would lose a fifth of its throughput.
+//! in that queue, and its uplink, which limits the entire cluster, would lose a fifth of its throughput.
 //!
 //! So a bulk chunk takes a place in the outbox before it is processed, and keeps it until its first push has been handed to a connection.
 //! Only the uplink frees places: neither a long round trip nor a slow disk nor a slow second follower holds up the next chunk.
@@ -19,7 +19,7 @@ const PLACES: usize = 4;
 /// After this time a chunk proceeds without a place, so that the leader sees the client making progress even on a very slow uplink.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The chunks that wait for their first push. Clones share them.
+/// The chunks that wait for their first push. Clones of an outbox share its state.
 #[derive(Clone, Debug)]
 pub struct Outbox {
     free: Arc<Semaphore>,

@@ -3,7 +3,7 @@
 //! Concurrent calls share one long-lived stream per peer and direction. A transfer fails if the peer is silent, never because it is
 //! slow. Fetches wait for a per-peer byte budget. Pushes are implemented in `pushes`. The caller chooses the peer.
 //!
-//! Invariant: fetched data has been verified against its CRCs, and a whole chunk also against its SHA-256.
+//! Invariant: fetched data has been verified against its CRCs, and a complete chunk also against its SHA-256.
 
 mod pushes;
 
@@ -40,7 +40,7 @@ const RECONNECT_PAUSE_MS: u64 = 100;
 const STREAMS_MAX: u32 = 2;
 /// Time for which background work yields after a bulk transfer of a client; longer than a chunk takes at 2 Mbit/s.
 const FOREGROUND_TIME: Duration = Duration::from_secs(5);
-/// Maximum number of chunk IDs in one query of held chunks: they take half a second at 2 Mbit/s.
+/// Maximum number of chunk IDs in one query of held chunks: sending that many takes half a second at 2 Mbit/s.
 pub const HELD_IDS_MAX: usize = 1 << 13;
 /// Timeout of a query of held chunks, which the peer serves from memory.
 const HELD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,8 +125,8 @@ pub struct PeerChunks {
     push_progress: Activity,
     /// The chunks of clients that wait for their first push.
     pub outbox: Outbox,
-    /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes it look slow too, so it is
-    /// used only to extend timeouts.
+    /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes this node's link look slow
+    /// too, so the measurement is used only to extend timeouts.
     pub inbound: LinkMeter,
     /// Bulk transfers for clients on this node, and on the peers that it fetches from.
     foreground: Activity,
@@ -247,7 +247,7 @@ impl PeerChunks {
         }
     }
 
-    /// Fetches all of `id` from `from`: `length` bytes with this SHA-256, which the metadata records.
+    /// Fetches the complete chunk `id` from the peer `from`, and verifies it against `length` and `sha256` from the metadata.
     pub async fn fetch_whole(
         &self,
         from: &Member,

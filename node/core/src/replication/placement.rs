@@ -196,8 +196,8 @@ impl Placement {
         self.snapshot().should_hold(chunk, self.own)
     }
 
-    /// Prepares for `voters` for [`PREPARATION_MS`]: this node fetches and keeps what it would hold. Returns their
-    /// layout.
+    /// Plans for the voter set `voters`: for the next [`PREPARATION_MS`], this node fetches and keeps the chunks that it would hold
+    /// under that set. Returns the set's layout.
     pub fn prepare_for(&self, voters: BTreeSet<NodeId>) -> Layout {
         let expires = Instant::now() + Duration::from_millis(PREPARATION_MS);
         self.state.lock().prepare_for(voters.clone(), expires);

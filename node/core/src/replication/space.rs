@@ -174,8 +174,8 @@ impl SpaceMonitor {
         }
     }
 
-    /// Records a peer's request for the free space. A follower sends one when its own space has changed, so an idle leader polls in
-    /// turn.
+    /// Records a peer's request for the free space. A follower sends such a request when its own space has changed, so an idle
+    /// leader polls its peers in turn.
     pub fn note_asked(&self) {
         if self.consensus.is_leader() {
             self.asked.notify_one();
@@ -238,7 +238,7 @@ impl SpaceMonitor {
     }
 
     /// Like [`SpaceMonitor::quorum_has_space`], but waits for deleted files to release their reservations. Applications expect to
-    /// reuse the space immediately, but the leader must first ask the sessions whether the files are open.
+    /// reuse the space immediately, but the leader must first query the sessions to learn whether the files are open.
     pub async fn quorum_gets_space(&self) -> bool {
         let start = Instant::now();
         let (mut removed_through, mut closing_since) = (None, None);

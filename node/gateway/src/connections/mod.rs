@@ -130,7 +130,7 @@ pub async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Whether accept(2) failed because of the connection itself, for example because the client has disconnected.
+/// Whether accept(2) failed because of the incoming connection itself, for example because the client has disconnected.
 fn is_connection_error(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(

@@ -51,7 +51,7 @@ pub struct ClientProgress {
     connection: Option<Arc<Activity>>,
     address: Option<ClientAddress>,
     began: Instant,
-    /// Milliseconds after `began`.
+    /// When the request began to wait for its client, in milliseconds after `began`, or `NOT_WAITING`.
     waiting_since_ms: AtomicU64,
     preempted: CancellationToken,
 }
@@ -95,7 +95,7 @@ impl ClientProgress {
         self.timeouts
     }
 
-    /// Waits for `what`, which depends on the client; `None` if the client times out.
+    /// Waits for `what`, which depends on the client; `None` if the client times out or the request is preempted.
     pub async fn wait_for_client<T>(&self, what: impl Future<Output = T>) -> Option<T> {
         self.waiting_since_ms.store(self.now_ms(), Ordering::Relaxed);
         let done = tokio::select! {

@@ -16,7 +16,7 @@ use tokio::time::Sleep;
 pub struct BodyTimeout;
 
 impl BodyTimeout {
-    /// Whether this is the cause of `error`.
+    /// Whether `error` is a body timeout, or was caused by one.
     pub fn is_cause_of(error: &(dyn Error + 'static)) -> bool {
         std::iter::successors(Some(error), |&error| error.source()).any(|cause| cause.is::<BodyTimeout>())
     }

@@ -64,7 +64,7 @@ impl ConnectionSlots {
         })
     }
 
-    /// Returns a slot for a connection from `address`; `None` if all connections that could be evicted are in use.
+    /// Returns a slot for a connection from `address`; `None` if a limit is reached and no connection can be evicted.
     pub fn admit(self: &Arc<ConnectionSlots>, address: IpAddr) -> Option<ConnectionSlot> {
         let address = ClientAddress::from(address);
         let mut taken = self.taken.lock();

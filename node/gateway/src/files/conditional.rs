@@ -2,7 +2,8 @@
 //!
 //! The tag of a file consists of its inode and content version: equal versions have equal bytes, so it is a strong
 //! tag. A file that replaces another has a new inode, so a tag is never reused. The `headers` crate parses and
-//! compares tags. A condition that it cannot parse is ignored, except `If-Range`, which then selects the whole file.
+//! compares tags. A condition that it cannot parse is ignored, with two exceptions: an invalid `If-Range` selects the entire file,
+//! and an invalid `If-Match` fails with 412.
 
 use std::time::SystemTime;
 
@@ -15,7 +16,7 @@ use super::error::ApiError;
 use super::range::{self, Selected};
 use super::times;
 
-/// Returns the entity tag of the content of a file.
+/// Returns the entity tag of a file's data.
 pub(super) fn etag(attributes: &Attributes) -> String {
     format!("\"{:x}-{:x}\"", attributes.inode.0, attributes.content_version)
 }
@@ -23,11 +24,11 @@ pub(super) fn etag(attributes: &Attributes) -> String {
 /// The result of the preconditions of a GET or HEAD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PreconditionResult {
-    /// Serve the content or a part of it.
+    /// Serve the file or a part of it.
     Serve(Selected),
-    /// 304.
+    /// Respond with 304.
     NotModified,
-    /// 412.
+    /// Respond with 412.
     PreconditionFailed,
 }
 
@@ -63,8 +64,8 @@ fn date<Condition: headers::Header + Into<SystemTime>>(headers: &HeaderMap) -> O
     headers.typed_get::<Condition>().map(Into::into)
 }
 
-/// Whether the range applies under `If-Range`. Only an equal tag proves that the client has parts of the same content,
-/// because two changes can have the same date; with a date, the whole file is served.
+/// Whether the range applies under `If-Range`. Only an equal tag proves that the client has parts of the same version,
+/// because two changes can have the same date; with a date, the entire file is served.
 fn range_applies(headers: &HeaderMap, tag: &ETag) -> bool {
     match headers.typed_try_get::<IfRange>() {
         Ok(None) => true,

@@ -1,4 +1,4 @@
-//! `GET` and `HEAD` of `/download/{path}` and `/upload/{path}`: decodes the request, selects the content, streams it.
+//! `GET` and `HEAD` of `/download/{path}` and `/upload/{path}`: decodes the request, selects the byte range and streams it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const ATTEMPT_PAUSE_MS: u64 = 5;
 
 /// Downloads a file, or a byte range of it.
 ///
-/// All bytes belong to the version in the `ETag`; if that version cannot be completed, the connection is aborted.
+/// All bytes belong to the version in the `ETag`; if that version cannot be read to the end, the connection is aborted.
 /// `/download/{path}` and `/upload/{path}` return the same response.
 #[utoipa::path(
     method(get, head),
@@ -167,7 +167,7 @@ fn describe(headers: &mut HeaderMap, path: &FilePath, attributes: &Attributes, s
     let name = String::from_utf8_lossy(name.as_bytes());
     let media_type = mime_guess::from_path(name.as_ref()).first_or_octet_stream();
     headers.insert(CONTENT_TYPE, ascii(media_type.to_string()));
-    // The type is guessed from the name; browsers must not guess another one from the content.
+    // The type is guessed from the name; browsers must not guess another one from the data.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     // An uploaded HTML page must not run scripts in this node's origin, whose endpoints can change the cluster.
     if may_have_scripts(&media_type) {

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use super::error::ApiError;
 use crate::connections::BodyTimeout;
 
-/// Decodes a JSON body, whatever its `Content-Type`, because curl labels every body a form.
+/// Decodes a JSON body, whatever its `Content-Type`, because `curl -d` labels the body as form data by default.
 pub fn json_body<T: DeserializeOwned>(
     body: Result<Bytes, BytesRejection>,
     example: &str,

@@ -55,7 +55,7 @@ impl RequestLimiter {
     /// Waits for a permit for the request with `progress`.
     ///
     /// # Errors
-    /// 503 if none is free in `timeout`.
+    /// 503 if no permit becomes available within `timeout`.
     pub(super) async fn acquire(
         self: &Arc<RequestLimiter>,
         progress: &Arc<ClientProgress>,

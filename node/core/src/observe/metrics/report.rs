@@ -120,7 +120,7 @@ pub struct ClusterIndicators {
     pub repaired_replicas: u64,
     /// How far this node's clock is from the time of its NTP servers, in seconds, if that is known.
     pub clock_offset_s: Option<f64>,
-    /// Mounts, and nodes that serve REST.
+    /// Number of sessions, which belong to mounts and to nodes that serve the REST API.
     pub sessions: usize,
     /// Files with locks recorded in the cluster.
     pub locked_files: usize,
@@ -330,7 +330,7 @@ pub struct SpaceReport {
 /// The components of a node that have counters of their own.
 #[derive(Clone, Copy)]
 pub struct Sources<'a> {
-    /// The consensus of the node.
+    /// The node's Raft component.
     pub consensus: &'a Consensus,
     /// The chunk store.
     pub content: &'a ContentStore,
@@ -390,7 +390,7 @@ impl MetricsReport {
     }
 }
 
-/// Returns the operations and the HTTP requests.
+/// Returns the report's rows for file operations and for HTTP requests.
 pub(super) fn calls(metrics: &Metrics) -> (Vec<OperationRow>, Vec<HttpRow>) {
     let (_, rates) = metrics.rates();
     let (operation_rates, http_rates) = rates.split_at(Origin::ALL.len() * OperationKind::ALL.len());

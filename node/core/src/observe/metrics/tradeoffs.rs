@@ -399,7 +399,7 @@ fn measured(snapshot: &HistogramSnapshot, what: &str) -> LatencyMeasurement {
     }
 }
 
-/// Applies `change(quantile, ns)` to `figure`.
+/// Derives an estimate from `figure` by applying `change(quantile, ns)` to its median and its 99th percentile.
 fn changed(
     figure: LatencyMeasurement,
     basis: &str,

@@ -1,4 +1,4 @@
-//! Pushes chunks to a peer, and asks it about chunks that another node pushes to it.
+//! Pushes chunks to a peer, and queries it about chunks that another node pushes to it.
 //!
 //! Invariants:
 //! - A chunk is in flight to a peer at most once: a repeated push joins the running transfer.
@@ -214,7 +214,7 @@ impl PeerChunks {
         }
     }
 
-    /// Asks the peer `at` to confirm that chunk `id` is on disk. Returns `None` if the chunk has not arrived. With `wait`, the peer
+    /// Queries whether the peer `at` has chunk `id` on disk. Returns `None` if the chunk has not arrived. With `wait`, the peer
     /// first waits briefly for the chunk.
     ///
     /// # Errors

@@ -23,9 +23,9 @@ const EXCESS_CHUNKS_MAX: usize = 256 << 10;
 /// Chunks deleted in one step, during which queries of held chunks wait.
 const BATCH_CHUNKS: usize = 256;
 const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
-/// Time for which excess chunks are collected, because a new chunk takes a moment to reach its holders.
+/// Delay before each round of deletions, because a new chunk takes a moment to reach its holders.
 const GATHER_MS: u64 = 1_000;
-/// Delay after a round in which a holder did not have all of its chunks.
+/// Delay after a round that left excess replicas behind, for example because an assigned node did not have a chunk yet.
 const RETRY_MS: u64 = 5_000;
 
 /// The known excess chunks.

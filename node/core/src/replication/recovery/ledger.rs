@@ -18,7 +18,7 @@ use quorumfs_metadata::NamedChange;
 pub const MISSING_CHUNKS_MAX: usize = 256 << 10;
 /// Delay after a failed fetch; doubled with each failure.
 const RETRY_MS_MIN: u64 = 1_000;
-/// Maximum delay if a node that may have the chunk did not respond, because it may return at any moment.
+/// Maximum delay if a node that may have the chunk did not respond. It is short, because that node may return at any moment.
 const RETRY_MS_MAX: u64 = 4_000;
 /// Maximum delay if all nodes responded.
 const LOST_RETRY_MS_MAX: u64 = 30_000;
@@ -55,11 +55,11 @@ pub enum WalkReason {
     Start,
     /// The metadata was replaced by a Raft snapshot.
     SnapshotInstalled,
-    /// The queue that notifies recovery of applied entries overflowed.
+    /// The queue that notifies recovery of applied entries overflowed, or the metadata lookup of a new chunk failed.
     EffectsDropped,
-    /// The chunk store lost chunks whose IDs are unknown.
+    /// The chunk store lost chunks whose IDs are unknown, or the metadata lookup of a missing chunk failed.
     ContentLost,
-    /// There were too many missing or excess chunks to track.
+    /// There were too many missing or excess chunks to track, or inline data was stored after its log entry had been applied.
     MoreMissing,
     /// The placement assigns other chunks to this node than before.
     PlacementChanged,
@@ -188,7 +188,7 @@ impl Ledger {
         self.missing.len() - self.nowhere_count
     }
 
-    /// Requests a walk if there is space for chunks that were not tracked.
+    /// Requests a walk to find the untracked missing chunks, once the ledger is at most half full.
     fn walk_if_there_is_space(&mut self) {
         if self.overflow.is_some() && self.obtainable_count() <= MISSING_CHUNKS_MAX / 2 {
             self.request_walk(WalkReason::MoreMissing);

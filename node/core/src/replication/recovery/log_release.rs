@@ -55,7 +55,7 @@ impl Recovery {
     /// Returns the chunks in `ids` that a majority of each active configuration has on disk, without this node.
     async fn held_by_enough_others(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
         let own = self.consensus.id();
-        // Read before the query: a voter that is added meanwhile is asked the next time.
+        // Read before the query: a voter that is added meanwhile is queried in the next round.
         let voter_sets = self.consensus.voter_sets();
         let members = self.consensus.members().into_iter();
         let answers = members

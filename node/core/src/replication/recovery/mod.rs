@@ -68,7 +68,7 @@ pub struct Recovery {
     arrivals: Arrivals,
     pace: Mutex<Pacer>,
     rate: Mutex<RateMeter>,
-    /// Nodes that did not respond; they are asked last for a while.
+    /// Nodes that did not respond; fetches try them last for a while.
     unresponsive: Suspects,
     fetch_wakeup: Notify,
     pass_wakeup: Notify,
@@ -297,7 +297,7 @@ impl Recovery {
         }
     }
 
-    /// Checks the missing chunks, or all referenced chunks if a walk is requested. Blocking.
+    /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested. Blocking.
     fn pass(&self) -> Result<(), Failure> {
         let (began, began_unix_ms) = (Instant::now(), unix_ms());
         if let Err(error) = self.content.check_files() {

@@ -47,7 +47,7 @@ pub struct PassReport {
 pub struct SyncReport {
     /// Whether this request starts a pass.
     pub started: bool,
-    /// Whether a complete pass was running or about to start; this request then has no effect.
+    /// Whether a complete pass was running or about to start; this request then only retries the missing chunks.
     pub already_running: bool,
     /// The scope of the pass.
     pub began: PassKind,

@@ -250,7 +250,7 @@ impl Running {
         Ok(tree)
     }
 
-    /// Copies entries into the directory `to`; adds directories to `left`.
+    /// Copies entries into the directory `to`; adds each subdirectory and its copy to `left`, to be filled later.
     async fn copy_entries(
         &self,
         entries: Vec<DirectoryEntry>,

@@ -60,7 +60,7 @@ impl KnownLocks {
         Ok(KnownLocks { locks, now })
     }
 
-    /// Returns the locks on `path`, and those that cover it.
+    /// Returns the locks on `path`, and the depth-infinity locks on its ancestors.
     fn on<'a>(&'a self, path: &'a [Name]) -> impl Iterator<Item = &'a LockedPath> {
         self.locks.iter().filter(move |locked| {
             locked.path == path || locked.lock.covers_below && path.starts_with(&locked.path)
