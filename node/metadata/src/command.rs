@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::tokens::{Token, TokenId};
 
-/// The content of one log entry.
+/// The payload of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogCommand {
     /// The leader's clock at the time of the proposal.
@@ -43,7 +43,7 @@ pub enum LogBody {
         /// ID of the session.
         session: SessionId,
     },
-    /// Removes the remains of an ended session (a day later). Has no effect on a session that is alive. If more pins
+    /// Removes a session's remaining rows a day after it ended. Has no effect on a live session. If more pins, holds or locks
     /// are left than one step drops, the session stays known and the leader proposes this again.
     ForgetSession {
         /// ID of the session.
@@ -140,7 +140,7 @@ pub enum LogBody {
     /// One step of the recount after a quota was set or removed. The leader repeats it while [`super::View::counts_for_quotas`] is
     /// true.
     CountForQuotas {
-        /// Maximum number of entries of directories that this step examines.
+        /// Maximum number of directory entries that this step examines.
         entries_max: u32,
     },
     /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many.
@@ -198,13 +198,13 @@ pub struct UnlinkedReply {
 /// The result of applying an entry; equal on every node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResult {
-    /// The result of a mutation. A retry returns the stored result.
+    /// The result of a mutation, or of another entry that returns a value or an error. A retried mutation returns the stored result.
     Outcome(Result<Outcome, FsError>),
     /// The session is not, or no longer, known. Nothing was done; whether the mutation was applied before is unknown.
     UnknownSession,
     /// The mutation's sequence number is neither the lane's last nor its next. Nothing was done.
     StaleSequence,
-    /// The result of entries other than mutations, and of entries without a command.
+    /// The entry is not a mutation and has nothing to return, or it has no command.
     Done,
     /// The mutation would replace more extents than one command may. Nothing was done and no result is stored. The leader
     /// defragments the range and proposes the mutation again.
@@ -235,7 +235,7 @@ pub struct Effects {
     pub inline: Vec<InlineChunk>,
     /// Chunks that a file now refers to for the first time, and that should be in the chunk store already.
     pub named: Vec<ChunkId>,
-    /// Chunks that no file refers to any more, and never will again.
+    /// Chunks that no file or snapshot references any more. They can never be referenced again.
     pub dead: Vec<ChunkId>,
     /// The inode changes that sessions can observe. The leader recalls the leases on these inodes.
     pub changed: Vec<ChangedInode>,
@@ -266,7 +266,7 @@ pub struct InlineChunk {
 pub struct Applied {
     /// The result for the proposer.
     pub result: ApplyResult,
-    /// The work for the chunk store.
+    /// The work for the chunk store, and the changes for which leases are recalled.
     pub effects: Effects,
 }
 

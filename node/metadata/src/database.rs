@@ -18,7 +18,7 @@ use super::fault::StorageFault;
 use super::files::{available_bytes, path_beside, remove_leftover, sync_directory_of};
 use super::tables::Table;
 
-/// Suffix of the file to which a plain file is converted.
+/// Suffix of the temporary file used to convert a *plain* database, which is one without checksummed blocks.
 const CONVERSION: &str = "converted";
 
 type Hook = Box<dyn Fn(StorageFault) + Send + Sync>;
@@ -171,7 +171,7 @@ impl Database {
         &self.corruption
     }
 
-    /// Returns the bytes of pages in its cache.
+    /// Returns the number of bytes used by redb's page cache.
     pub(super) fn cached_bytes(&self) -> u64 {
         self.redb.cache_stats().used_bytes() as u64
     }
@@ -261,7 +261,7 @@ fn convert_plain_file(path: &Path, plain: &File, cache_bytes: usize) -> Result<b
         );
         return Ok(false);
     }
-    // Reads the whole file: corrupt rows must not get valid checksums.
+    // Verify the entire file first, so that corrupt rows do not get valid checksums.
     let is_sound = guarded(&CorruptionSignal::default(), || {
         let mut builder = redb::Builder::new();
         let mut database = builder.set_cache_size(cache_bytes).open(path)?;

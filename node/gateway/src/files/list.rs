@@ -45,7 +45,7 @@ pub(super) struct FileEntry {
     size: u64,
     /// The modification time (RFC 3339).
     mtime: String,
-    /// The twelve permission bits of its mode, in octal.
+    /// The twelve permission bits of the mode, in octal.
     mode: String,
     /// The owner's user ID.
     uid: u32,
@@ -63,7 +63,7 @@ pub(super) struct FileEntry {
     path_encoded: Option<String>,
 }
 
-/// Lists files, sorted by their paths.
+/// Lists files, in path order unless `sort` is given.
 ///
 /// There is a next page if and only if the response has a `Link` header with `rel="next"`.
 #[utoipa::path(

@@ -1,6 +1,6 @@
 //! The `Range` header (RFC 9110, section 14): the requested bytes of a file.
 //!
-//! One range is served as 206. Several ranges, other units and values that cannot be parsed are answered with the whole file, as
+//! One range is served as 206. For several ranges, other units or an unparsable value, the response is the entire file, as
 //! the RFC allows.
 //!
 //! No crate is used: `headers` 0.4 treats a suffix longer than the file as unsatisfiable and rejects `BYTES=`, `http-range-header`
@@ -8,7 +8,7 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Selected {
-    /// The whole file: 200.
+    /// The entire file: 200.
     Whole,
     /// The bytes from `start` to `end` (exclusive), never empty: 206.
     Part { start: u64, end: u64 },
@@ -40,7 +40,7 @@ pub(super) fn select(header: &str, size_bytes: u64) -> Selected {
             Selected::Part { start, end }
         }
         (Some(Position::Open), Some(Position::At(0))) => Selected::Unsatisfiable,
-        // A suffix of an empty file is the whole file, which a 206 cannot express.
+        // A suffix of an empty file is the entire file, which a 206 cannot express.
         (Some(Position::Open), Some(Position::At(_))) if size_bytes == 0 => Selected::Whole,
         (Some(Position::Open), Some(Position::At(suffix))) => Selected::Part {
             start: size_bytes.saturating_sub(suffix),

@@ -33,7 +33,7 @@ pub(super) const FILE_MODE: u16 = 0o666;
 pub(super) const DIRECTORY_MODE: u16 = 0o777;
 /// The umask for these modes. It does not apply if the directory has a default ACL.
 pub(super) const UMASK: u16 = 0o022;
-/// Mode bits that are kept from a replaced file: permissions, but not set-id bits, because the content is new.
+/// Mode bits that are kept from a replaced file: only the permissions. Setuid and setgid must not apply to new data.
 const KEPT_MODE_BITS: u16 = 0o777;
 
 /// The maximum number and total size of the extended attributes that are kept from a replaced file.
@@ -288,8 +288,8 @@ impl Upload {
         Ok(found)
     }
 
-    /// Links the file with `link`, and retries while the directories of the path change. `file` is the unnamed file,
-    /// if any.
+    /// Links the file with `link`, and retries if the target has changed concurrently. `file` is the unnamed file,
+    /// if any. Also returns whether the path was created rather than replaced.
     async fn link_with_retry<T, Linking>(
         &self,
         mut target: Target,

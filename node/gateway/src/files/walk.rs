@@ -4,7 +4,7 @@
 //! the smallest entries after the last returned one are kept, up to a bound; when they are used up and there are more,
 //! the directory is read again. A directory of 100,000 entries is read a few times for a page of 10,000.
 //!
-//! The order is that of whole paths as bytes: `a.txt` precedes `a/x`, because `.` is less than `/`. So a directory has
+//! Complete paths are compared bytewise: `a.txt` precedes `a/x`, because `.` is less than `/`. So a directory has
 //! two positions among its siblings: its entry at `name`, and its contents at `name/`.
 //!
 //! Entries that are created or removed during the walk may be listed or not; every other entry is listed exactly once.
@@ -221,7 +221,7 @@ impl<'a, D: Directories> Walk<'a, D> {
                     attributes: item.attributes,
                 }));
             }
-            // Pauses only after the start path, otherwise the next walk would start at the same path.
+            // Pause only beyond the start path; otherwise the next walk would start at the same path and make no progress.
             let progress = path > self.after;
             if progress && Instant::now() >= self.deadline {
                 return Ok(Step::Paused { at: path });

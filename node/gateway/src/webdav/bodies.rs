@@ -4,7 +4,7 @@ use roxmltree::Node;
 
 use super::xml::{BadXml, XmlName, children, document, parse, push_copy, text};
 
-/// The properties that a PROPFIND asks for.
+/// The properties that a PROPFIND requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WantedProperties {
     /// `allprop`: the standard live properties, all dead properties, and those listed in `include`.
@@ -20,7 +20,7 @@ pub enum WantedProperties {
 pub struct PropertyChange {
     /// The name.
     pub name: XmlName,
-    /// The new value; `None` removes it.
+    /// The new value; `None` removes the property.
     pub value: Option<PropertyValue>,
 }
 
@@ -29,11 +29,11 @@ pub struct PropertyChange {
 pub struct PropertyValue {
     /// The complete XML element, as it is stored and returned.
     pub element: String,
-    /// The text.
+    /// The element's text, without markup.
     pub text: String,
 }
 
-/// The lock that a LOCK request asks for.
+/// The lock that a client requests with LOCK.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedLock {
     /// Whether the lock is shared rather than exclusive.

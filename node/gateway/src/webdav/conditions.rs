@@ -75,13 +75,13 @@ impl IfHeader {
         })
     }
 
-    /// Whether a condition is about an entity tag.
+    /// Whether any condition tests an entity tag.
     pub fn has_tags(&self) -> bool {
         let mut conditions = self.lists.iter().flat_map(|list| &list.conditions);
         conditions.any(|condition| matches!(condition.state, State::Tag(_)))
     }
 
-    /// Whether all conditions of one list are met. `has` tells whether a URL has a state.
+    /// Whether all conditions of at least one list are met. `has` returns whether a URL has the given lock token or entity tag.
     pub fn is_met(&self, has: impl Fn(Option<&str>, &State) -> bool) -> bool {
         self.lists.iter().any(|list| {
             let is_met =
@@ -91,7 +91,7 @@ impl IfHeader {
     }
 }
 
-/// Parses conditions up to the closing parenthesis; returns what is after it.
+/// Parses conditions up to the closing parenthesis. Also returns the remaining text.
 fn conditions(text: &str) -> Result<(Vec<Condition>, &str), BadIf> {
     let mut found = Vec::new();
     let mut rest = text.trim_start();

@@ -21,7 +21,7 @@ impl Properties {
         push_element(self.group(status), name, content);
     }
 
-    /// Adds a property that is a whole element already.
+    /// Adds a property that is already a complete XML element.
     pub fn add_element(&mut self, status: u16, element: &str) {
         self.group(status).push_str(element);
     }

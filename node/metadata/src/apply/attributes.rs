@@ -14,7 +14,7 @@ use super::transaction::Transaction;
 
 /// Maximum number of extended attributes of an inode. A command may have to read all their names.
 const XATTRS_MAX: u32 = 1024;
-/// File capabilities (capabilities(7)); the kernel asks for them before it executes a file.
+/// File capabilities (capabilities(7)); the kernel reads them before it executes a file.
 const CAPABILITY: &[u8] = b"security.capability";
 
 impl Transaction<'_> {

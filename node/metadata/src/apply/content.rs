@@ -127,7 +127,7 @@ impl Transaction<'_> {
     }
 
     /// Removes the extents that begin in `from..to`, at most `max`; parts beyond `to` stay. Returns how many were removed,
-    /// and the offset of the next one.
+    /// and the offset of the first extent that is left in the range.
     fn remove_extents(
         &mut self,
         inode: InodeNumber,

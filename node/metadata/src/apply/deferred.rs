@@ -64,7 +64,7 @@ impl Transaction<'_> {
         }
         let now = self.now;
         self.now = deferred.at.min(now);
-        // A creation takes its inode number from here.
+        // `make_inode` takes the number of a new inode from this field.
         self.deferred = Some(deferred);
         let result = self.operate(operation);
         self.deferred = None;
@@ -93,7 +93,7 @@ impl Transaction<'_> {
             ..
         } = self.inode(seen.inode)?.attributes;
         let loaded = self.load(seen.inode)?;
-        // A mount can predict a directory's version, but not a file's, which depends on how many writes its data takes.
+        // A mount can predict a directory's version, but not a file's, which depends on how many writes commit its data.
         let version = if kind == FileKind::Directory {
             content_version
         } else {
@@ -144,7 +144,7 @@ impl Transaction<'_> {
     /// Asserts that every linked inode that `command` has used is in `recalled`. Otherwise another session could still have
     /// deferred changes to that inode.
     pub(super) fn assert_recalled(&self, command: &Command, recalled: &[InodeNumber]) {
-        // Locks and times of access are never deferred, and setting a quota recalls every lease. A release frees the inodes below a
+        // Locks and access times are never deferred, and setting a quota recalls every lease. A release frees the inodes below a
         // removed tree, whose removal has recalled every lease.
         let is_exempt = |operation: &Operation| {
             matches!(

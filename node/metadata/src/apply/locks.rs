@@ -271,7 +271,7 @@ fn sessions(file: &FileLocks) -> BTreeSet<SessionId> {
     held.chain(file.decider).chain(waiting(file)).collect()
 }
 
-/// Returns the sessions that want a lock.
+/// Returns the sessions that have a queued lock request.
 fn waiting(file: &FileLocks) -> BTreeSet<SessionId> {
     file.queue.iter().map(|queued| queued.lock.session).collect()
 }

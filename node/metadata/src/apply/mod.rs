@@ -47,7 +47,7 @@ pub(super) use writer::RowWriter;
 enum Decision {
     /// The mutation has a final result.
     Made(Result<Outcome, FsError>, Effects),
-    /// The mutation is not decided: [`ApplyResult::TooFragmented`].
+    /// The mutation was rolled back, and no result is stored: [`ApplyResult::TooFragmented`].
     TooFragmented(TooFragmented),
 }
 

@@ -177,7 +177,7 @@ impl Transaction<'_> {
         Ok(!orphan.waiting_for.is_empty())
     }
 
-    /// Frees everything that belongs to an orphan, and the inode last.
+    /// Frees the rows of an unlinked inode within this command's budget, and the inode itself once no other rows are left.
     fn free_inode(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         if !self.free_all_extents(inode)? {
             return Ok(());
@@ -228,7 +228,7 @@ impl Transaction<'_> {
         if self.inode(inode)?.attributes.allocated_bytes == 0 {
             return Ok(true);
         }
-        // A write has added extents below the cursor since.
+        // A write has added extents below the cursor since an earlier step, so start over.
         self.inode_mut(inode)?.trim_cursor = 0;
         Ok(false)
     }
@@ -267,7 +267,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Writes the relation in both directions.
+    /// Writes an orphan and its pins, and marks the inode as reclaimable if no session pins it.
     fn put_orphan(&mut self, inode: InodeNumber, orphan: &OrphanRecord) {
         for session in &orphan.waiting_for {
             self.writer.put::<Pins>(&(*session, inode), &());

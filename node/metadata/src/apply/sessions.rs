@@ -93,7 +93,7 @@ impl RowWriter {
             let (pins, _) = self.drop_pins(session, COMMAND_FREED_EXTENTS_MAX)?;
             let (holds, _) = self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?;
             let (locks, _) = self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?;
-            // Below level 3, pins that exceed one step are found by `View::reclaimable`.
+            // Below level 3, `View::reclaimable` finds the pins that one step could not drop.
             if [pins, holds, locks].contains(&Left::Some) && self.summary.feature_level >= level::BOUNDED_WORK
             {
                 self.put::<Departed>(&session, &());
@@ -140,7 +140,7 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Drops at most `max` pins of this session. Returns whether some are left and how many were dropped.
+    /// Drops at most `max` pins of this session. Returns whether any may be left, and how many were dropped.
     pub(super) fn drop_pins(&mut self, session: SessionId, max: u32) -> Result<(Left, u32), StorageFault> {
         let prefix = KeyRange::prefix(&session.0.to_be_bytes());
         let pins = self.collect::<Pins>(prefix, max as usize)?;
@@ -162,7 +162,7 @@ impl RowWriter {
     }
 }
 
-/// Whether a step left work for a later one.
+/// Whether a step may have left work for a later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Left {
     None,

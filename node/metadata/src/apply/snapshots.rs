@@ -1,4 +1,4 @@
-//! Creates and deletes snapshots, which takes constant work, and prunes the history that they no longer need.
+//! Creates and deletes snapshots, which writes a constant number of rows, and prunes the history that they no longer need.
 
 use bytes::Bytes;
 use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind};

@@ -18,7 +18,7 @@ impl RowWriter {
         id: TokenId,
         token: Option<&Token>,
     ) -> Result<ApplyResult, StorageFault> {
-        // Below this level some nodes might not know the table.
+        // Below this level some nodes may not support tokens, so all nodes ignore the entry.
         if self.summary.feature_level < level::TOKENS {
             return Ok(ApplyResult::Done);
         }

@@ -33,7 +33,7 @@ pub(super) struct Loaded {
     state: LoadedState,
     /// Its ctime before the mutation.
     ctime_before: Timestamp,
-    /// The version of its content before the mutation.
+    /// Its content version before the mutation.
     pub(super) version_before: u64,
     /// Its quota usage before the mutation.
     pub(super) counted_before: Option<Counted>,
@@ -110,7 +110,7 @@ pub(super) struct Transaction<'w> {
     results: Vec<OperationResult>,
     /// Set if the previous operation marked the next one as deferred.
     pub(super) deferred: Option<Deferred>,
-    /// Whether applications have already seen the effect of an operation, so that it is too late to reject it.
+    /// Whether applications have already seen the effect of an operation, so that inode quotas and reserved names must not reject it.
     pub(super) has_deferred: bool,
     /// Whether the command's growth was granted with write leases, so that quotas do not reject it.
     pub(super) is_within_allowance: bool,
@@ -245,7 +245,7 @@ impl<'w> Transaction<'w> {
             self.add_reference(&saved);
         }
         for (chunk, change) in std::mem::take(&mut self.references) {
-            // An extent that has moved to the history changes no count.
+            // Skip chunks whose reference count is unchanged, for example because an extent only moved to the history.
             if change != 0 || self.fresh.contains_key(&chunk) {
                 self.count(chunk, change, &mut effects)?;
             }
@@ -393,7 +393,7 @@ impl<'w> Transaction<'w> {
         }
     }
 
-    /// Returns the inode for reading; it counts as touched.
+    /// Returns the inode for reading. It counts as touched, so the outcome includes its attributes.
     ///
     /// # Errors
     /// [`FsError::Stale`] if the inode does not exist.
@@ -401,14 +401,14 @@ impl<'w> Transaction<'w> {
         self.load(inode).map(|loaded| &loaded.record)
     }
 
-    /// Returns the inode for changes.
+    /// Returns the inode for modification, without updating its ctime.
     pub(super) fn inode_mut(&mut self, inode: InodeNumber) -> Result<&mut InodeRecord, Failure> {
         let loaded = self.load(inode)?;
         loaded.state = LoadedState::Changed;
         Ok(&mut loaded.record)
     }
 
-    /// Returns the inode's attributes for changes, with the new ctime.
+    /// Updates the inode's ctime, and returns its attributes for modification.
     pub(super) fn change(&mut self, inode: InodeNumber) -> Result<&mut Attributes, Failure> {
         let now = self.now;
         let loaded = self.load(inode)?;
@@ -452,7 +452,7 @@ impl<'w> Transaction<'w> {
         self.inodes.insert(inode, loaded);
     }
 
-    /// Removes the inode. It must be loaded, and no rows may belong to it.
+    /// Removes the inode. The caller must already have removed all other rows that belong to it.
     pub(super) fn drop_inode(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         self.load(inode)?.state = LoadedState::Gone;
         self.writer.summary.inode_count -= 1;

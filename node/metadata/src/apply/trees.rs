@@ -3,7 +3,7 @@
 //! Removing a tree only unlinks its top directory. [`super::LogBody::Reclaim`] then frees the rest in bounded steps, by unlinking
 //! the entries of each unlinked directory. A file that is open or has a hard link outside the tree therefore survives.
 //!
-//! Until a subdirectory is reached, processes inside it can still create entries. These are removed like the others.
+//! Until these steps reach a subdirectory, processes inside it can still create entries. These are removed like the others.
 //!
 //! Invariant: every non-empty directory without a name is in `Reclaimable`, unless it is detached and its session still holds it.
 

@@ -196,7 +196,7 @@ impl RowWriter {
         *from = inode.min(*from);
     }
 
-    /// Drops at most `max` holds.
+    /// Drops at most `max` holds of this session. Returns whether any may be left, and how many were dropped.
     pub(super) fn drop_holds(&mut self, session: SessionId, max: u32) -> Result<(Left, u32), StorageFault> {
         let prefix = KeyRange::prefix(&session.0.to_be_bytes());
         let holds = self.collect::<Holds>(prefix, max as usize)?;
@@ -207,7 +207,7 @@ impl RowWriter {
         Ok((Left::after(dropped, max), dropped))
     }
 
-    /// Continues to drop the holds and locks of ended sessions; returns the remaining budget of work.
+    /// Continues to drop the pins, holds and locks of ended sessions; returns the remaining budget of work.
     fn drop_departed(&mut self, mut work_left: u32) -> Result<u32, StorageFault> {
         while work_left > 0 {
             let Some((session, ())) = self

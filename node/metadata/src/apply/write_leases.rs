@@ -2,7 +2,8 @@
 //!
 //! The leader alone decides who holds a lease; no operation is rejected because of this record.
 //!
-//! Invariant: every write lease that a mount can use is recorded. The record may have more, until the leader trims it.
+//! Invariant: every write lease that a mount can use is recorded. Leases that have ended may stay recorded until the leader trims
+//! the record.
 
 use quorumfs_proto::{FileKind, InodeNumber, Outcome, SessionId};
 

@@ -136,7 +136,7 @@ impl RowWriter {
     }
 }
 
-/// Returns a result without effects on the chunk store.
+/// Returns a result without side effects on the chunk store or on leases.
 pub(in crate::apply) fn without_effects(result: ApplyResult) -> Applied {
     Applied {
         result,

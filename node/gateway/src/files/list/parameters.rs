@@ -61,13 +61,13 @@ pub(super) struct ListParameters {
     pub(super) prefix: ListPrefix,
     /// The prefix as given, for the link to the next page.
     prefix_bytes: Vec<u8>,
-    /// Whether `dir` named the directory, so that it must exist.
+    /// Whether a missing directory is an error, which is the case if it was given with `dir`.
     pub(super) must_exist: bool,
     pub(super) after: Vec<u8>,
     pub(super) offset: usize,
     pub(super) limit: usize,
     pub(super) depth: Depth,
-    /// Only for a single directory; otherwise the order is that of the paths.
+    /// The sort order, allowed only when listing a single directory; `None` means path order.
     pub(super) sort: Option<Sort>,
     glob: Option<Pattern>,
     ignores_case: bool,

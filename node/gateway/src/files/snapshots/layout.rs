@@ -63,7 +63,8 @@ impl Layout {
         self.sent.iter().map(|range| range.end - range.start).sum()
     }
 
-    /// Adds the beginning of `extent`; `before` is the first extent of the earlier version from there on. Returns the offset reached.
+    /// Adds `extent` up to the next extent boundary in either version, and returns the offset reached. `before` is the earlier
+    /// version's first extent at or after the start of `extent`.
     fn add(&mut self, extent: Extent, before: Option<Extent>, size: u64) -> u64 {
         let (start, end) = (extent.file_offset, extent.file_end());
         let (end, is_same) = match before {

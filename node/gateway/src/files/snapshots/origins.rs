@@ -32,7 +32,7 @@ pub(super) struct Origins {
     directories: Vec<(Vec<u8>, InodeNumber)>,
 }
 
-/// Whether `file` is worth a place in a table that has `count` entries.
+/// Whether `file` is large enough to be added to a table that already has `count` entries.
 fn is_worthwhile(file: &Attributes, count: usize) -> bool {
     let count_max = if file.size >= LARGE_BYTES {
         ENTRIES_MAX
@@ -69,7 +69,7 @@ impl Origins {
         }
     }
 
-    /// Returns the earlier versions of the files `sought`, by their present inode numbers.
+    /// Returns the earlier versions of the files `sought`, keyed by their inode numbers in the live filesystem.
     pub(super) async fn find(
         mut self,
         access: &Access,

@@ -105,7 +105,7 @@ impl Preview {
     }
 }
 
-/// Returns the names below `pair`, if the snapshot has a directory there.
+/// Returns the paired entries inside `pair`, if it is a directory in the snapshot.
 fn below(pair: &Pair) -> Option<Pairs> {
     let wanted = pair
         .wanted

@@ -37,7 +37,7 @@ pub(super) struct Directory {
     pub(super) present: Option<Attributes>,
 }
 
-/// The next command for one directory, and the directories found in it.
+/// The next command for one directory, and the subdirectories that remain to be restored.
 #[derive(Default)]
 struct Batch {
     operations: Vec<Operation>,

@@ -39,7 +39,7 @@ pub(in crate::files) struct RestoreRequest {
     snapshot: Option<String>,
     /// Selects the newest snapshot taken at or before this time (RFC 3339).
     at: Option<String>,
-    /// A new destination path from the root, inside an existing directory. By default, the path is restored in place.
+    /// A new destination path from the root. Its parent must exist now or in the snapshot. By default, the path is restored in place.
     to: Option<String>,
     /// The number of components before `.snapshots` in the path at which the version was found. This identifies the version if
     /// directories have been renamed.

@@ -134,7 +134,7 @@ struct Sender {
     /// old paths are known.
     last: Vec<(Vec<u8>, Attributes)>,
     lists: u64,
-    /// Only in format 2.
+    /// The state of rename detection; present only in format 2.
     origins: Option<Origins>,
 }
 
