@@ -80,8 +80,8 @@ const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(250);
 /// The node cannot continue, but can start again in the same process, without a service manager.
 #[derive(Debug, thiserror::Error)]
 pub enum StartAgain {
-    /// The node's Raft state is lost or its metadata is wrong. The node quarantines both, keeps its chunks, and rejoins as a new
-    /// incarnation.
+    /// The node's Raft state is lost or its metadata is wrong. The node quarantines its log and metadata, keeps its chunks, and
+    /// rejoins as a new incarnation.
     #[error(transparent)]
     AsNew(#[from] StateDiscarded),
     /// The node restarts unchanged: either its disk is intact, or it cannot be rebuilt because other nodes have failed too.

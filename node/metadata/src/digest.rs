@@ -1,6 +1,6 @@
 //! The digest of the metadata, which audits compare between nodes.
 //!
-//! The digest depends only on the content of the records, and not on their stored layout or on whether they have been flushed. Each
+//! The digest depends only on the values in the records, and not on their stored layout or on whether they have been flushed. Each
 //! record is hashed in the layout that the current feature level writes. Every member knows that layout, so old and new versions
 //! agree during a rolling upgrade. Only the counters of `meta` are included, because that table also holds consensus data.
 
@@ -13,7 +13,7 @@ use super::overlay::parse_key;
 use super::tables::{History, InodeRecord, Record as _, Table, decode};
 use super::view::View;
 
-/// Rows between two pauses.
+/// The number of rows that are hashed between two calls of `pause`.
 const PAUSE_ROWS: u64 = 2_000;
 
 impl View {

@@ -11,12 +11,12 @@ pub enum StorageFault {
     /// The database failed.
     #[error("metadata database: {0}")]
     Database(Box<redb::Error>),
-    /// A file operation beside the database failed.
+    /// A file operation outside redb failed.
     #[error("cannot {doing}: {error}")]
     Io {
         /// The action that failed.
         doing: &'static str,
-        /// The error of the system.
+        /// The operating system's error.
         error: std::io::Error,
     },
     /// A row is corrupt, or has an unsupported layout version.
@@ -63,7 +63,7 @@ pub enum StorageFault {
         "a metadata flush may need {needed_bytes} bytes, but only {available_bytes} are free; free up disk space"
     )]
     NoSpace {
-        /// An upper bound of what the flush writes.
+        /// An upper bound on the bytes that the flush writes.
         needed_bytes: u64,
         /// The free space of the disk.
         available_bytes: u64,

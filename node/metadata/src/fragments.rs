@@ -34,7 +34,7 @@ const RUN_EXTENTS_MIN: usize = if cfg!(test) { 2 } else { 32 };
 /// Neighbouring extents that fit one chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The extents with content, by offset.
+    /// The extents that hold data, sorted by offset.
     pub extents: Vec<Extent>,
     /// The number of extents, including those that only reserve space.
     pub replaced: u32,
@@ -68,9 +68,9 @@ pub enum RunTerms {
 /// The result of one search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Runs {
-    /// The runs by offset; they do not touch each other.
+    /// The runs, sorted by offset. They may be adjacent, but never overlap.
     pub runs: Vec<Run>,
-    /// The file's content version at that moment.
+    /// The file's content version at the time of the search.
     pub content_version: u64,
     /// Where the next search starts; `None` if the end of the range was reached.
     pub goes_on_at: Option<u64>,
@@ -93,8 +93,8 @@ impl View {
         Ok(rows.take(max).collect::<Result<Vec<_>, _>>()?)
     }
 
-    /// Returns the content versions that only the snapshots of the last hour contain. Newer data can be rewritten without using
-    /// extra space. Older data is rewritten once, instead of once per snapshot.
+    /// Returns the file's content versions that only the snapshots of the last hour contain. Newer data can be rewritten without
+    /// using extra space. Older data is rewritten once, instead of once per snapshot.
     fn recent_versions(&self, inode: InodeNumber) -> Result<Range<u64>, Failure> {
         let after = |snapshot: Option<&Snapshot>| -> Result<u64, Failure> {
             let then =

@@ -7,10 +7,10 @@ use super::fault::StorageFault;
 /// Maximum number of path locks. Acquiring a lock scans all of them to delete those that have ended.
 pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 
-/// Maximum number of tokens: a command that sets one reads the keys of all.
+/// Maximum number of tokens. It is limited because a command that sets a token reads the keys of all tokens.
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 
-/// Maximum number of quotas: all are in memory.
+/// Maximum number of quotas. It is limited because all quotas are kept in memory.
 pub(super) const QUOTAS_MAX: usize = if cfg!(test) { 4 } else { 10_000 };
 
 /// Maximum number of extents, pins or extended attributes that one command may free beyond those it overwrites, which is a few

@@ -25,7 +25,7 @@ impl MarkTable {
         }
     }
 
-    /// Records that the session has replied up to `mark`.
+    /// Records that the session has reported the unlinked inodes that it holds, up to the log index `mark`.
     pub(super) fn set(&mut self, session: SessionId, mark: u64) {
         self.unmarked.remove(&session);
         if let Some(before) = self.by_session.insert(session, mark) {

@@ -22,7 +22,7 @@ const DEPTH_MAX: usize = 2048;
 pub struct NamedFile {
     /// Inode number of the file.
     pub inode: InodeNumber,
-    /// One of its paths from the root, names joined by `/`; `None` if it has none, or none was found within the bound.
+    /// One of its paths from the root, names joined by `/`; `None` if it has none, or none was found within the budget.
     pub path: Option<Vec<u8>>,
 }
 
@@ -31,7 +31,7 @@ pub struct NamedFile {
 pub struct ChunkFiles {
     /// The files, by inode number.
     pub files: Vec<NamedFile>,
-    /// Whether all files were found; otherwise a bound was reached.
+    /// Whether all files were found; false if the search reached its limit on files or rows.
     pub complete: bool,
 }
 

@@ -1,11 +1,11 @@
 //! Options of a metadata store.
 
-/// Default bound of the active overlay: its flush takes about a second.
+/// The default size limit of the active overlay. Flushing an overlay of this size takes about a second.
 const OVERLAY_BYTES_MAX: u64 = 64 << 20;
 /// The default size of redb's page cache. The kernel also caches the file, so a miss usually costs only two cached reads and a
 /// checksum.
 const CACHE_BYTES: usize = 96 << 20;
-/// Upper bound of what the database's own metadata adds to a flush.
+/// An upper bound on the bytes that the database's own metadata adds to a flush.
 pub(super) const FLUSH_MARGIN_BYTES: u64 = 4 << 20;
 
 /// Options of a metadata store.

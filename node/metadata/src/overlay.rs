@@ -45,7 +45,7 @@ impl Overlay {
         self.maps.iter().all(OrdMap::is_empty)
     }
 
-    /// Returns the approximate memory of the overlay.
+    /// Returns the approximate memory use of the overlay, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -345,7 +345,7 @@ type OverlayIterator<'a> = RangedIter<'a, RowKey, Cell, DefaultSharedPtr>;
 type BaseIterator<'a> = redb::Range<'a, &'static [u8], &'static [u8]>;
 type BaseRow<'a> = (AccessGuard<'a, &'static [u8]>, AccessGuard<'a, &'static [u8]>);
 
-/// An iterator over an overlay's rows of a range, with the next row at hand.
+/// An iterator over an overlay's rows of a range, which reads one row ahead.
 struct OverlayRows<'a> {
     rows: OverlayIterator<'a>,
     head: Option<(&'a RowKey, &'a Cell)>,

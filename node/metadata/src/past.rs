@@ -122,7 +122,7 @@ impl Layers {
     /// Returns an inode's record. In a snapshot, its inode numbers are translated to those of the snapshot.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if there is none.
+    /// [`FsError::Stale`] if the inode does not exist.
     pub(super) fn inode_at(
         &self,
         moment: Option<Moment>,

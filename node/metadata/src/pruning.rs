@@ -47,7 +47,7 @@ impl RowHistory {
             let after = at
                 .checked_sub(1)
                 .map_or(SnapshotId(0), |before| self.entries[before].0);
-            // Older snapshots know fewer inodes, so they show nothing that this one does not.
+            // Check only the newest snapshot that reads the entry. An inode that is too new for it is too new for older ones.
             let Some(moment) = summary.newest_between(after, entry.0).map(Moment::of) else {
                 garbage.push(entry);
                 continue;

@@ -9,7 +9,7 @@ const SHORT_QUERY_ROWS_MAX: u64 = 256;
 
 impl View {
     /// Whether [`View::answer`] may read more than a few hundred rows for `query`, so that it must run on a thread that
-    /// may block: a megabyte of a directory takes 40 ms.
+    /// may block. Reading a megabyte of directory entries takes 40 ms.
     pub fn is_long(&self, query: &Query) -> bool {
         let attributes = |inode| self.attributes(inode).ok();
         match query {

@@ -23,7 +23,7 @@ const LIST: NewInode = NewInode {
     gid: 0,
 };
 
-/// Whether `inode` is a directory `.snapshots`.
+/// Whether `inode` is a virtual `.snapshots` directory.
 pub(super) fn is_list(inode: InodeNumber) -> bool {
     inode.snapshot() == Some(SnapshotId::LIST)
 }

@@ -15,8 +15,8 @@ pub(super) struct StoreState {
     /// The position of the frozen overlay, if there is one.
     pub(super) frozen_position: Position,
     pub(super) durable_position: Position,
-    /// Counts calls of [`MetadataStore::freeze`](crate::MetadataStore::freeze), so that a batch detects one since its
-    /// beginning.
+    /// Counts calls of [`MetadataStore::freeze`](crate::MetadataStore::freeze) that froze an overlay, and Raft snapshot
+    /// installations. A batch uses the count to detect that the active overlay was replaced after the batch began.
     pub(super) freezes: u64,
 }
 

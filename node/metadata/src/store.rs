@@ -45,7 +45,7 @@ pub struct MetadataStore {
     options: MetadataOptions,
     state: Mutex<StoreState>,
     flushing: Mutex<()>,
-    /// Number for the next file name of an installation.
+    /// The number in the file name of the next Raft snapshot that is received.
     installations: AtomicU64,
     corruption: CorruptionSignal,
 }
@@ -151,7 +151,7 @@ impl MetadataStore {
         }
     }
 
-    /// Returns the approximate bytes of the active overlay. A frozen one of at most the same size may exist too.
+    /// Returns the approximate size of the active overlay, in bytes. The frozen overlay, if any, is not included.
     pub fn overlay_bytes(&self) -> u64 {
         self.state.lock().layers.active.bytes()
     }
@@ -185,7 +185,7 @@ impl MetadataStore {
         Some(state.frozen_position.clone())
     }
 
-    /// Commits the frozen overlay, if there is one, and returns the durable position. Blocks until the disk is done.
+    /// Commits the frozen overlay, if there is one, and returns the durable position. Blocks until the commit is durable.
     ///
     /// # Errors
     /// [`StorageFault::NoSpace`] if the disk has too little space; nothing was written then. Any other fault is fatal.
@@ -244,7 +244,7 @@ impl MetadataStore {
         self.state.lock().layers.base.clone()
     }
 
-    /// Begins to receive a snapshot into a new file beside the database.
+    /// Begins to receive a Raft snapshot into a new file beside the database.
     pub fn begin_install(&self) -> Result<Installation, StorageFault> {
         let number = self.installations.fetch_add(1, Ordering::Relaxed);
         let purpose = format!("{INSTALLATION}{number}");
@@ -290,7 +290,7 @@ impl MetadataStore {
             std::mem::replace(&mut state.layers.active, writer.layers.active)
         } else {
             // The rows that existed when the batch began are in the frozen overlay (or the database) by now: only the
-            // rows that the batch wrote belong into the new active overlay.
+            // rows that the batch wrote belong in the new active overlay.
             let mut active = Overlay::clone(&state.layers.active);
             for change in &writer.undo_log {
                 if let Some(cell) = writer.layers.active.get(change.table, &change.key) {

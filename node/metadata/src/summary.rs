@@ -29,7 +29,7 @@ pub struct Position {
 /// chunks in one view can derive the totals for any later view of the same generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NamedChange {
-    /// Number of replacements by a snapshot.
+    /// The number of Raft snapshots installed since the store was opened.
     pub generation: u64,
     /// Change of the number of chunks.
     pub chunks: i64,

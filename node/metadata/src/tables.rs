@@ -330,7 +330,7 @@ impl DirentKey {
     }
 }
 
-/// The content of files: (inode, offset). Rows of one inode never overlap.
+/// The extents of files: (inode, offset). Rows of one inode never overlap.
 pub(super) struct Extents;
 
 impl Rows for Extents {
@@ -376,7 +376,7 @@ rows_by_number!(
     u64
 );
 rows_by_number!(
-    /// Ended sessions with more pins or holds than one step drops.
+    /// Ended sessions with more pins or holds than a single command can release.
     Departed,
     SessionId,
     ()

@@ -189,7 +189,7 @@ impl View {
         self.summary.silences.get(&session).copied().unwrap_or(0)
     }
 
-    /// Returns the silences of all sessions, in milliseconds.
+    /// Returns the sessions that were silent at the leader's last check, each with the duration in milliseconds.
     pub fn silences(&self) -> imbl::OrdMap<SessionId, u64> {
         self.summary.silences.clone()
     }

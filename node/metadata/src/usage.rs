@@ -11,7 +11,7 @@ use super::overlay::{Direction, KeyRange};
 use super::tables::Dirents;
 use super::view::View;
 
-/// Trees with fewer entries are counted in a few milliseconds, and not remembered.
+/// Trees with fewer entries are counted in a few milliseconds, so their totals are not cached.
 const REMEMBERED_ENTRIES_MIN: u64 = 1000;
 
 /// The totals of a directory tree.
@@ -21,7 +21,7 @@ pub struct Usage {
     pub bytes: u64,
     /// The number of entries that are not directories.
     pub files: u64,
-    /// Directories.
+    /// The number of directories.
     pub directories: u64,
 }
 
@@ -37,7 +37,7 @@ impl Usage {
 #[derive(Debug, Default)]
 pub struct CountedTrees(HashMap<InodeNumber, Usage>);
 
-/// A directory whose files are counted, and whose subdirectories are not yet.
+/// A directory whose own entries have been counted, with the subdirectories that remain to be visited.
 struct Visit {
     directory: InodeNumber,
     usage: Usage,

@@ -127,7 +127,7 @@ impl View {
     }
 
     /// Returns entries after a cookie, about `bytes_max` bytes of them and at least one. Entries with equal cookies
-    /// come together.
+    /// are never split across pages.
     pub fn read_directory(
         &self,
         directory: InodeNumber,
@@ -372,7 +372,7 @@ impl View {
         self.summary.last_stamp
     }
 
-    /// Returns the feature level: it determines what `apply` does and is raised once all members know it.
+    /// Returns the feature level: it determines what `apply` does and is raised once all members support it.
     pub fn feature_level(&self) -> u32 {
         self.summary.feature_level
     }
@@ -433,7 +433,7 @@ impl View {
         }
     }
 
-    /// Returns the attributes of an inode that an entry refers to, so it must exist.
+    /// Returns the attributes of an inode that a directory entry references. A missing inode is a storage fault.
     pub(super) fn named(&self, inode: InodeNumber) -> Result<Attributes, Failure> {
         match Failure::split(self.inode(inode))? {
             Ok(record) => Ok(record.reply()),

@@ -24,7 +24,8 @@ impl Layers {
 }
 
 impl View {
-    /// Returns the recorded write leases, oldest first. If several sessions are recorded for an inode, only the last can hold it.
+    /// Returns the recorded write leases, oldest first. If several sessions are recorded for an inode, only the last can hold its
+    /// lease.
     pub fn write_leases(&self) -> Result<Vec<RecordedLeases>, StorageFault> {
         let rows = self.layers.scan_all::<WriteLeases>()?;
         let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
@@ -42,7 +43,7 @@ impl View {
             .unwrap_or_default())
     }
 
-    /// Returns the current tenure of a live session.
+    /// Returns the current tenure of a live session: its ID and the number of times that it was evicted.
     pub fn tenure(&self, session: SessionId) -> Result<Tenure, StorageFault> {
         self.layers.tenure(session)
     }

@@ -31,7 +31,7 @@ use quorumfs_node_gateway::connections::{self, Limits, Tls};
 use quorumfs_node_gateway::files::{self, ClientHandle, RestState};
 use quorumfs_runtime::tls::Certificates;
 
-/// Flow-control windows of the service: with the defaults, 1 MiB messages reach half the throughput (measured). A client's stream
+/// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput (measured). A client's stream
 /// of chunks may fill its window regardless of other load, so the window is no larger than necessary.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;

@@ -35,7 +35,7 @@ pub fn start_client(
     });
 }
 
-/// Opens the session through which REST reads and writes, trying until there is a leader.
+/// Opens the session through which the HTTP API reads and writes files, retrying until there is a leader.
 async fn open_client(
     config: Config,
     tls: Option<Arc<Certificates>>,

@@ -76,7 +76,7 @@ impl InodeRecord {
         }
     }
 
-    /// Whether a truncation has cut off the extent at `offset`.
+    /// Whether the extent at `offset` was truncated and is only waiting to be freed.
     pub(crate) fn is_cut_off(&self, offset: u64, extent: &ExtentRecord) -> bool {
         self.cuts
             .iter()
@@ -146,9 +146,9 @@ pub struct ChunkRecord {
 pub struct SessionRecord {
     /// Human-readable description: host, process, mount point.
     pub description: String,
-    /// Time of opening.
+    /// The time at which the session was opened.
     pub opened: Timestamp,
-    /// Time of the end, if it has ended.
+    /// The time at which the session ended; `None` while it is live.
     pub ended: Option<Timestamp>,
     /// Chunks of this session with smaller counters are dead unless a file refers to them.
     pub chunk_low_water: u64,
@@ -166,7 +166,7 @@ pub(crate) struct LaneRecord {
 pub(crate) struct OrphanRecord {
     /// Sessions that may have it open.
     pub(crate) waiting_for: Vec<SessionId>,
-    /// For an inode that never had a name, the session that created it and may name it.
+    /// For an inode that never had a name, the session that created it and may link it into a directory.
     pub(crate) maker: Option<SessionId>,
 }
 
@@ -175,7 +175,7 @@ pub(crate) struct OrphanRecord {
 pub(crate) struct UnlinkedRecord {
     /// The log index at which the last name was removed, or at which the inode was created without one.
     pub(crate) since: u64,
-    /// For an inode that never had a name, the session that created it and may name it.
+    /// For an inode that never had a name, the session that created it and may link it into a directory.
     pub(crate) maker: Option<SessionId>,
     /// Number of sessions that hold it.
     pub(crate) holds: u32,

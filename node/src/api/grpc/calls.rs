@@ -16,7 +16,7 @@ use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::metrics::CountedCommand;
 use quorumfs_node_core::observe::metrics::kinds::{OperationKind, Origin};
 
-/// Maximum number of unlinked inodes that a session is asked about in one response.
+/// Maximum number of unlinked inodes that a session is queried about in one response.
 const UNLINKED_ASKED_MAX: usize = 2048;
 
 /// Executes a call that arrived on `stream`, and records its metrics.
@@ -330,7 +330,7 @@ async fn open_session(
     Ok(reply)
 }
 
-/// Records a keep-alive and returns the session's state. If there are at least `asked_min` unlinked inodes to ask the session
+/// Records a keep-alive and returns the session's state. If there are at least `asked_min` unlinked inodes to query the session
 /// about, adds them to `response`.
 async fn keep_alive(
     parts: &Components,
@@ -350,7 +350,7 @@ async fn keep_alive(
     Ok(ClientResponse::Session(state))
 }
 
-/// Returns the state of a session and the unlinked inodes to ask it about, or `None` if the session has ended.
+/// Returns the state of a session and the unlinked inodes to query it about, or `None` if the session has ended.
 fn session_state(
     parts: &Components,
     session: SessionId,

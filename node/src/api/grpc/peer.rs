@@ -77,7 +77,7 @@ impl PeerService {
 }
 
 impl PeerService {
-    /// Returns why the state of this node cannot be trusted; empty if it can.
+    /// Returns the reason why this node's state cannot be trusted, or an empty string if there is none.
     fn trouble(&self) -> String {
         let of_consensus = || {
             self.node

@@ -149,7 +149,7 @@ pub struct StatusReport {
     sessions: Option<usize>,
     /// The clock of this node.
     clock: Option<ClockReport>,
-    /// The session that serves requests about files.
+    /// The node's own client session, which serves the file API.
     #[schema(required)]
     client: Option<StatusClient>,
     /// A warning if HTTP requests need no token because the cluster predates tokens; null otherwise.

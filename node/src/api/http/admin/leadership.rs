@@ -47,8 +47,8 @@ pub(super) fn routes() -> Router<Arc<Node>> {
 
 /// Transfers leadership to another voter.
 ///
-/// The new leader makes no automatic transfer for priority or latency for one hour. Naming the current leader succeeds, and
-/// starts that hour again.
+/// For one hour, the new leader does not transfer leadership automatically because of priority or latency. Naming the
+/// current leader succeeds, and starts that hour again.
 #[utoipa::path(
     post,
     path = "/membership/transfer-leader",

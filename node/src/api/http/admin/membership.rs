@@ -29,7 +29,7 @@ use quorumfs_transport::{Peer, Purpose};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Delay between attempts while leadership changes.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// The largest possible number of members.
+/// Maximum replica count, which equals the largest possible number of members.
 const REPLICAS_MAX: u8 = 9;
 /// How long to keep retrying while there is no leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -248,7 +248,7 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
     Ok(view.token(id).map_err(unreadable)?.is_some())
 }
 
-/// Asks the leader to store or remove a token, and waits for this node to apply the change.
+/// Stores or removes a token through the leader, and waits for this node to apply the change.
 async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
     let token_bytes: Bytes = token.map(codec::encode).unwrap_or_default();
     let ask = |mut leader: Peer| {

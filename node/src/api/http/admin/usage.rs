@@ -25,7 +25,7 @@ const CACHE_TTL: Duration = Duration::from_mins(1);
 /// The maximum number of subdirectories in a response.
 const LARGEST_MAX: usize = 10_000;
 
-/// The entire report is cached for a directory with at least this many direct entries.
+/// The complete report is cached for the most recently counted directory with at least this many direct entries.
 const WIDE_ENTRIES_MIN: u64 = 10_000;
 
 /// Recently computed totals.

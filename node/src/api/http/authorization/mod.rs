@@ -40,7 +40,7 @@ use quorumfs_node_gateway::files::dav::{PermittedDirectory, is_same_name};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
 
-/// The cookie with the token of a browser.
+/// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";
 
 /// The access that a credential grants.
