@@ -145,7 +145,7 @@ pub struct Attributes {
     pub birth_time: Timestamp,
     /// Increases with every change to the file's data. Equal versions imply equal data.
     pub content_version: u64,
-    /// Number of extended attributes. If 0, a client need not ask for them.
+    /// Number of extended attributes. If 0, a client need not query them.
     pub xattr_count: u32,
     /// Whether the inode has the extended attribute `security.capability`.
     pub has_capability: bool,

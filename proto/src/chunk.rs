@@ -240,7 +240,7 @@ impl ChunkRange {
         (end <= self.payload.len()).then(|| self.payload.slice(begin..end))
     }
 
-    /// Converts a range that is a whole chunk.
+    /// Converts a range that covers a complete chunk into that chunk.
     ///
     /// # Errors
     /// [`BadChunk::Offset`] if the range does not start at 0, [`BadChunk::Length`] if it is empty.

@@ -49,7 +49,7 @@ pub enum FsError {
     /// ENOSPC
     #[error("no space left on a quorum of nodes")]
     NoSpace,
-    /// ESTALE: the inode no longer exists.
+    /// ESTALE: the inode no longer exists, or is no longer in the state that the command expects.
     #[error("stale file handle")]
     Stale,
     /// EOPNOTSUPP
@@ -67,7 +67,7 @@ pub enum FsError {
     /// The command references a dead chunk, below the session's low-water mark. The client uploads the data again.
     #[error("the command references a deleted chunk")]
     ChunkDead,
-    /// E2BIG: an extended attribute is larger than 64 KiB.
+    /// E2BIG: an extended attribute, an ACL, the owner description of a path lock or a command exceeds its size limit.
     #[error("argument list too long")]
     TooBig,
     /// EAGAIN: another owner holds a conflicting lock.

@@ -102,7 +102,7 @@ pub struct RecalledInode {
     pub names: Vec<Name>,
     /// Whether the session may keep the names that did not change.
     pub other_names: OtherNames,
-    /// Whether the content of the file changed.
+    /// Whether the data of the file changed.
     pub content: ContentChange,
 }
 
@@ -115,7 +115,7 @@ pub enum OtherNames {
     Gone,
 }
 
-/// Whether the content of a file changed.
+/// Whether the data of a file changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ContentChange {
     /// The data is unchanged.
@@ -133,7 +133,7 @@ pub struct ChangedInode {
     pub names: Vec<Name>,
     /// Whether the names that did not change are still valid.
     pub other_names: OtherNames,
-    /// Whether its content changed, if it is a file.
+    /// Whether its data changed, if it is a file.
     pub content: ContentChange,
 }
 

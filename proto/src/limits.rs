@@ -86,7 +86,7 @@ pub const DIRECTORY_REPLY_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of extents in one reply.
 pub const EXTENTS_REPLY_MAX: u32 = 8192;
 
-/// Largest gRPC message that either side accepts: a chunk or command with room for its envelope.
+/// Largest gRPC message that either side accepts: a chunk or command plus its envelope.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum number of unlinked inodes in one [`crate::call::SessionState`].

@@ -138,7 +138,7 @@ impl XattrName {
     /// Validates `bytes`.
     ///
     /// # Errors
-    /// [`FsError::Range`] when empty or above 255 bytes (as setxattr(2)).
+    /// [`FsError::Range`] when empty or above 255 bytes (as setxattr(2)), `FsError::InvalidArgument` with a NUL.
     pub fn new(bytes: impl Into<Bytes>) -> Result<XattrName, FsError> {
         let bytes = bytes.into();
         if bytes.is_empty() || bytes.len() > XATTR_NAME_BYTES_MAX {

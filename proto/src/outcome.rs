@@ -11,7 +11,7 @@ use crate::snapshot::{Snapshot, SnapshotId};
 /// needs no further round trip for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// One result for each operation, in order.
+    /// One result for each operation, in order, except for `RecordWriteLeases`, which has no result.
     pub results: Vec<OperationResult>,
     /// The resulting attributes of every inode that the command used and that still exists, including parent directories.
     pub touched: Vec<Attributes>,

@@ -127,7 +127,7 @@ pub enum EntryDetail {
 /// The reply to a [`Query`]. Each query documents the variant that it returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The attributes of the inode asked for.
+    /// The attributes of the requested inode.
     Attributes(Attributes),
     /// Entries of a directory.
     Entries(DirectoryPage),
@@ -361,7 +361,7 @@ pub struct DirectoryEntry {
     pub kind: FileKind,
     /// The position after which a listing continues: 3 to i64::MAX, the same as long as the entry exists.
     pub cookie: u64,
-    /// The attributes, if the query asked for them.
+    /// The attributes, if the query requested them.
     pub attributes: Option<Attributes>,
 }
 

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use quorumfs_node_core::node::Node;
 
-/// Maximum time for open requests to end after a shutdown was requested.
+/// Maximum time to wait for Raft to shut down, after the services have been told to stop.
 const DRAIN_TIMEOUT_MS: u64 = 2_000;
 
 /// Transfers leadership, stops the services through `stop`, and then stops Raft.

@@ -111,7 +111,7 @@ impl Transport {
         self.tls.clone()
     }
 
-    /// From now on requests carry the id of `cluster`.
+    /// Sets the cluster ID that all clients created from now on add to their requests.
     pub fn set_cluster(&self, cluster: ClusterId) {
         *self.cluster.lock() = Some(cluster);
     }

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 /// Time to establish a connection; far below the 3 s that a failover may take.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time to resolve a name. A name server that is down costs 5 s before the next one is asked.
+/// Time to resolve a name. A name server that is down costs 5 s before the next one is queried.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of attempts that start within [`TIMEOUT`].
 const ATTEMPTS: u32 = 4;

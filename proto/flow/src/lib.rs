@@ -1,7 +1,7 @@
 //! Flow control that keeps transfers working at any network speed.
 //!
 //! - [`Activity`] records when bytes last moved, so that timeouts can measure silence instead of duration.
-//! - [`connect()`] opens a TCP connection although packets are lost.
+//! - [`connect()`] opens a TCP connection quickly even if packets are lost.
 //! - [`Watched`] is a TCP connection for HTTP/2 that ends after a time of silence, and keeps the queues of the network short.
 //! - [`Window`] limits the bytes in flight by the measured throughput.
 //! - [`LinkMeter`] measures the speed and the queue of the link to one peer.

@@ -48,7 +48,7 @@ impl<S> Listening<S> {
         }
     }
 
-    /// Returns whether the stream has accepted bytes after it was full, since this was last asked.
+    /// Returns whether the stream has accepted bytes after it was full, since the previous call of this method.
     pub(crate) fn take_has_drained(&mut self) -> bool {
         std::mem::take(&mut self.has_drained)
     }
@@ -87,7 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Listening<S> {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         self.listened_at = read.is_pending().then(Instant::now);
         if read.is_pending() {
-            // The peer may need the kept bytes before it can answer.
+            // The peer may need the kept bytes before it can respond.
             let _sent = self.poll_send_kept(context)?;
         }
         read

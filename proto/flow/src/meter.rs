@@ -22,7 +22,7 @@ const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(30);
 const OUTPACED_S_PER_MIB: f64 = 0.5;
 /// Connections that share one slow link differ by less than this factor.
 const OUTPACED_FACTOR: f64 = 8.0;
-/// The factor by which the silence that counts as a stall grows on a slow link, where a lost packet delays a response for longer.
+/// The maximum factor by which the stall timeout grows on a slow link, where a lost packet delays a response for longer.
 const PATIENCE_FACTOR_MAX: u32 = 4;
 
 /// The measurements of one link. Clones share them.

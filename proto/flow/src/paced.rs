@@ -17,7 +17,7 @@ use crate::socket::RemoteSocket;
 /// The bounds of the interval at which a waiting write polls. Between them it polls four times in a round trip.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
-/// The interval at which a connection that has space looks for congestion.
+/// The interval at which a connection with space in its window checks for congestion.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A stream that keeps the queue of a slow link short.

@@ -5,8 +5,8 @@
 //! minimum by [`QUEUE_TIME`], and grows otherwise. On a fast link it soon grows beyond what TCP uses. Below that delay, a busy
 //! connection on a slow link still gives up the part of its window that brings no throughput ([`Trimming`]).
 //!
-//! A queue that stays long although the window is at its minimum belongs to other programs. The connection then tolerates a
-//! longer queue for a while, so that those programs do not get the whole link.
+//! A queue that stays long although the window is at its minimum belongs to other applications. The connection then tolerates a
+//! longer queue for a while, so that those applications do not get the whole link.
 //!
 //! This module does no I/O: samples and the time are arguments.
 

@@ -85,7 +85,7 @@ impl SessionLease {
     }
 }
 
-/// A write lease that was not used for this time is returned when the leader asks.
+/// A write lease that was not used for this time is returned when the leader checks for idle leases.
 const IDLE: Duration = Duration::from_millis(600);
 
 /// The write leases of a session: the inodes whose changes it may defer. The leader bounds their number.
@@ -150,7 +150,7 @@ impl WriteLeases {
         }
     }
 
-    /// Gives up those of `inodes` that are not in use, as the recall `number` asks, and returns them.
+    /// Gives up those of `inodes` that are not in use, in response to the recall `number`, and returns these inodes.
     pub fn give_up_idle(&mut self, number: u64, inodes: &[InodeNumber], now: Time) -> Vec<InodeNumber> {
         let is_idle =
             |inode: &&InodeNumber| self.inodes.get(inode).is_none_or(|(_, used)| now >= *used + IDLE);

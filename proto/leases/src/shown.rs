@@ -23,13 +23,13 @@ impl ShownInodes {
         ShownInodes::These(inodes)
     }
 
-    /// Returns what the refusal of `command` shows: the state of the inodes that it names.
+    /// Returns the inodes whose state the rejection of `command` reveals: those that the command refers to by number.
     pub fn by_refusal(command: &Command) -> ShownInodes {
         let inodes = command.signatures().flat_map(Signature::inodes);
         ShownInodes::These(inodes.filter_map(Target::number).collect())
     }
 
-    /// Returns what the outcome of a command shows.
+    /// Returns the inodes whose state the outcome of a command reveals.
     pub fn by_outcome(outcome: &Outcome) -> ShownInodes {
         let touched = outcome.touched.iter().map(|attributes| attributes.inode);
         ShownInodes::These(touched.chain(outcome.changed_snapshots()).collect())

@@ -43,7 +43,7 @@ pub struct LeaseOptions {
     pub contended_for: Duration,
     /// For this time after another session has used a directory, no write lease is granted on it.
     pub shared_for: Duration,
-    /// The interval at which a holder is asked whether it still uses a write lease.
+    /// The interval at which the leader checks whether a holder still uses a write lease.
     pub idle_check: Duration,
 }
 
@@ -497,7 +497,7 @@ impl LeaseTable {
         others.map(|(_, until)| *until).max()
     }
 
-    /// Ends the leases and recalls of `session` if its deadline has passed. Returns true if it has none (any more).
+    /// Ends the leases and recalls of `session` if its deadline has passed. Returns false if its lease is still valid.
     fn end_if_expired(&mut self, session: SessionId, now: Time) -> bool {
         match self.sessions.get(&session) {
             Some(holder) if holder.until > now => return false,

@@ -10,7 +10,7 @@ use crate::distribution::{Distribution, HistogramSnapshot};
 pub enum Ending {
     /// The call succeeded.
     Done,
-    /// The call was answered with an error.
+    /// The call returned an error.
     Failed,
 }
 

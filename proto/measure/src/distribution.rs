@@ -111,7 +111,7 @@ impl HistogramSnapshot {
         }
     }
 
-    /// Returns the values recorded after `earlier`, an older snapshot of the same distribution. Its largest value is
+    /// Returns the values recorded after `earlier`, an older snapshot of the same distribution. The result's maximum is
     /// known to 1/32.
     pub fn since(&self, earlier: &HistogramSnapshot) -> HistogramSnapshot {
         let buckets = self

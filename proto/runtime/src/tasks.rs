@@ -6,7 +6,7 @@
 //! process.
 //!
 //! [`spawn`] and [`blocking`] start short-lived work. They box it, so that tokio's task machinery is not compiled for each
-//! caller, which would make up a sixth of the node's code.
+//! caller, where the copies would make up a sixth of the node's code.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -35,7 +35,7 @@ pub enum Condition {
 pub struct SeenInode {
     /// Its number.
     pub inode: InodeNumber,
-    /// The version of its content, if that matters.
+    /// The expected version of its data, or `None` to accept any version.
     pub content_version: Option<u64>,
 }
 

@@ -1,10 +1,10 @@
 //! Streams of [`PutChunkRequest`] whose payloads are not copied when they are sent, and only once when they are received.
 //!
 //! tonic's codec copies every message into a buffer of its own, at an address that does not allow a direct write to the disk. So the
-//! body of these streams travels past the codec, in an extension of the request, and this module does gRPC's framing. The bytes on the
+//! body of these streams bypasses the codec, in an extension of the request, and this module does gRPC's framing. The bytes on the
 //! wire are ordinary gRPC: either side may use tonic's codec instead.
 //!
-//! The sender encodes the payload as the last field, and the receiver lets a large message end on a page boundary. A payload that
+//! The sender encodes the payload as the last field, and the receiver aligns a large message to end on a page boundary. A payload that
 //! consists of whole pages therefore begins on one too. Only speed depends on that.
 
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub fn channel(channel: tonic::transport::Channel) -> Channel {
     })
 }
 
-/// Returns a request that sends `chunks` over a [`Channel`], and that asks for progress reports.
+/// Returns a request that sends `chunks` over a [`Channel`], and that opts in to progress reports.
 pub fn request(
     chunks: impl Stream<Item = PutChunkRequest> + Send + 'static,
 ) -> Request<stream::Empty<PutChunkRequest>> {

@@ -22,7 +22,7 @@ struct Conflicts {
 pub(super) struct Contention(Map<InodeNumber, Conflicts>);
 
 impl Contention {
-    /// Whether `inode` is not leased at the moment.
+    /// Whether `inode` is currently too contended to be leased.
     pub(super) fn is_contended(&self, options: &LeaseOptions, inode: InodeNumber, now: Time) -> bool {
         self.0.get(&inode).is_some_and(|conflicts| {
             conflicts.count >= options.contended_recalls && now < conflicts.since + options.contended_for
@@ -56,7 +56,7 @@ impl Contention {
         }
     }
 
-    /// Records a change of `inode` that recalled nothing. While sessions take turns at a contended inode, it stays contended,
+    /// Records a change of `inode` by the session `by`. While sessions take turns at a contended inode, it stays contended,
     /// because each of their changes would recall the lease of the other.
     pub(super) fn note_change(
         &mut self,

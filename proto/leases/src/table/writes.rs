@@ -4,7 +4,7 @@
 //! other session is told about the inode, or changes it, the lease is recalled, and the holder commits its changes.
 //!
 //! Invariants:
-//! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to answer a recall of it, or
+//! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to acknowledge a recall of it, or
 //!   has a call in progress that needs it. The holder's cached state of the inode is therefore current.
 //! - A lease is granted only after the log has recorded it, so that it outlasts this leader.
 //! - A call of another session that needs the inode is executed after the lease has ended. A query is repeated after that.
@@ -59,7 +59,7 @@ pub(super) struct Holder {
 pub(super) struct Write {
     /// The number of the next recall when the lease was last granted.
     pub(super) before_recall: u64,
-    /// When the holder is next asked whether it still uses the lease.
+    /// When the leader next checks whether the holder still uses the lease.
     pub(super) check_at: Time,
     /// The number of the open recall.
     pub(super) recall: Option<u64>,
@@ -283,7 +283,7 @@ impl LeaseTable {
         }
     }
 
-    /// Whether `session` may still have deferred changes that the request to commit with this number has asked for.
+    /// Whether `session` still holds write leases and has not yet acknowledged the commit request with this number.
     pub fn owes_commit(&self, session: SessionId, number: u64) -> bool {
         let holder = self.writes.holders.get(&session);
         holder.is_some_and(|holder| !holder.leases.is_empty() && holder.open.contains_key(&number))

@@ -2,9 +2,9 @@
 //!
 //! - [`Multiplexer`]: numbers calls, sends them over a stream and delivers the responses.
 //! - [`NodeCalls`]: the calls to one node, over consecutive streams.
-//! - [`answer_calls`]: answers a stream of calls; [`answer_calls_with_reports`] also reports progress meanwhile.
+//! - [`answer_calls`]: serves a stream of calls; [`answer_calls_with_reports`] also reports progress meanwhile.
 //!
-//! The messages of openraft do not use it: they are answered in order, and openraft itself matches them.
+//! The messages of openraft do not use this module: their responses arrive in order, and openraft matches them to requests.
 //!
 //! This module does not know the meaning of messages, the leader, or how connections are made.
 

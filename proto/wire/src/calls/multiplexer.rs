@@ -1,4 +1,4 @@
-//! The client side: many concurrent calls over one bidirectional stream, answered in any order.
+//! The client side: many concurrent calls over one bidirectional stream, with responses in any order.
 //!
 //! Contract:
 //! - **Responses.** A call ends once: with its response or with a [`CallError`].
@@ -37,7 +37,7 @@ pub enum CallError {
     /// The node ended the stream without an error.
     #[error("the node ended the stream")]
     Ended,
-    /// No call was answered in this time although some were outstanding.
+    /// No response arrived for this long, although calls were outstanding.
     #[error("no response in {} ms", .0.as_millis())]
     Timeout(Duration),
     /// The queue to the stream is full.
@@ -106,7 +106,7 @@ pub struct Limits {
     pub resend: Option<Resend>,
 }
 
-/// Completes requests of type `Q` just before they are sent. `H` is the type of what calls hold.
+/// Fills in requests of type `Q` just before they are sent. `H` is the value that each call holds, such as a permit.
 pub trait OnSend<Q, H>: Send {
     /// Called when a new stream begins; later requests are sent over it.
     fn begin_stream(&mut self) {}
@@ -120,7 +120,7 @@ pub trait OnSend<Q, H>: Send {
 /// Sends requests unchanged.
 impl<Q, H> OnSend<Q, H> for () {}
 
-/// Concurrent calls with requests `Q` and responses `A`. Each call holds an `H` while it is outstanding; `S` completes requests
+/// Concurrent calls with requests `Q` and responses `A`. Each call holds an `H` while it is outstanding; `S` fills in requests
 /// just before they are sent. The module documentation has the contract.
 pub struct Multiplexer<Q, A, H = (), S = ()> {
     limits: Limits,

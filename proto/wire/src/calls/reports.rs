@@ -2,7 +2,7 @@
 //!
 //! A client cannot see how far a large request has got, or what the server does with it. So the server sends a report every
 //! [`INTERVAL`] in which bytes have arrived or its work has advanced. An idle or stuck server sends none, and the client's
-//! timeouts measure the time since the last response or report. Only clients that ask for them get reports.
+//! timeouts measure the time since the last response or report. Reports are sent only to clients that opt in.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tonic::metadata::MetadataValue;
 
 use crate::messages::{CallResponse, PutChunkResponse};
 
-/// The metadata key with which a client asks for unsolicited notices. Older clients would take them for responses.
+/// The metadata key with which a client opts in to unsolicited notices. Older clients would mistake them for responses.
 const NOTICES_KEY: &str = "quorumfs-notices";
 /// The time between reports: well below the shortest silence that a client acts on.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -35,7 +35,7 @@ pub fn wants_notices<T>(request: &Request<T>) -> bool {
 
 /// A response that can be a progress report.
 pub trait ProgressReport {
-    /// Returns a report that all calls with an id below `pending_from` have been answered.
+    /// Returns a report that the server has responded to all calls with an ID below `pending_from`.
     fn report(pending_from: u64) -> Self;
     /// Returns the first pending call id if this is a report.
     fn pending_from(&self) -> Option<u64>;

@@ -1,10 +1,10 @@
-//! The server side: a stream of requests, each answered when it is done.
+//! The server side: processes a stream of requests, and sends each response as soon as it is ready.
 //!
 //! Contract:
 //! - At most `at_once_max` requests are processed concurrently, and at most that number of responses wait to be sent. Further
 //!   requests stay in the flow-control window of the stream, so a client cannot fill memory.
 //! - `answer` is called in the order of the requests; the future that it returns is polled by the task that reads the stream, so
-//!   it moves work of more than about 100 µs to other threads. The response gets the call id of its request.
+//!   it must move work of more than about 100 µs to other threads. The response gets the call id of its request.
 //! - An admitted request is processed even if the client disconnects. A request that waits for admission at that time is dropped.
 //!
 //! A stream costs one task, and a call costs one entry in the response queue. A task per call would add a task switch to every
@@ -42,7 +42,7 @@ impl<Q: Sync> Admission<Q> for () {
     async fn admit(&self, _request: &Q) {}
 }
 
-/// Answers each request of a stream with `answer`, at most `at_once_max` at a time. The module documentation has the
+/// Handles each request of a stream with `answer`, at most `at_once_max` at a time. The module documentation has the
 /// contract.
 pub fn answer_calls<Q, A, F, Fut>(
     requests: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
@@ -117,7 +117,7 @@ where
     ReceiverStream::new(answers).map(|(answer, _held)| Ok(answer))
 }
 
-/// Yields each request after its admission, with what the admission holds. Ends where `requests` ends or fails.
+/// Yields each request after its admission, together with its permit. Ends where `requests` ends or fails.
 fn admitted<Q, L: Admission<Q>>(
     requests: impl Stream<Item = Result<Q, Status>> + Unpin,
     admission: L,
