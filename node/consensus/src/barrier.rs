@@ -63,8 +63,10 @@ impl Barrier {
     /// [`BarrierError`] if the round fails or the node shuts down.
     pub async fn wait(&self) -> Result<(), BarrierError> {
         let (sender, answer) = oneshot::channel();
-        if let Some(waiting) = self.waiting.lock().as_mut() {
-            waiting.push(sender);
+        match self.waiting.lock().as_mut() {
+            Some(waiting) => waiting.push(sender),
+            // The barrier is closed. A sender that stayed alive would make this call wait forever.
+            None => drop(sender),
         }
         self.wake.notify_one();
         answer.await.unwrap_or_else(|_| {
