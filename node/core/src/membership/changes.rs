@@ -271,6 +271,10 @@ impl MembershipChanges {
             return Ok(());
         }
         let _turn = self.changing.lock().await;
+        if self.consensus.voters() != voters {
+            // A removal finished during the wait for the lock. The next round plans with the new voters.
+            return Ok(());
+        }
         let mut near = Vec::new();
         for learner in learners {
             let lag = self.consensus.lag_of(learner.id);
