@@ -211,7 +211,7 @@ pub trait Cluster: Send + Sync + 'static {
 /// [`FsError::Io`] if the reply has a different type.
 pub fn take_reply<A>(take: TakeReply<A>, answer: Reply) -> Result<A, FsError> {
     take(answer).map_err(|_| {
-        tracing::error!("the cluster answered a different query than the one that was sent");
+        tracing::error!("the cluster responded to a different query than the one that was sent");
         FsError::Io
     })
 }

@@ -281,7 +281,7 @@ impl PendingMutation {
         let mut puts = Vec::with_capacity(chunks.len());
         for id in chunks {
             let Some(chunk) = self.stored.iter().find(|chunk| chunk.id() == *id) else {
-                tracing::error!(chunk = %id, "the leader asked for a chunk that the mutation does not name as stored");
+                tracing::error!(chunk = %id, "the leader requested a chunk that the mutation does not list as stored");
                 return Err(FsError::Io);
             };
             puts.push(self.mutator.chunk_writer.put(chunk));

@@ -177,7 +177,7 @@ fn node(found: &mut Examination, settings: &Settings) {
         (None, None, None) => found.note(
             Notice,
             "TLS",
-            "not configured, so the node serves only this machine; `quorumfs tls` creates certificates",
+            "not configured, so the node serves only this machine unless `insecure-plaintext` is set; `quorumfs tls` creates certificates",
         ),
         _ => found.note(
             Problem,

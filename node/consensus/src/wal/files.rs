@@ -466,13 +466,14 @@ impl Tail {
     /// earlier ones were flushed before it was begun), a torn part is truncated, and the file is flushed.
     fn rewrite(&self, path: &Path) -> Result<(), WalError> {
         if self.is_torn {
-            tracing::warn!(file = %path.display(), offset = self.end, "the log ended in a torn write, which was cut off");
+            tracing::warn!(file = %path.display(), offset = self.end, "the log ended in a torn write, which was truncated");
         }
         let file = OpenOptions::new().write(true).open(path);
         let file = file.map_err(io_error("open log file", path))?;
         file.write_all_at(&self.last_batch, self.end - self.last_batch.len() as u64)
             .map_err(io_error("rewrite log file", path))?;
-        file.set_len(self.end).map_err(io_error("cut log file", path))?;
+        file.set_len(self.end)
+            .map_err(io_error("truncate log file", path))?;
         file.sync_all().map_err(io_error("flush log file", path))
     }
 }
