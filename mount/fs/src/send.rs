@@ -219,7 +219,8 @@ impl<C: Cluster> Sender<C> {
                     return Ok(outcome);
                 }
                 Err(FsError::ChunkDead) if chunks.iter().any(|chunks| !chunks.is_empty()) => {
-                    for dead in chunks.iter().filter_map(|chunks| chunks.first()) {
+                    // One rejection is one attempt, however many files the command writes.
+                    if let Some(dead) = chunks.iter().flatten().next() {
                         retries.record(dead.id().session)?;
                     }
                     chunks = self.put_chunks(parts, Puts::New).await?;

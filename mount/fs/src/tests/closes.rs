@@ -1,6 +1,7 @@
 //! With `durability=fsync`, other mounts see a file once it is closed, and a close that is committed after an eviction does no harm.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -281,4 +282,26 @@ async fn a_request_to_commit_is_not_answered_when_the_timeout_of_calls_ends() {
     drop(slow);
     answer.await;
     assert_eq!(one.dirty_bytes(), 0);
+}
+
+#[tokio::test]
+async fn one_dead_chunk_does_not_use_up_the_retries_of_a_batch_of_files() {
+    let (cluster, one, other) = two_mounts();
+    let directory = directory_of(&one, "d").await;
+    let mut files = Vec::new();
+    for number in 0..8 {
+        let (file, handle) = create(&one, directory, &number.to_string()).await;
+        write(&one, handle, b"data").await;
+        close(&one, handle).await.unwrap();
+        files.push(file);
+    }
+    cluster.kill_chunks.store(true, Ordering::SeqCst);
+    one.fsync_directory(directory).await.unwrap();
+    assert!(
+        !cluster.kill_chunks.load(Ordering::SeqCst),
+        "the batch was rejected"
+    );
+    for file in files {
+        assert_eq!(content(&other, file).await, "data");
+    }
 }
