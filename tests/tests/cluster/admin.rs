@@ -11,7 +11,7 @@ fn text(bytes: &[u8]) -> String {
 #[test]
 fn an_audit_accounts_for_every_node() {
     let sandbox = Sandbox::light("admin-audit");
-    let cluster = Cluster::start(&sandbox);
+    let cluster = Cluster::start_for_faults(&sandbox);
     let (leader, followers) = cluster.roles();
     let audit = || text(&cluster.quorumfs(&[leader], &["audit"]).stdout);
     let complete = audit();
