@@ -361,7 +361,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         self.set_lock(request, LockArguments::flock(handle, kind, process), waits, reply);
     }
 
-    // Linux sends this only to `fuseblk` mounts so far. That type is not used, because it needs root and a block device.
+    // So far, Linux sends SYNCFS only to `fuseblk` mounts. QuorumFS does not use that type, which needs root and a block device.
     fn syncfs(&self, request: &Request, _root: INodeNo, reply: ReplyEmpty) {
         self.serve(
             (Verb::Syncfs, request, reply),

@@ -20,7 +20,7 @@ pub use spec::{Spec, SpecError};
 
 /// Default size limit of the disk cache.
 pub const CACHE_BYTES_MAX: u64 = 10_000_000_000;
-/// Default for `mount-timeout`.
+/// Default for `mount-timeout` if `timeout` is not set either.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings of a mount.
@@ -32,9 +32,10 @@ pub struct MountRequest {
     pub directory: PathBuf,
     /// The source that `df` shows.
     pub source: String,
-    /// The options of `-o`, and the flags that stand for them.
+    /// The mount options, from `-o` and from the equivalent command-line flags.
     pub options: MountOptions,
-    /// The flags that survive a remount if they are currently set. Empty for the helper, because mount(8) passes all flags.
+    /// The mount flags that a remount keeps if they are currently set. Empty for `mount.quorumfs`, because mount(8) passes all
+    /// flags.
     pub kept_flags: MsFlags,
     /// Maximum time to wait for the cluster while mounting.
     pub mount_timeout: Duration,
@@ -101,8 +102,9 @@ struct PlainArguments {
     /// Fail calls with EIO if no quorum is reachable for this long (default: wait forever)
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<String>,
-    /// When changes become durable. `close`: before close(2), mkdir(2) and similar calls return. `fsync`: on fsync(2), or in
-    /// order within a second (default: the cluster's setting, see `quorumfs durability`; `fsync` in a new cluster)
+    /// When changes become durable. `close`: before close(2), mkdir(2) and similar calls return. `fsync`: on fsync(2) or within a
+    /// second, in the order in which they were made (default: the cluster's setting, see `quorumfs durability`; `fsync` in a new
+    /// cluster)
     #[arg(long, value_name = "close|fsync")]
     durability: Option<String>,
     /// Certificate of the CA that signed the nodes' certificates (PEM); enables TLS

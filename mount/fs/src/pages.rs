@@ -4,12 +4,12 @@
 //! ([`crate::caches::page_tail`]). Every reply with attributes passes through [`KernelPages::present`] or one of its variants.
 //!
 //! - Pages are dropped on tokio's blocking pool, because the kernel first waits for reads in flight. For the same reason, reads and
-//!   writes through the page cache must not block on a drop. Replies with attributes may.
+//!   writes through the page cache must not block on a drop. Replies with attributes may wait for a drop.
 //! - The kernel ignores the size in a reply whose request is older than the drop. Until its next query, reads and mappings would end
 //!   at the old size. The last byte of the file is therefore stored in the page cache, which extends the size. This is skipped if an
 //!   application on this mount can write through the page cache, because the byte could overwrite a newer one.
-//! - When attributes extend a file, the kernel zeroes the page beyond the new end, possibly only after a further append. Storing the
-//!   last byte has no such effect, so it is done before the reply.
+//! - When a reply's attributes increase the size, the kernel zeroes the part of the page beyond the new end. By then, another
+//!   append may have happened. Storing the last byte has no such effect, so it is done before the reply.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -29,8 +29,8 @@ use crate::{Cluster, OpenInode, Put};
 /// Maximum time that a reply waits for the last byte of the file.
 const LAST_BYTE_TIMEOUT_MS: u64 = 1000;
 
-/// Maximum time that the reply to a write waits for the drop of a page. The kernel may hold the lock of that page until the reply;
-/// then applications cannot see zeros in it, and there is nothing to wait for.
+/// Maximum time that the reply to a write waits for the drop of a page. The kernel may keep that page locked until it gets the
+/// reply, which blocks the drop. Timing out is safe in that case, because applications cannot see the zeros in a locked page.
 const WRITTEN_TIMEOUT_MS: u64 = 10;
 
 /// Maximum time that a recall waits for the drop of pages.
@@ -81,7 +81,8 @@ impl<C: Cluster> KernelPages<C> {
         let _ = self.page_cache.set(pages);
     }
 
-    /// Returns `attributes`, a new reply from the cluster, with the effect of uncommitted writes. Waits until they may be reported.
+    /// Returns `attributes`, just received from the cluster, adjusted for uncommitted writes. Waits until the result can safely be
+    /// reported to the kernel.
     pub(crate) async fn present(&self, mut attributes: Attributes) -> Attributes {
         self.access_times.complete(&mut attributes);
         let Some(node) = self.open.find(attributes.inode) else {
@@ -207,8 +208,9 @@ impl<C: Cluster> KernelPages<C> {
         let _ = done.await;
     }
 
-    /// Like [`KernelPages::prepare_size`], for the reply to a write through pages up to `end`. Only one page can be in the way: one
-    /// that a short read filled after the write was sent. The kernel may hold the locks of other pages of the write until the reply.
+    /// Like [`KernelPages::prepare_size`], for the reply to a page-cache write that ends at offset `end`. Only one page may need to be
+    /// dropped: the page that a short read padded with zeros after the write was sent. The kernel may hold the locks of other pages
+    /// of the write until the reply.
     pub(crate) async fn prepare_write_reply(&self, node: &OpenInode<C>, end: u64) {
         {
             let mut state = node.state.lock();
@@ -277,9 +279,10 @@ impl<C: Cluster> KernelPages<C> {
 }
 
 enum DropScope {
-    /// All pages from the first zero on. Then the size is reported, and the last byte of the file is stored, if known.
+    /// The page in which the zero padding after the old end of the file begins, and all later pages. Then the size is reported, and
+    /// the last byte of the file is stored, if known.
     FromZeros { last: Option<LastByte> },
-    /// The page with the first zero. The caller reports the size.
+    /// Only the page in which the zero padding begins. The caller reports the size.
     OnePage,
 }
 
@@ -291,9 +294,10 @@ struct PageDrop {
     scope: DropScope,
 }
 
-/// Drops pages of `node`, and waits for readers that may still copy from them. The size is reported in the step that ends the drop,
-/// so none is reported in between. Runs to completion on a thread that may wait for the kernel, even if no caller waits any more.
-/// Returns a receiver that resolves when the pages are dropped, and the handle of the whole task.
+/// Drops pages of `node`, and waits for readers that may still copy from them. With `DropScope::FromZeros`, ends the drop and
+/// records the size as reported under one lock, so no other size can be reported between those two steps. Runs to completion on a
+/// thread that may wait for the kernel, even if no caller waits any more. Returns a receiver that resolves when the pages are
+/// dropped, and the handle of the whole task.
 fn spawn_drop<C: Cluster>(node: &OpenInode<C>, page_drop: PageDrop) -> (oneshot::Receiver<()>, Blocking<()>) {
     let node = Arc::clone(node);
     let (dropped, is_dropped) = oneshot::channel();

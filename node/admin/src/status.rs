@@ -82,8 +82,8 @@ impl ClusterHealth {
         format!("{prefix}{}", self.sentence.trim_start_matches(&prefix))
     }
 
-    /// Estimates the health for a node that is too old to report it. The estimate omits how many failures are tolerated, because
-    /// such a node does not report which members are not participating.
+    /// Estimates the health for a node that is too old to report it. The estimate omits the number of tolerated failures, because
+    /// such a node does not report whether each member participates in consensus.
     fn of_older_node(
         own: &NodeStatus,
         members: &[Member],
@@ -109,7 +109,7 @@ impl ClusterHealth {
             sentence: format!("{reachable} of {} nodes are reachable.", members.len()),
             reasons,
             notices: vec![
-                "this node is older than this command; upgrade it to see how many node failures the cluster tolerates".to_string(),
+                "the node runs an older version than this tool; upgrade the node to see how many node failures the cluster tolerates".to_string(),
             ],
             removed: false,
         }

@@ -16,7 +16,8 @@ use super::types::chunks_of;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, View};
 
-/// Minimum delay after a snapshot was rejected for lack of space, because sending one is expensive.
+/// After a snapshot is rejected for lack of space, further snapshots are rejected unread for this long, because transferring a
+/// snapshot is expensive.
 const NEXT_ATTEMPT: Duration = Duration::from_secs(15);
 /// How long snapshots are rejected if installing them would drop chunks that do not fit on the disk. This gives the other holders
 /// time to create new replicas. It is limited because the node needs the snapshot to learn of the deletes that would free its
@@ -28,7 +29,7 @@ const REFUSAL_TIME_MAX: Duration = Duration::from_secs(300);
 pub enum Rescued {
     /// All data that the state references is on disk.
     All,
-    /// There is no space for this many chunks.
+    /// The number of chunks that could not be saved because the disk is full.
     AllBut(u64),
 }
 

@@ -10,7 +10,8 @@ use crate::types::{LogId, TypeConfig, Vote};
 pub struct WireVoteRequest {
     vote: Vote,
     last_log_id: Option<LogId>,
-    /// The leader of the preceding term has told the candidate to take over, so its lease does not prevent the vote.
+    /// Whether the leader of the preceding term told the candidate to take over. If so, that leader's lease does not prevent the
+    /// vote.
     is_transfer: bool,
 }
 

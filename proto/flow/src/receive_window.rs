@@ -1,9 +1,9 @@
 //! Keeps the queues of a wired network short by limiting TCP's receive window.
 //!
 //! A sender keeps a few hundred kilobytes in flight on each connection. On a wired network nearly all of that waits in the queue
-//! of a switch, and every Raft message and small call waits behind it, several times for each `fsync`. So the receiver admits
-//! only what arrives in two round trips and [`QUEUE_TIME`]. While there is no queue, that is more than the sender uses, and the
-//! window grows.
+//! of a switch, and every Raft message and small call waits behind it, several times for each `fsync`. The receiver therefore
+//! limits its window to the data that arrives, at the recent peak rate, in two round trips plus [`QUEUE_TIME`]. While there is no
+//! queue, that is more than the sender uses, and the window grows.
 //!
 //! Longer paths and Wi-Fi need their queues, because their delay varies, and get no limit here. Neither does loopback.
 
@@ -21,8 +21,8 @@ const QUEUE_TIME: Duration = Duration::from_millis(1);
 /// queue. A smaller window costs noticeably more CPU time.
 const WINDOW_BYTES_MIN: usize = 32 << 10;
 const WINDOW_BYTES_MAX: usize = 32 << 20;
-/// The window is adjusted when this many bytes have arrived and this time has passed. A shorter sample would measure how fast the
-/// socket's buffer is read.
+/// The window is adjusted once this many bytes have arrived and `ADJUST_AFTER` has passed since the last adjustment. A shorter
+/// sample would measure how fast the socket's buffer is read.
 const ADJUST_AFTER_BYTES: usize = 512 << 10;
 const ADJUST_AFTER: Duration = Duration::from_millis(20);
 

@@ -1,6 +1,7 @@
-//! tonic's codec for prost, with space for the whole message from the start.
+//! A variant of tonic's prost codec that reserves buffer space for the whole message before encoding it.
 //!
-//! Otherwise the buffer grows to just the end of a payload, and the first field after it copies the whole MiB again.
+//! Without the reservation, the buffer grows just enough to fit a payload. Encoding the next field then reallocates the buffer,
+//! which copies the whole payload (up to 1 MiB) again.
 
 use prost::Message;
 use tonic::Status;

@@ -69,7 +69,7 @@ pub(super) fn signal_state(thread: u32) -> SignalState {
     }
 }
 
-/// Whether `/proc/TID/status` shows an address space. An exiting thread drops it before its files.
+/// Whether `/proc/TID/status` shows an address space. An exiting thread releases its address space before it closes its files.
 fn has_address_space(status: &str) -> bool {
     status.lines().any(|line| line.starts_with("VmSize:"))
 }

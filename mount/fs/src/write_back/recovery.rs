@@ -4,7 +4,8 @@
 //! Files keep their owner and mode. Their parent directories belong to root and have mode 0700, because the original directories may
 //! have restricted access.
 //!
-//! All commands here bypass the write-back queue, whose commit calls this module. Each step can be repeated after a failure.
+//! All commands here bypass the write-back queue, because this module is called while that queue is being committed. Each step can
+//! be repeated after a failure.
 
 use std::collections::HashMap;
 use std::slice;
@@ -28,7 +29,7 @@ use crate::send::{ChunkRetries, Sender, describe_chunks, entry_of};
 use crate::write_buffer::Pack;
 use crate::{Cluster, FreshContent as _, OpenInode};
 
-/// Maximum number of files whose names are remembered, about 3 MiB.
+/// Maximum number of files whose names are remembered. The names take about 3 MiB of memory.
 const FILE_NAMES_MAX: usize = 32 << 10;
 /// Maximum number of attempts to save one file. An attempt fails if the recovery directory is removed concurrently.
 const ATTEMPTS_MAX: usize = 3;
@@ -73,14 +74,16 @@ impl<C: Cluster> RecoveryDirectory<C> {
         })
     }
 
-    /// Records the name under which the file `inode` is opened for writing. The kernel opens a file that it knows from a listing
-    /// without a lookup, and a copy in the recovery directory should have its name.
+    /// Records the name of the file `inode`, so that a copy in the recovery directory can have the same name. This is called after
+    /// a lookup, creation or rename. It is also called when a file is opened for writing, because the kernel skips the lookup for
+    /// files that it knows from a listing.
     pub fn note_name(&self, inode: InodeNumber, parent: InodeNumber, name: Name) {
         self.file_names.lock().insert(inode, (parent, name));
     }
 
-    /// Performs the creation `change` in the recovery directory. The inode keeps its number, so its data and its children follow it.
-    /// Returns the path, or `None` if the cluster rejects the creation. After an error, the caller must retry later.
+    /// Applies `change`, a deferred creation, in the recovery directory instead of in its original parent. The inode keeps its
+    /// number, so its data and its children follow it. Returns the path, or `None` if the cluster rejects the creation. After an
+    /// error, the caller must retry later.
     pub(super) async fn divert(
         &self,
         change: &Change,

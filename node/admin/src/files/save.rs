@@ -1,6 +1,7 @@
 //! Writes a download to a local file.
 //!
-//! Invariant: an existing file stays intact until the complete download is on disk, unless its directory is not writable.
+//! Invariant: an existing file stays intact until the complete download is on disk, unless its directory is not writable or the
+//! path refers to an open file descriptor, such as `/dev/stdout`.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -48,7 +49,8 @@ pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
     Ok(std::fs::remove_file(path)?)
 }
 
-/// Gives `new` the owner and the mode of `earlier`. Returns whether `new` can replace it without losing hard links or attributes.
+/// Gives `new` the owner and permission bits of `earlier`, but not its setuid, setgid or sticky bit. Returns `false` if that fails,
+/// or if renaming `new` over `earlier` would break hard links or change extended attributes.
 fn takes_place_of(new: &File, earlier: &File) -> io::Result<bool> {
     let about = earlier.metadata()?;
     let has_xattrs = |file: &File| rustix::fs::flistxattr(file, &mut [0_u8; 0]).is_ok_and(|bytes| bytes > 0);

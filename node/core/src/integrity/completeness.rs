@@ -23,7 +23,8 @@ const POLL_INTERVAL_MS: u64 = 100;
 pub struct Completeness {
     /// The log index of the metadata that was examined.
     pub through_index: u64,
-    /// Number of chunks that are still referenced and have not arrived; 1 if that is unknown.
+    /// Number of referenced chunks that have not arrived, up to `LACKING_CHUNKS_MAX`. Set to 1 if the number is unknown, if this
+    /// node is not in the voter set, or if flushing the chunk store failed.
     pub missing: u64,
 }
 
@@ -67,7 +68,7 @@ pub async fn completeness(
     let deadline = Instant::now() + Duration::from_millis(PATIENCE_MS);
     while metadata.position().index < through_index {
         if Instant::now() >= deadline {
-            // The missing chunks are unknown, but there may be some.
+            // The metadata has not reached `through_index`, so this node cannot tell whether chunks are missing.
             return Ok(Completeness {
                 through_index: metadata.position().index,
                 missing: 1,

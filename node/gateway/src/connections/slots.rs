@@ -19,9 +19,9 @@ use super::activity::{Activity, ClientAddress};
 pub struct ConnectionSlots {
     connections_max: usize,
     per_client_max: usize,
-    /// Time without reading after which a connection may be evicted.
+    /// How long a client may leave response data unacknowledged before its connection can be evicted.
     preempt_after: Duration,
-    // Locked at most for one iteration over all connections.
+    // The lock is held for at most one pass over the connections.
     taken: Mutex<Taken>,
 }
 

@@ -13,7 +13,8 @@ use super::super::past::Moment;
 use super::super::tables::{ExtentRecord, InodeRecord};
 use super::transaction::Transaction;
 
-/// Maximum number of extents that one command copies: 1 GiB of sequentially written data, or about 10 ms of work.
+/// Maximum number of extents that one operation copies or reserves. For a copy, that is 1 GiB of sequentially written data, or
+/// about 10 ms of work.
 const COPIED_EXTENTS_MAX: usize = if cfg!(test) { 3 } else { 1024 };
 /// Maximum length of an extent that only reserves space.
 const RESERVED_BYTES_MAX: u32 = if cfg!(test) { 20 } else { 1 << 30 };

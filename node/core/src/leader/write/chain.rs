@@ -2,14 +2,14 @@
 //!
 //! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each link carries each byte
 //! once. The peer with the smallest backlog comes first, which puts slow peers at the end. Small chunks go directly to every peer,
-//! which has the lowest latency. A single bulk chunk does too, if the link is fast and idle and one peer is enough to complete the
-//! quorum.
+//! which has the lowest latency. A bulk chunk is also sent directly if the head's link is fast, no other bulk transfer is in
+//! flight, and there are no more nodes than replicas.
 //!
 //! Invariants:
 //! - A node counts as a holder only after it has confirmed the chunk to the head itself.
-//! - If a relay fails, stalls, skips a forward or is much slower than the idle head, the head pushes directly, and does not use that
-//!   relay for a while ([`Suspects`]).
-//! - If a holder fails or lags, another node takes a replica instead, where there is one.
+//! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would be, the head pushes
+//!   directly, and does not use that relay for a while ([`Suspects`]).
+//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead.
 //! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -62,7 +62,7 @@ impl ReplicaError {
     }
 }
 
-/// The role in which this node replicates a chunk.
+/// The role in which this node replicates a chunk. A *stand-in* receives the chunk from the client in place of the leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Head {
     Leader,
@@ -147,8 +147,8 @@ impl Replicator {
     /// Returns the holders of `chunk` as soon as they are a quorum. The other transfers continue; recovery replaces those that fail.
     ///
     /// # Errors
-    /// The replicas that failed, if the others do not form a quorum. A stand-in does not wait for lagging replicas either, because
-    /// the leader may have better links to their nodes.
+    /// The replicas that failed, if the others do not form a quorum. A stand-in also fails as soon as a quorum would need a lagging
+    /// replica, because the leader may have a better link to that node.
     pub(super) async fn replicate(
         self: &Arc<Self>,
         chunk: Chunk,
@@ -433,7 +433,7 @@ impl Replica {
                 }
             }
         };
-        debug!(target: "chunks", chunk = %id, node = self.member.id.slot, avoided = at_fault.slot, "its chain is broken; it is pushed directly");
+        debug!(target: "chunks", chunk = %id, node = self.member.id.slot, avoided = at_fault.slot, "the replication chain is broken; pushing the chunk directly");
         head.unchained.add(at_fault);
         self.push(&[]).await
     }

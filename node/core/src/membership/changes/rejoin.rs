@@ -1,9 +1,9 @@
 //! The leader's decision whether a node may discard its state and rejoin.
 //!
 //! A node with a lost log or corrupt metadata can be rebuilt only if the other nodes form a majority without it. If two of three
-//! nodes discarded their state together, acknowledged changes could be lost. The leader therefore agrees only if a quorum without the
-//! node responds after the request and has every committed entry. The node stops participating before its final request, so two nodes
-//! cannot each be counted in the other's quorum.
+//! nodes discarded their state together, acknowledged changes could be lost. The leader therefore agrees only if enough other nodes
+//! to form a quorum have responded since the request arrived, and have every committed entry. The node stops participating before
+//! its final request, so two nodes cannot each be counted in the other's quorum.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,8 @@ use tracing::info;
 
 use super::{ChangeError, MembershipChanges};
 
-/// Minimum time between granting permission to two different nodes. Two nodes that stopped together would both find the majority
-/// gone, and would have stopped for nothing.
+/// Minimum time between granting permission to two different nodes. If two nodes stopped participating at the same time, the rest
+/// might not form a quorum. Both final requests would then be rejected, and neither node could be rebuilt.
 const REJOIN_SPACING: Duration = Duration::from_secs(20);
 
 impl MembershipChanges {

@@ -310,7 +310,8 @@ impl Call {
     }
 
     async fn change_lock(&self, path: Vec<Name>, action: PathLockAction) -> Result<(), ApiError> {
-        // A restricted client can discover the token of a lock on an ancestor directory, but must not refresh or release that lock.
+        // A client whose API token is restricted to a directory can discover the token of a lock on an ancestor of that directory,
+        // but must not refresh or release that lock.
         if path.len() < self.permitted.len() {
             let message = "the lock is on a parent of the directory to which the API token is restricted";
             return Err(ApiError::forbidden("not_permitted", message));

@@ -44,7 +44,7 @@ pub(super) struct Replicated {
 pub(super) struct Deleted {
     /// The chunk ID.
     chunk: String,
-    /// The disk space freed immediately, in bytes. The rest is freed together with the segment.
+    /// The disk space freed immediately, in bytes. The remaining space is freed when the chunk's segment file is removed.
     freed_bytes: u64,
 }
 

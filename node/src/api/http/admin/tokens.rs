@@ -146,7 +146,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
     tag = "tokens",
     request_body = TokenRequest,
     responses(
-        (status = 201, description = "The token is valid on every node", body = NewToken),
+        (status = 201, description = "The token was created for the whole cluster", body = NewToken),
         (status = 400, description = "The body is invalid", body = ErrorBody),
         (status = 409, description = "There are too many tokens", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
@@ -248,7 +248,8 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
     Ok(view.token(id).map_err(unreadable)?.is_some())
 }
 
-/// Stores or removes a token through the leader, and waits for this node to apply the change.
+/// Stores or removes a token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the change. Succeeds even
+/// if that wait times out.
 async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
     let token_bytes: Bytes = token.map(codec::encode).unwrap_or_default();
     let ask = |mut leader: Peer| {
