@@ -52,7 +52,11 @@ pub(super) enum SignalState {
 /// Returns the effect of the pending signals of `thread`; [`SignalState::None`] if the thread does not exist or its status cannot
 /// be read.
 pub(super) fn signal_state(thread: u32) -> SignalState {
-    let read = |file: &str| fs::read_to_string(format!("/proc/{thread}/{file}")).ok();
+    // Both files contain the thread's name, which the kernel may have truncated in the middle of a character.
+    let read = |file: &str| {
+        let bytes = fs::read(format!("/proc/{thread}/{file}")).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    };
     let Some(status) = read("status") else {
         return SignalState::None;
     };
@@ -196,6 +200,24 @@ mod tests {
         assert!(!is_being_killed(&stat(0x4, 1 << 8)), "exit(1)");
         assert!(!is_being_killed(&stat(0x400, 9)), "not exiting");
         assert!(!is_being_killed("7 (a"));
+    }
+
+    #[test]
+    fn a_killed_program_is_recognized_although_its_name_is_not_utf8() {
+        use std::io::Read as _;
+        use std::process::{Command, Stdio};
+
+        let mut child = Command::new("sh")
+            .args(["-c", r"printf '\303' >/proc/self/comm && echo && read -r line"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        child.kill().unwrap();
+        let state = signal_state(child.id());
+        child.wait().unwrap();
+        assert_eq!(state, SignalState::Fatal);
     }
 
     #[test]
