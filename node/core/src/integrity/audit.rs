@@ -269,7 +269,7 @@ impl Auditor {
             }
             // Ignore nodes that have left. A learner checks itself, but other nodes do not use its digest.
             answers.retain(|node, _| voters.contains(node) || *node == self.consensus.id());
-            let outcome = outcome_of(&answers, own, voters.len());
+            let outcome = outcome_of(&answers, own, &voters);
             let all_answered = voters.iter().all(|voter| answers.contains_key(voter));
             // Once a majority disagrees with this node, further replies cannot change the result.
             let is_over = all_answered
@@ -290,7 +290,7 @@ impl Auditor {
                     let note = self.note.clone();
                     // A panic has been logged; the result stands in any case.
                     let _ = quorumfs_runtime::blocking(move || note(index)).await;
-                    let agreed = majority(&answers, voters.len());
+                    let agreed = majority(&answers, &voters);
                     self.consensus.step_down(|node| agreed.contains(&node)).await;
                     self.contradicted.send_replace(Some(index));
                 }
@@ -339,26 +339,24 @@ fn conclude(index: u64, outcome: AuditOutcome, different: &[u16]) {
     }
 }
 
-/// Returns the nodes with the digest that more than half of `voters` have, if any.
-fn majority(answers: &BTreeMap<NodeId, Sha256>, voters: usize) -> BTreeSet<NodeId> {
+/// Returns the voters with the digest that more than half of `voters` have, if any. The digest of a learner does not count.
+fn majority(answers: &BTreeMap<NodeId, Sha256>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let alike = |digest: Sha256| -> BTreeSet<NodeId> {
-        let same = answers.iter().filter(|(_, other)| **other == digest);
+        let same = answers
+            .iter()
+            .filter(|(node, other)| voters.contains(node) && **other == digest);
         same.map(|(node, _)| *node).collect()
     };
     let mut sets = answers.values().map(|digest| alike(*digest));
-    sets.find(|set| set.len() > voters / 2).unwrap_or_default()
+    sets.find(|set| set.len() > voters.len() / 2).unwrap_or_default()
 }
 
-/// Returns the result for a node whose digest is `own`, among `voters` voters.
-fn outcome_of(answers: &BTreeMap<NodeId, Sha256>, own: Sha256, voters: usize) -> AuditOutcome {
-    let majority = majority(answers, voters);
-    let is_of_it = answers
-        .iter()
-        .any(|(node, digest)| *digest == own && majority.contains(node));
-    match (majority.is_empty(), is_of_it) {
-        (true, _) => AuditOutcome::Undecided,
-        (false, true) => AuditOutcome::Agreed,
-        (false, false) => AuditOutcome::Contradicted,
+/// Returns the result for a node whose digest is `own`.
+fn outcome_of(answers: &BTreeMap<NodeId, Sha256>, own: Sha256, voters: &BTreeSet<NodeId>) -> AuditOutcome {
+    match majority(answers, voters).first() {
+        None => AuditOutcome::Undecided,
+        Some(node) if answers[node] == own => AuditOutcome::Agreed,
+        Some(_) => AuditOutcome::Contradicted,
     }
 }
 
@@ -385,7 +383,9 @@ mod tests {
             });
             nodes.collect()
         };
-        let outcome = |digests: &[&str], voters| outcome_of(&said(digests), digest(digests[0]), voters);
+        let voters = |count| BTreeSet::from_iter((1..=count).map(|slot| NodeId { slot, incarnation: 1 }));
+        let outcome =
+            |digests: &[&str], count| outcome_of(&said(digests), digest(digests[0]), &voters(count));
         assert_eq!(outcome(&["a", "a", "a"], 3), AuditOutcome::Agreed);
         assert_eq!(outcome(&["a", "a", "b"], 3), AuditOutcome::Agreed);
         assert_eq!(outcome(&["a", "b", "b"], 3), AuditOutcome::Contradicted);
@@ -393,5 +393,10 @@ mod tests {
         assert_eq!(outcome(&["a", "b"], 3), AuditOutcome::Undecided);
         assert_eq!(outcome(&["a", "b", "b"], 5), AuditOutcome::Undecided);
         assert_eq!(outcome(&["a"], 1), AuditOutcome::Agreed);
+
+        let of_learner = |digests: [&str; 4]| outcome_of(&said(&digests), digest(digests[3]), &voters(3));
+        assert_eq!(of_learner(["a", "b", "b", "a"]), AuditOutcome::Contradicted);
+        assert_eq!(of_learner(["a", "b", "c", "a"]), AuditOutcome::Undecided);
+        assert_eq!(of_learner(["a", "b", "b", "b"]), AuditOutcome::Agreed);
     }
 }
