@@ -216,7 +216,9 @@ impl ListParameters {
 
     /// Whether an entry is to be listed; `below` is its path below the directory in which the listing begins.
     pub(super) fn includes(&self, below: &[u8], kind: FileKind) -> bool {
-        self.includes_kind(kind) && self.glob.as_ref().is_none_or(|glob| glob.matches(below))
+        below.starts_with(&self.prefix.partial)
+            && self.includes_kind(kind)
+            && self.glob.as_ref().is_none_or(|glob| glob.matches(below))
     }
 
     fn includes_kind(&self, kind: FileKind) -> bool {
@@ -302,7 +304,7 @@ mod tests {
         let next = parse(url.strip_prefix("/files?").unwrap());
         assert_eq!(next.after, b"d\xc3\xa9 s/\xffz");
         assert_eq!(next.next_page("x"), parameters.next_page("x"));
-        assert!(next.includes(b"1.A", FileKind::File) && !next.includes(b"1.c", FileKind::File));
+        assert!(next.includes(b"\xff.A", FileKind::File) && !next.includes(b"\xff.c", FileKind::File));
 
         let sorted = parse("dir=a&sort=-size&offset=3");
         let next = parse(sorted.next_page("1003").strip_prefix("/files?").unwrap());
@@ -374,5 +376,12 @@ mod tests {
             began.elapsed().as_secs() < 5,
             "it would take longer than the universe exists"
         );
+    }
+
+    #[test]
+    fn a_sorted_listing_applies_a_prefix_that_ends_within_a_name() {
+        let sorted = parse("prefix=logs/ja&recursive=false&sort=size");
+        assert!(sorted.includes(b"january", FileKind::File));
+        assert!(!sorted.includes(b"june", FileKind::File));
     }
 }
