@@ -24,9 +24,10 @@ pub(super) struct Reports {
 impl Reports {
     pub(super) fn add(&mut self, inodes: impl IntoIterator<Item = InodeNumber>, now: Instant) {
         if self.affected.len() >= INODES_MAX {
-            let mut times = Vec::from_iter(self.affected.values().map(|(at, _)| *at));
-            let (_, median, _) = times.select_nth_unstable(INODES_MAX / 2);
-            self.affected.retain(|_, (at, _)| at > median);
+            // The inodes of one rejection share a time, so the inode number breaks ties.
+            let mut ages = Vec::from_iter(self.affected.iter().map(|(inode, (at, _))| (*at, *inode)));
+            let (_, median, _) = ages.select_nth_unstable(self.affected.len() / 2);
+            self.affected.retain(|inode, (at, _)| (*at, *inode) >= *median);
         }
         self.affected
             .extend(inodes.into_iter().map(|inode| (inode, (now, false))));
@@ -77,5 +78,15 @@ mod tests {
             [Err(FsError::Io), Ok(())]
         );
         assert_eq!([0, 1].map(|_| reports.unmount()), [Err(FsError::Io), Ok(())]);
+    }
+
+    #[test]
+    fn only_half_of_a_large_rejection_is_forgotten_at_the_limit() {
+        let (mut reports, now) = (Reports::default(), Instant::now());
+        let inodes = (1..=INODES_MAX as u64).map(InodeNumber);
+        reports.add(inodes.clone(), now);
+        reports.add([], now);
+        let reported = inodes.filter(|inode| reports.sync(*inode, now).is_err());
+        assert_eq!(reported.count(), INODES_MAX / 2);
     }
 }
