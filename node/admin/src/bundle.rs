@@ -16,6 +16,7 @@ use serde::Deserialize;
 
 use crate::node::Node;
 use crate::output::say;
+use crate::settings::DEFAULT_FILE;
 
 /// The endpoints to query on each node, and their file names in the archive.
 const REPORTS: [(&str, &str); 8] = [
@@ -45,16 +46,13 @@ const COMMANDS: [(&str, &[&str]); 6] = [
 /// The timeout for a local command; long enough for `journalctl` to print a large log.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The local files to include.
-const FILES: [&str; 2] = [crate::settings::DEFAULT_FILE, "/proc/mounts"];
-
 #[derive(Deserialize)]
 struct Member {
     slot: u16,
     http_address: String,
 }
 
-pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
+pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
     let output = File::create_new(file).with_context(|| format!("cannot create {}", file.display()))?;
     let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::default()));
     let mut add = |name: &str, content: &[u8]| {
@@ -90,9 +88,9 @@ pub fn write(node: &Node, file: &Path) -> anyhow::Result<()> {
     for (program, arguments) in COMMANDS {
         add(&format!("here/{program}.txt"), &output_of(program, arguments))?;
     }
-    for path in FILES {
+    for (path, name) in local_files(config) {
         if let Ok(content) = std::fs::read(path) {
-            add(&format!("here{path}"), &content)?;
+            add(&format!("here{name}"), &content)?;
         }
     }
     let written = archive.into_inner().and_then(GzEncoder::finish);
@@ -113,5 +111,28 @@ fn output_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u
         Ok(Ok(output)) => [output.stdout, output.stderr].concat(),
         Ok(Err(error)) => format!("{error}\n").into_bytes(),
         Err(_) => format!("timed out after {} s\n", REPLY_TIMEOUT.as_secs()).into_bytes(),
+    }
+}
+
+/// Returns the local files to include, each with its name in the archive. A name must not contain `..`, as `config` may.
+fn local_files(config: &Path) -> [(&Path, &'static str); 2] {
+    let name = if config == DEFAULT_FILE {
+        DEFAULT_FILE
+    } else {
+        "/node.toml"
+    };
+    [(config, name), (Path::new("/proc/mounts"), "/proc/mounts")]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_config_file_in_use_is_collected() {
+        for (config, name) in [("../second.toml", "/node.toml"), (DEFAULT_FILE, DEFAULT_FILE)] {
+            let config = Path::new(config);
+            assert_eq!(local_files(config)[0], (config, name));
+        }
     }
 }

@@ -106,7 +106,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         } => bench::run(directory, Duration::from_secs_f64(*time), (*size).into(), json)?,
         Command::Debug {
             action: DebugAction::Bundle { file },
-        } => bundle::write(&node()?, file)?,
+        } => bundle::write(&node()?, &arguments.config, file)?,
         Command::Completions { shell } => {
             // Generate into a buffer, because `generate` panics on write errors.
             let mut script = Vec::new();
