@@ -273,6 +273,10 @@ impl<C: Cluster> Filesystem<C> {
     }
 }
 
+pub(crate) fn tick_period(options: &FsOptions) -> Duration {
+    Duration::from_millis((options.dirty_age_ms / 4).max(TICK_MS_MIN))
+}
+
 /// The timer of a background task of one filesystem. Holds no strong reference between two ticks, so the task does not
 /// keep the filesystem alive.
 struct Ticks<C: Cluster> {
@@ -283,9 +287,7 @@ struct Ticks<C: Cluster> {
 impl<C: Cluster> Ticks<C> {
     /// Ticks four times within [`FsOptions::dirty_age_ms`]; `None` if the filesystem is dropped.
     fn new(filesystem: Weak<Filesystem<C>>) -> Option<Ticks<C>> {
-        let dirty_age_ms = filesystem.upgrade()?.options.dirty_age_ms;
-        let period = Duration::from_millis((dirty_age_ms / 4).max(TICK_MS_MIN));
-        let mut interval = tokio::time::interval(period);
+        let mut interval = tokio::time::interval(tick_period(&filesystem.upgrade()?.options));
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Some(Ticks { filesystem, interval })
     }

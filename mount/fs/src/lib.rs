@@ -131,7 +131,8 @@ pub struct FsOptions {
     pub cache_bytes: u64,
     /// Maximum amount of uncommitted data. Writes wait at this limit.
     pub dirty_bytes_max: u64,
-    /// Age at which written bytes are committed without a sync.
+    /// Age at which written bytes are committed without a sync. The commit starts up to a quarter of this time later, and guarantee
+    /// P1 allows one second in total.
     pub dirty_age_ms: u64,
     /// Minimum time after a lookup during which the inode can be opened even if another mount has unlinked it; the maximum is twice
     /// as long. The kernel may cache a name for the length of a lease, so the open can arrive that late, or later on a busy machine.
@@ -166,7 +167,7 @@ impl Default for FsOptions {
             read_only: false,
             cache_bytes: 128 << 20,
             dirty_bytes_max: 64 << 20,
-            dirty_age_ms: 1000,
+            dirty_age_ms: 750,
             lookup_grace_ms: 2500,
             root: InodeNumber::ROOT,
             snapshots_name: Some(quorumfs_proto::Name::of_snapshots()),

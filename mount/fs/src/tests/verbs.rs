@@ -176,6 +176,13 @@ async fn writers_wait_while_too_many_bytes_are_dirty() {
     assert_eq!(contents(&fs, "stream").await.len() as u64, 32 * MIB);
 }
 
+#[test]
+fn by_default_write_back_starts_within_a_second() {
+    let options = FsOptions::default();
+    let latest = Duration::from_millis(options.dirty_age_ms) + crate::filesystem::tick_period(&options);
+    assert!(latest < Duration::from_secs(1), "{latest:?}");
+}
+
 #[tokio::test]
 async fn old_dirty_bytes_are_committed_in_the_background() {
     let cluster = MemoryCluster::new();
