@@ -18,8 +18,9 @@ use quorumfs_wire as wire;
 use quorumfs_wire::calls::{ReplyStream, answer_calls, answer_calls_with_reports, wants_notices};
 use quorumfs_wire::file_system_server::FileSystem;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 
+use super::Rpc;
 use super::calls::{self, origin_of};
 use super::cluster_view;
 use super::transfer_budget::{PutBudget, TransferBudget};
@@ -78,7 +79,7 @@ impl FileSystem for FileSystemService {
     async fn calls(
         &self,
         request: Request<Streaming<wire::CallRequest>>,
-    ) -> Result<Response<ReplyStream<wire::CallResponse>>, Status> {
+    ) -> Rpc<ReplyStream<wire::CallResponse>> {
         let node = self.node.clone();
         let extensions = request.extensions();
         let (stream, notices) = CallStream::new(connection_of(extensions));
@@ -130,7 +131,7 @@ impl FileSystem for FileSystemService {
     async fn put_chunks(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
+    ) -> Rpc<ReplyStream<wire::PutChunkResponse>> {
         let peers = self.node.parts().map(|parts| &parts.read_path.peers);
         let (pushes, inbound) = peers
             .map(|peers| (peers.push_progress(), peers.inbound.clone()))
@@ -173,7 +174,7 @@ impl FileSystem for FileSystemService {
     async fn get_chunks(
         &self,
         request: Request<Streaming<wire::GetChunkRequest>>,
-    ) -> Result<Response<ReplyStream<wire::GetChunkResponse>>, Status> {
+    ) -> Rpc<ReplyStream<wire::GetChunkResponse>> {
         let node = self.node.clone();
         let answer = move |request: wire::GetChunkRequest| {
             let node = node.clone();
@@ -194,10 +195,7 @@ impl FileSystem for FileSystemService {
         Ok(Response::new(Box::pin(responses)))
     }
 
-    async fn discover(
-        &self,
-        _: Request<wire::DiscoverRequest>,
-    ) -> Result<Response<wire::DiscoverResponse>, Status> {
+    async fn discover(&self, _: Request<wire::DiscoverRequest>) -> Rpc<wire::DiscoverResponse> {
         let own = Some(self.node.own().clone().into());
         let answer = match self.node.parts() {
             None => wire::DiscoverResponse {

@@ -15,6 +15,7 @@ use quorumfs_wire::calls::ReplyStream;
 use quorumfs_wire::peer_server::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Rpc;
 use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
 use quorumfs_node_core::integrity::completeness::{CompletenessQuery, LACKING_CHUNKS_MAX, completeness};
@@ -74,9 +75,7 @@ impl PeerService {
             _ => Ok(()),
         }
     }
-}
 
-impl PeerService {
     /// Returns the reason why this node's state cannot be trusted, or an empty string if there is none.
     fn trouble(&self) -> String {
         let of_consensus = || {
@@ -86,6 +85,10 @@ impl PeerService {
         };
         self.node.trouble().or_else(of_consensus).unwrap_or_default()
     }
+}
+
+fn other_cluster(own: ClusterId) -> Status {
+    Status::failed_precondition(format!("this node belongs to cluster {own}"))
 }
 
 fn member_of(member: Option<wire::Member>) -> Result<Member, Status> {
@@ -123,10 +126,7 @@ impl Peer for PeerService {
     type AwaitChunksStream = ReplyStream<wire::PutChunkResponse>;
     type FetchChunksStream = ReplyStream<wire::GetChunkResponse>;
 
-    async fn hello(
-        &self,
-        request: Request<wire::HelloRequest>,
-    ) -> Result<Response<wire::HelloResponse>, Status> {
+    async fn hello(&self, request: Request<wire::HelloRequest>) -> Rpc<wire::HelloResponse> {
         let from = request
             .into_inner()
             .from
@@ -158,18 +158,12 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn join(
-        &self,
-        request: Request<wire::JoinRequest>,
-    ) -> Result<Response<wire::JoinResponse>, Status> {
+    async fn join(&self, request: Request<wire::JoinRequest>) -> Rpc<wire::JoinResponse> {
         let parts = self.node.parts().ok_or_else(|| Status::unavailable(NOT_READY))?;
         let request = request.into_inner();
         let wanted = ClusterId::from_bytes(&request.cluster_id);
         if wanted.is_some_and(|wanted| wanted != parts.cluster) {
-            let own = parts.cluster;
-            return Err(Status::failed_precondition(format!(
-                "this node belongs to cluster {own}"
-            )));
+            return Err(other_cluster(parts.cluster));
         }
         let member = member_of(request.node)?;
         let if_silent = if request.replace {
@@ -183,10 +177,7 @@ impl Peer for PeerService {
             .await;
         let (not_leader, leader, members) = match joined {
             Ok(members) => (false, String::new(), members),
-            Err(error) => {
-                let leader = leader_or_status(error)?;
-                (true, leader, Vec::new())
-            }
+            Err(error) => (true, leader_or_status(error)?, Vec::new()),
         };
         Ok(Response::new(wire::JoinResponse {
             not_leader,
@@ -199,7 +190,7 @@ impl Peer for PeerService {
     async fn may_renounce(
         &self,
         request: Request<wire::MayRenounceRequest>,
-    ) -> Result<Response<wire::MayRenounceResponse>, Status> {
+    ) -> Rpc<wire::MayRenounceResponse> {
         // Omit the reason, because nodes that wait for each other would keep nesting each other's messages.
         let parts = self
             .node
@@ -213,10 +204,7 @@ impl Peer for PeerService {
             return Ok(Response::new(wire::MayRenounceResponse::default()));
         }
         if of != Some(parts.cluster) {
-            let own = parts.cluster;
-            return Err(Status::failed_precondition(format!(
-                "this node belongs to cluster {own}"
-            )));
+            return Err(other_cluster(parts.cluster));
         }
         let node = member_of(request.node)?.id;
         let (not_leader, leader) = match parts.membership_changes.permit_rejoin(node, request.entry).await {
@@ -226,10 +214,7 @@ impl Peer for PeerService {
         Ok(Response::new(wire::MayRenounceResponse { not_leader, leader }))
     }
 
-    async fn invite(
-        &self,
-        request: Request<wire::InviteRequest>,
-    ) -> Result<Response<wire::InviteResponse>, Status> {
+    async fn invite(&self, request: Request<wire::InviteRequest>) -> Rpc<wire::InviteResponse> {
         let request = request.into_inner();
         if member_of(request.node)?.id != self.node.own().id {
             return Err(Status::failed_precondition("the invitation is for another node"));
@@ -252,10 +237,7 @@ impl Peer for PeerService {
         Ok(Response::new(wire::InviteResponse {}))
     }
 
-    async fn add_member(
-        &self,
-        request: Request<wire::AddMemberRequest>,
-    ) -> Result<Response<wire::AddMemberResponse>, Status> {
+    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Rpc<wire::AddMemberResponse> {
         let parts = self.admit(&request)?;
         let added = parts
             .membership_changes
@@ -275,7 +257,7 @@ impl Peer for PeerService {
     async fn remove_members(
         &self,
         request: Request<wire::RemoveMembersRequest>,
-    ) -> Result<Response<wire::RemoveMembersResponse>, Status> {
+    ) -> Rpc<wire::RemoveMembersResponse> {
         let parts = self.admit(&request)?;
         let slots = request.get_ref().slots.iter().map(|slot| u16::try_from(*slot));
         let slots = slots
@@ -299,7 +281,7 @@ impl Peer for PeerService {
     async fn set_replicas(
         &self,
         request: Request<wire::SetReplicasRequest>,
-    ) -> Result<Response<wire::SetReplicasResponse>, Status> {
+    ) -> Rpc<wire::SetReplicasResponse> {
         let parts = self.admit(&request)?;
         let replicas = u8::try_from(request.get_ref().replicas)
             .map_err(|_| Status::invalid_argument("the number of replicas is above 255"))?;
@@ -313,7 +295,7 @@ impl Peer for PeerService {
     async fn move_leadership(
         &self,
         request: Request<wire::MoveLeadershipRequest>,
-    ) -> Result<Response<wire::MoveLeadershipResponse>, Status> {
+    ) -> Rpc<wire::MoveLeadershipResponse> {
         let parts = self.admit(&request)?;
         let slot = request.get_ref().slot.map(u16::try_from).transpose();
         let slot = slot.map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
@@ -329,10 +311,7 @@ impl Peer for PeerService {
         Ok(Response::new(response))
     }
 
-    async fn set_token(
-        &self,
-        request: Request<wire::SetTokenRequest>,
-    ) -> Result<Response<wire::SetTokenResponse>, Status> {
+    async fn set_token(&self, request: Request<wire::SetTokenRequest>) -> Rpc<wire::SetTokenResponse> {
         let parts = self.admit(&request)?;
         let wire::SetTokenRequest { id, token } = request.into_inner();
         let token = (!token.is_empty())
@@ -349,7 +328,7 @@ impl Peer for PeerService {
     async fn content_complete(
         &self,
         request: Request<wire::ContentCompleteRequest>,
-    ) -> Result<Response<wire::ContentCompleteResponse>, Status> {
+    ) -> Rpc<wire::ContentCompleteResponse> {
         let parts = self.admit(&request)?;
         let wire::ContentCompleteRequest {
             voters,
@@ -385,50 +364,42 @@ impl Peer for PeerService {
     async fn append_entries(
         &self,
         request: Request<Streaming<wire::RaftMessage>>,
-    ) -> Result<Response<ReplyStream<wire::RaftMessage>>, Status> {
+    ) -> Rpc<ReplyStream<wire::RaftMessage>> {
         let consensus = self.admit_to_consensus(&request)?;
         Ok(consensus.append_stream(request.into_inner()))
     }
 
-    async fn vote(&self, request: Request<wire::RaftMessage>) -> Result<Response<wire::RaftMessage>, Status> {
+    async fn vote(&self, request: Request<wire::RaftMessage>) -> Rpc<wire::RaftMessage> {
         let consensus = self.admit_to_consensus(&request)?;
-        consensus.vote(request.into_inner()).await.map(Response::new)
+        Ok(Response::new(consensus.vote(request.into_inner()).await?))
     }
 
-    async fn pre_vote(
-        &self,
-        request: Request<wire::RaftMessage>,
-    ) -> Result<Response<wire::RaftMessage>, Status> {
+    async fn pre_vote(&self, request: Request<wire::RaftMessage>) -> Rpc<wire::RaftMessage> {
         let consensus = self.admit_to_consensus(&request)?;
-        consensus.pre_vote(request.into_inner()).await.map(Response::new)
+        Ok(Response::new(consensus.pre_vote(request.into_inner()).await?))
     }
 
-    async fn transfer_leader(
-        &self,
-        request: Request<wire::RaftMessage>,
-    ) -> Result<Response<wire::RaftMessage>, Status> {
+    async fn transfer_leader(&self, request: Request<wire::RaftMessage>) -> Rpc<wire::RaftMessage> {
         let consensus = self.admit_to_consensus(&request)?;
-        consensus
-            .transfer_leader(request.into_inner())
-            .await
-            .map(Response::new)
+        Ok(Response::new(
+            consensus.transfer_leader(request.into_inner()).await?,
+        ))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<wire::SnapshotPart>>,
-    ) -> Result<Response<wire::RaftMessage>, Status> {
+    ) -> Rpc<wire::RaftMessage> {
         let consensus = self.admit_to_consensus(&request)?;
-        consensus
-            .install_snapshot(request.into_inner())
-            .await
-            .map(Response::new)
+        Ok(Response::new(
+            consensus.install_snapshot(request.into_inner()).await?,
+        ))
     }
 
     async fn push_chunks(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
+    ) -> Rpc<ReplyStream<wire::PutChunkResponse>> {
         let parts = self.admit(&request)?;
         Ok(Response::new(chunks::store(parts, request)))
     }
@@ -436,7 +407,7 @@ impl Peer for PeerService {
     async fn await_chunks(
         &self,
         request: Request<Streaming<wire::AwaitChunkRequest>>,
-    ) -> Result<Response<ReplyStream<wire::PutChunkResponse>>, Status> {
+    ) -> Rpc<ReplyStream<wire::PutChunkResponse>> {
         let parts = self.admit(&request)?;
         Ok(Response::new(chunks::await_arrival(parts, request.into_inner())))
     }
@@ -444,43 +415,35 @@ impl Peer for PeerService {
     async fn fetch_chunks(
         &self,
         request: Request<Streaming<wire::GetChunkRequest>>,
-    ) -> Result<Response<ReplyStream<wire::GetChunkResponse>>, Status> {
+    ) -> Rpc<ReplyStream<wire::GetChunkResponse>> {
         let parts = self.admit(&request)?;
         Ok(Response::new(chunks::read(parts, request.into_inner())))
     }
 
-    async fn held_chunks(
-        &self,
-        request: Request<wire::HeldChunksRequest>,
-    ) -> Result<Response<wire::HeldChunksResponse>, Status> {
+    async fn held_chunks(&self, request: Request<wire::HeldChunksRequest>) -> Rpc<wire::HeldChunksResponse> {
         let parts = self.admit(&request)?;
-        chunks::held(parts, request.into_inner()).await.map(Response::new)
+        Ok(Response::new(chunks::held(parts, request.into_inner()).await?))
     }
 
     async fn verify_chunks(
         &self,
         request: Request<wire::VerifyChunksRequest>,
-    ) -> Result<Response<wire::VerifyChunksResponse>, Status> {
+    ) -> Rpc<wire::VerifyChunksResponse> {
         let parts = self.admit(&request)?;
-        chunks::verify(parts, request.into_inner())
-            .await
-            .map(Response::new)
+        Ok(Response::new(chunks::verify(parts, request.into_inner()).await?))
     }
 
     async fn state_digest(
         &self,
         request: Request<wire::StateDigestRequest>,
-    ) -> Result<Response<wire::StateDigestResponse>, Status> {
+    ) -> Rpc<wire::StateDigestResponse> {
         let digest = self.admit(&request)?.auditor.digest_at(request.get_ref().index);
         Ok(Response::new(wire::StateDigestResponse {
             sha256: digest.map_or_else(Bytes::new, |digest| Bytes::copy_from_slice(&digest.0)),
         }))
     }
 
-    async fn begin_audit(
-        &self,
-        request: Request<wire::BeginAuditRequest>,
-    ) -> Result<Response<wire::BeginAuditResponse>, Status> {
+    async fn begin_audit(&self, request: Request<wire::BeginAuditRequest>) -> Rpc<wire::BeginAuditResponse> {
         let not_leader = match self.admit(&request)?.auditor.begin().await {
             Ok(()) => false,
             Err(ProposeError::NotLeader { .. }) => true,
@@ -489,10 +452,7 @@ impl Peer for PeerService {
         Ok(Response::new(wire::BeginAuditResponse { not_leader }))
     }
 
-    async fn read_index(
-        &self,
-        request: Request<wire::ReadIndexRequest>,
-    ) -> Result<Response<wire::ReadIndexResponse>, Status> {
+    async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> Rpc<wire::ReadIndexResponse> {
         let parts = self.admit(&request)?;
         let refused = |error: BarrierError| Status::unavailable(error.to_string());
         parts.consensus.barrier().await.map_err(refused)?;
@@ -501,10 +461,7 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn node_status(
-        &self,
-        request: Request<wire::NodeStatusRequest>,
-    ) -> Result<Response<wire::NodeStatusResponse>, Status> {
+    async fn node_status(&self, request: Request<wire::NodeStatusRequest>) -> Rpc<wire::NodeStatusResponse> {
         let parts = self.admit(&request)?;
         let space = parts.space.own();
         // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
@@ -559,10 +516,7 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn probe(
-        &self,
-        request: Request<wire::ProbeRequest>,
-    ) -> Result<Response<wire::ProbeResponse>, Status> {
+    async fn probe(&self, request: Request<wire::ProbeRequest>) -> Rpc<wire::ProbeResponse> {
         let health = self.admit(&request)?.health.clone();
         Ok(Response::new(health.answer(request.into_inner()).await))
     }
