@@ -15,7 +15,7 @@ use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Chunk, InodeNumber, SessionId, codec};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::{ReplyStream, answer_calls, answer_calls_with_reports, wants_notices};
+use quorumfs_wire::calls::{ReplyStream, answer_calls, wants_notices};
 use quorumfs_wire::file_system_server::FileSystem;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Streaming};
@@ -101,8 +101,7 @@ impl FileSystem for FileSystemService {
             }
             async move { calls::answer(&node, &stream, request).await }
         };
-        let answers =
-            answer_calls_with_reports(request.into_inner(), CALLS_PER_STREAM_MAX, (), reports, answer);
+        let answers = answer_calls(request.into_inner(), CALLS_PER_STREAM_MAX, (), reports, answer);
         let nudges = ReceiverStream::new(notices.nudges).map(|()| wire::CallResponse {
             keep_alive_now: true,
             ..wire::CallResponse::default()
@@ -158,7 +157,7 @@ impl FileSystem for FileSystemService {
                 response
             }
         };
-        let responses = answer_calls_with_reports(
+        let responses = answer_calls(
             wire::chunk_stream::receive(request, inbound),
             CHUNKS_PER_STREAM_MAX,
             PutBudget {
@@ -190,6 +189,7 @@ impl FileSystem for FileSystemService {
             request.into_inner(),
             CHUNKS_PER_STREAM_MAX,
             self.transfers.stream(get_bytes),
+            None,
             answer,
         );
         Ok(Response::new(Box::pin(responses)))

@@ -2,7 +2,7 @@
 //!
 //! - [`Multiplexer`]: numbers calls, sends them over a stream and delivers the responses.
 //! - [`NodeCalls`]: the calls to one node, over consecutive streams.
-//! - [`answer_calls`]: serves a stream of calls; [`answer_calls_with_reports`] also reports progress meanwhile.
+//! - [`answer_calls`]: serves a stream of calls, and can report progress meanwhile.
 //!
 //! The messages of openraft do not use this module: their responses arrive in order, and openraft matches them to requests.
 //!
@@ -16,7 +16,7 @@ mod server;
 pub use multiplexer::{CallError, Limits, Multiplexer, OnSend, PendingCall, Resend, describe, next_reply};
 pub use node_calls::{NodeCalls, NodeLimits};
 pub use reports::{ProgressReport, Reports, wants_notices, with_notices};
-pub use server::{Admission, ReplyStream, answer_calls, answer_calls_with_reports};
+pub use server::{Admission, ReplyStream, answer_calls};
 
 use crate::messages::{
     AwaitChunkRequest, CallRequest, CallResponse, GetChunkRequest, GetChunkResponse, PutChunkRequest,

@@ -43,24 +43,8 @@ impl<Q: Sync> Admission<Q> for () {
 }
 
 /// Handles each request of a stream with `answer`, at most `at_once_max` at a time. The module documentation has the
-/// contract.
+/// contract. Sends `reports` between the responses.
 pub fn answer_calls<Q, A, F, Fut>(
-    requests: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
-    at_once_max: usize,
-    admission: impl Admission<Q>,
-    answer: F,
-) -> impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static
-where
-    Q: Numbered + Send + Sync + 'static,
-    A: Numbered + Send + 'static,
-    F: Fn(Q) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = A> + Send + 'static,
-{
-    answer_calls_with_reports(requests, at_once_max, admission, None, answer)
-}
-
-/// Like [`answer_calls`], and sends `reports` between the responses.
-pub fn answer_calls_with_reports<Q, A, F, Fut>(
     requests: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
     at_once_max: usize,
     admission: impl Admission<Q>,

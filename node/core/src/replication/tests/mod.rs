@@ -105,7 +105,7 @@ impl Peer for TestPeer {
                 }
             }
         };
-        let answers = answer_calls(request.into_inner(), 64, (), answer);
+        let answers = answer_calls(request.into_inner(), 64, (), None, answer);
         Ok(Response::new(Box::pin(answers)))
     }
 
@@ -140,7 +140,7 @@ impl Peer for TestPeer {
             }
             std::future::ready(answer)
         };
-        let answers = answer_calls(request.into_inner(), 64, (), answer);
+        let answers = answer_calls(request.into_inner(), 64, (), None, answer);
         Ok(Response::new(Box::pin(answers)))
     }
 

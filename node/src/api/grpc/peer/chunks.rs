@@ -3,7 +3,7 @@
 use quorumfs_flow::Activity;
 use quorumfs_proto::{Chunk, ChunkId};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::{ReplyStream, answer_calls, answer_calls_with_reports};
+use quorumfs_wire::calls::{ReplyStream, answer_calls};
 use tonic::{Request, Status, Streaming};
 
 use quorumfs_node_core::connection_info::reports_for;
@@ -37,7 +37,7 @@ pub(super) fn store(
         }
     };
     let reports = reports_for(&request, Activity::default());
-    Box::pin(answer_calls_with_reports(
+    Box::pin(answer_calls(
         wire::chunk_stream::receive(request, parts.read_path.peers.inbound.clone()),
         CHUNKS_PER_STREAM_MAX,
         (),
@@ -64,7 +64,7 @@ pub(super) fn await_arrival(
             }
         }
     };
-    Box::pin(answer_calls(requests, AWAITS_PER_STREAM_MAX, (), answer))
+    Box::pin(answer_calls(requests, AWAITS_PER_STREAM_MAX, (), None, answer))
 }
 
 /// Reads the requested chunk ranges.
@@ -97,7 +97,7 @@ pub(super) fn read(
             }
         }
     };
-    Box::pin(answer_calls(requests, CHUNKS_PER_STREAM_MAX, (), answer))
+    Box::pin(answer_calls(requests, CHUNKS_PER_STREAM_MAX, (), None, answer))
 }
 
 /// Returns which of the chunks this node holds.

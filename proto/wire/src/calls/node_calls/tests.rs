@@ -54,7 +54,7 @@ fn serve(requests: ReceiverStream<GetChunkRequest>) -> Replies {
         tokio::time::sleep(Duration::from_millis(u64::from(20 - request.offset))).await;
         response(request.offset)
     };
-    Box::pin(answer_calls(requests.map(Ok), 64, (), answer))
+    Box::pin(answer_calls(requests.map(Ok), 64, (), None, answer))
 }
 
 #[tokio::test]
@@ -130,9 +130,13 @@ async fn a_request_holds_its_admission_until_its_answer_is_taken() {
     let permits = Arc::new(Semaphore::new(1));
     let requests = tokio_stream::iter([Ok(request(1)), Ok(request(2))]);
     let admission = Permits(permits.clone());
-    let mut answers = answer_calls(requests, 8, admission, |request: GetChunkRequest| async move {
-        response(request.offset)
-    });
+    let mut answers = answer_calls(
+        requests,
+        8,
+        admission,
+        None,
+        |request: GetChunkRequest| async move { response(request.offset) },
+    );
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(permits.available_permits(), 0, "the second is not let in");
     for offset in [1, 2] {
@@ -146,7 +150,7 @@ async fn a_request_holds_its_admission_until_its_answer_is_taken() {
 async fn concurrent_requests_are_bounded() {
     let in_work = Arc::new(AtomicUsize::new(0));
     let requests = tokio_stream::iter((0..50).map(|offset| Ok(request(offset))));
-    let answers = answer_calls(requests, 4, (), move |request: GetChunkRequest| {
+    let answers = answer_calls(requests, 4, (), None, move |request: GetChunkRequest| {
         let in_work = in_work.clone();
         async move {
             assert!(in_work.fetch_add(1, Ordering::SeqCst) < 4);
@@ -161,7 +165,7 @@ async fn concurrent_requests_are_bounded() {
 #[tokio::test]
 async fn a_call_that_panics_ends_alone() {
     let requests = tokio_stream::iter((0..3).map(|offset| Ok(request(offset))));
-    let answers = answer_calls(requests, 4, (), |request: GetChunkRequest| async move {
+    let answers = answer_calls(requests, 4, (), None, |request: GetChunkRequest| async move {
         tokio::task::yield_now().await;
         assert_ne!(request.offset, 1, "on purpose");
         response(request.offset)
@@ -175,9 +179,13 @@ async fn a_call_that_panics_ends_alone() {
 async fn a_request_that_waits_for_admission_is_dropped_with_the_client() {
     let permits = Arc::new(Semaphore::new(1));
     let requests = tokio_stream::iter([Ok(request(1)), Ok(request(2))]);
-    let answers = answer_calls(requests, 8, Permits(permits.clone()), |_: GetChunkRequest| {
-        std::future::pending::<GetChunkResponse>()
-    });
+    let answers = answer_calls(
+        requests,
+        8,
+        Permits(permits.clone()),
+        None,
+        |_: GetChunkRequest| std::future::pending::<GetChunkResponse>(),
+    );
     tokio::time::sleep(Duration::from_millis(20)).await;
     let queued = tokio::spawn({
         let permits = permits.clone();
