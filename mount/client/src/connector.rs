@@ -31,10 +31,6 @@ use crate::retired::{RetiredSockets, Socket};
 /// node or a cut cable.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// HTTP/2 windows for bulk transfer; with the default windows 1 MiB messages reach half the throughput (measured).
-const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// Maximum number of remembered local addresses. The newest alone is not enough, because an abandoned connection attempt may
 /// complete after the attempt that replaced it.
 const LOCAL_ADDRESSES_MAX: usize = 8;
@@ -126,10 +122,7 @@ impl Connector {
             .keep_alive_timeout(Watched::PING_TIMEOUT)
             .keep_alive_while_idle(true);
         if purpose == Purpose::Bulk {
-            endpoint = endpoint
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .max_frame_size(FRAME_BYTES_MAX);
+            endpoint = chunk_stream::for_bulk(endpoint);
         }
         let connector = self.clone();
         let connect = move |uri: Uri| {

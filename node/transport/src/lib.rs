@@ -38,10 +38,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// The same for bulk connections, which are many and mostly idle. A transfer notices a stall by itself, and sooner.
 const BULK_PING_INTERVAL: Duration = Duration::from_millis(4_500);
 const BULK_SILENCE_MAX: Duration = Duration::from_secs(8);
-/// HTTP/2 flow-control windows for bulk transfers. With the defaults, 1 MiB messages were measured at half the throughput.
-const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -215,10 +211,7 @@ impl Transport {
             .keep_alive_timeout(Watched::PING_TIMEOUT)
             .keep_alive_while_idle(true);
         if purpose == Purpose::Bulk {
-            endpoint = endpoint
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .max_frame_size(FRAME_BYTES_MAX);
+            endpoint = chunk_stream::for_bulk(endpoint);
         }
         let (tls, arrivals) = (self.tls.clone(), Activity::default());
         let recorded = arrivals.clone();

@@ -200,6 +200,15 @@ impl Reader {
     }
 }
 
+/// Sets the HTTP/2 flow-control windows and frame size for bulk transfers. With the defaults, 1 MiB messages were measured at half
+/// the throughput.
+pub fn for_bulk(endpoint: tonic::transport::Endpoint) -> tonic::transport::Endpoint {
+    endpoint
+        .initial_stream_window_size(8 << 20)
+        .initial_connection_window_size(32 << 20)
+        .max_frame_size(256 << 10)
+}
+
 #[cfg(test)]
 mod tests {
     use futures::TryStreamExt as _;
