@@ -3,9 +3,9 @@
 //! New files are created without access for other users ([`keep_new_files_private`]). The permissions of files from older versions
 //! are corrected when the data directory is opened ([`make_private`]).
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use nix::sys::stat::{Mode, umask};
@@ -23,6 +23,13 @@ const DEPTH_MAX: usize = 4;
 /// Sets the umask so that only this user can access new files and directories. Must be called before any thread is started.
 pub fn keep_new_files_private() {
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
+}
+
+/// Like [`File::create`], but only this user can access a new file.
+pub fn create_private(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true);
+    options.mode(FILE_MODE).open(path)
 }
 
 /// If the process runs as root, permanently switches to the owner of `file`. Otherwise the service could not open the files that this

@@ -1,11 +1,14 @@
 //! Stores the credential of the node's own session in the data directory, so that the next process can end the session after a crash.
 
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
 use quorumfs_client::Client;
 use quorumfs_proto::codec;
 use tracing::warn;
+
+use crate::private_files::create_private;
 
 /// File with the session's ID and secret.
 const SESSION_FILE: &str = "session";
@@ -46,16 +49,7 @@ pub fn forget(directory: &Path) {
 
 /// Atomically replaces `file` with one that only its owner can read.
 fn write_private(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
     let beside = file.with_extension("new");
-    let mut options = std::fs::OpenOptions::new();
-    let mut written = options
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&beside)?;
-    written.write_all(bytes)?;
+    create_private(&beside)?.write_all(bytes)?;
     std::fs::rename(&beside, file)
 }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::private_files::{DIRECTORY_MODE, FILE_MODE, make_private};
+use crate::private_files::{DIRECTORY_MODE, FILE_MODE, create_private, make_private};
 
 /// The version of the directory's layout.
 const DIRECTORY_VERSION: u32 = 2;
@@ -308,11 +308,7 @@ impl DataDirectory {
         let mut identity = self.identity.lock();
         let mut next = identity.clone();
         change(&mut next);
-        write(&self.path, &next).map_err(|error| IdentityError::Io {
-            what: "write identity in",
-            path: self.path.clone(),
-            error,
-        })?;
+        write(&self.path, &next).map_err(io("write identity in", &self.path))?;
         *identity = next;
         Ok(())
     }
@@ -411,12 +407,7 @@ fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
     };
     let text = toml::to_string(&file).map_err(std::io::Error::other)?;
     let temporary = directory.join(temporary_name());
-    let mut out = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(FILE_MODE)
-        .open(&temporary)?;
+    let mut out = create_private(&temporary)?;
     out.write_all(text.as_bytes())?;
     out.sync_all()?;
     std::fs::rename(&temporary, directory.join(IDENTITY_FILE))?;

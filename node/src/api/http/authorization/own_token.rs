@@ -1,16 +1,14 @@
 //! A node's local admin token. It is stored in plain text in the data directory, because anyone who can read that directory can
 //! administer the cluster anyway.
 
-use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 
 use super::token_text::TokenText;
-use quorumfs_node_core::private_files::FILE_MODE;
+use quorumfs_node_core::private_files::create_private;
 
 const FILE: &str = "admin-token";
 
@@ -40,14 +38,7 @@ impl OwnToken {
             return Ok(OwnToken(token.digest()));
         }
         let token = TokenText::with_id(OwnToken::ID);
-        let mut options = OpenOptions::new();
-        let mut written = options
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(FILE_MODE)
-            .open(&file)?;
-        writeln!(written, "{token}")?;
+        writeln!(create_private(&file)?, "{token}")?;
         Ok(OwnToken(token.digest()))
     }
 
