@@ -40,29 +40,11 @@ impl Name {
         Ok(Name(bytes))
     }
 
-    /// Returns the bytes of the name.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
     /// Returns the name's position in directory listings, from 3 to `i64::MAX`. The value is part of the on-disk format.
     pub fn cookie(&self) -> u64 {
         let mut hasher = SipHasher24::new_with_key(&COOKIE_KEY);
         hasher.write(&self.0);
         (hasher.finish() >> 1).max(COOKIE_MIN)
-    }
-}
-
-impl TryFrom<Bytes> for Name {
-    type Error = FsError;
-    fn try_from(bytes: Bytes) -> Result<Name, FsError> {
-        Name::new(bytes)
-    }
-}
-
-impl From<Name> for Bytes {
-    fn from(name: Name) -> Bytes {
-        name.0
     }
 }
 
@@ -102,24 +84,6 @@ impl SymlinkTarget {
         }
         Ok(SymlinkTarget(bytes))
     }
-
-    /// Returns the bytes of the target.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl TryFrom<Bytes> for SymlinkTarget {
-    type Error = FsError;
-    fn try_from(bytes: Bytes) -> Result<SymlinkTarget, FsError> {
-        SymlinkTarget::new(bytes)
-    }
-}
-
-impl From<SymlinkTarget> for Bytes {
-    fn from(target: SymlinkTarget) -> Bytes {
-        target.0
-    }
 }
 
 /// The name of an extended attribute with its namespace (`user.…`): 1 to 255 bytes without NUL.
@@ -150,11 +114,6 @@ impl XattrName {
         Ok(XattrName(bytes))
     }
 
-    /// Returns the bytes of the name.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
     /// Checks that the name is in a namespace that applications may use, as local Linux filesystems do.
     ///
     /// # Errors
@@ -175,18 +134,32 @@ impl XattrName {
     }
 }
 
-impl TryFrom<Bytes> for XattrName {
-    type Error = FsError;
-    fn try_from(bytes: Bytes) -> Result<XattrName, FsError> {
-        XattrName::new(bytes)
-    }
+/// Implements the conversions of types that wrap bytes which their `new` has validated.
+macro_rules! validated_bytes {
+    ($($wrapper:ident),+) => {$(
+        impl $wrapper {
+            /// Returns the bytes.
+            pub fn as_bytes(&self) -> &[u8] {
+                &self.0
+            }
+        }
+
+        impl TryFrom<Bytes> for $wrapper {
+            type Error = FsError;
+            fn try_from(bytes: Bytes) -> Result<$wrapper, FsError> {
+                $wrapper::new(bytes)
+            }
+        }
+
+        impl From<$wrapper> for Bytes {
+            fn from(wrapper: $wrapper) -> Bytes {
+                wrapper.0
+            }
+        }
+    )+};
 }
 
-impl From<XattrName> for Bytes {
-    fn from(name: XattrName) -> Bytes {
-        name.0
-    }
-}
+validated_bytes!(Name, SymlinkTarget, XattrName);
 
 #[cfg(test)]
 mod tests {
