@@ -45,9 +45,14 @@ pub struct Command {
 impl Command {
     /// Creates a command with one operation and no chunks.
     pub fn single(operation: Operation) -> Command {
+        Command::of(vec![operation])
+    }
+
+    /// Creates a command that introduces no chunks.
+    pub fn of(operations: Vec<Operation>) -> Command {
         Command {
             chunks: Vec::new(),
-            operations: vec![operation],
+            operations,
         }
     }
 

@@ -16,7 +16,7 @@ use quorumfs_wire::{ClusterView, DiscoverResponse, node_ids};
 const ADDRESSES_MAX: usize = 64;
 
 /// The addresses at which nodes are reached.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct NodeAddresses {
     configured: Vec<String>,
     cluster: Option<ClusterId>,
@@ -39,11 +39,7 @@ impl NodeAddresses {
         }
         NodeAddresses {
             configured,
-            cluster: None,
-            members: Vec::new(),
-            reached: HashMap::new(),
-            layout: None,
-            allows_stand_ins: false,
+            ..NodeAddresses::default()
         }
     }
 

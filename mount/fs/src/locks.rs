@@ -288,10 +288,7 @@ impl<C: Cluster> FileLocks<C> {
                         inode: *inode,
                         action: LockAction::State { locks: Vec::new() },
                     });
-                    let command = Command {
-                        chunks: Vec::new(),
-                        operations: operations.collect(),
-                    };
+                    let command = Command::of(operations.collect());
                     if locks.metadata.mutate_all(command, &[]).await.is_ok() {
                         unused
                             .iter_mut()

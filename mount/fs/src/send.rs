@@ -173,10 +173,7 @@ impl<C: Cluster> Sender<C> {
         let mut retries = ChunkRetries::default();
         loop {
             parts.iter().try_for_each(|part| self.may_commit(part))?;
-            let mut command = Command {
-                chunks: Vec::new(),
-                operations: before.operations.clone(),
-            };
+            let mut command = Command::of(before.operations.clone());
             let mut stored = Vec::new();
             let mut extents = Vec::with_capacity(parts.len());
             for ((part, chunks), attributes) in parts.iter().zip(&chunks).zip(attributes) {

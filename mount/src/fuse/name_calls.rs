@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 
 use fuser::{INodeNo, RenameFlags, ReplyEmpty, ReplyEntry, Request};
 use quorumfs_fs::{Cluster, NewFile};
-use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::command::NewKind;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{FsError, Name};
 
@@ -71,12 +71,7 @@ impl<C: Cluster> FuseAdapter<C> {
                         .await?;
                     return fs.lookup(parent?, &name).await;
                 }
-                let inode = NewInode {
-                    kind: kind?,
-                    mode: new.mode,
-                    uid: new.uid,
-                    gid: new.gid,
-                };
+                let inode = new.inode(kind?);
                 fs.make_node(parent?, &name, inode, new.umask, &[]).await
             },
             reply_made(self.view.clone(), place),

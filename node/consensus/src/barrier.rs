@@ -69,11 +69,9 @@ impl Barrier {
             None => drop(sender),
         }
         self.wake.notify_one();
-        answer.await.unwrap_or_else(|_| {
-            Err(BarrierError::Unavailable {
-                reason: "the node is shutting down".to_string(),
-            })
-        })
+        answer
+            .await
+            .unwrap_or_else(|_| Err(unavailable("the node is shutting down")))
     }
 
     /// Returns the number of rounds since the start.
@@ -238,9 +236,6 @@ impl Consensus {
     /// When they responded, the voters of the confirming quorum had not voted in a newer term. So no newer leader had been
     /// elected when the round began, and this node's commit index covered everything acknowledged until then.
     async fn barrier_round(&self, confirmers: &mut Confirmers) -> Result<(), BarrierError> {
-        let unavailable = |reason: &str| BarrierError::Unavailable {
-            reason: reason.to_string(),
-        };
         self.recovered()
             .map_err(|reason| BarrierError::Unavailable { reason })?;
         let usual = Duration::from_millis(self.0.options.timings.election_ms_max);
@@ -276,9 +271,9 @@ impl Consensus {
         let wait = self.0.raft.wait(Some(APPLY_TIMEOUT));
         match wait.applied_index_at_least(committed, "read barrier").await {
             Ok(_) => Ok(()),
-            Err(error) => Err(BarrierError::Unavailable {
-                reason: format!("the state machine is behind the log: {error}"),
-            }),
+            Err(error) => Err(unavailable(format!(
+                "the state machine is behind the log: {error}"
+            ))),
         }
     }
 
@@ -298,9 +293,7 @@ impl Consensus {
                     nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
                 }
             });
-            let role = role.await.map_err(|fatal| BarrierError::Unavailable {
-                reason: fatal.to_string(),
-            })?;
+            let role = role.await.map_err(unavailable)?;
             if role.state != ServerState::Leader || !role.vote.is_committed() {
                 return Err(BarrierError::NotLeader {
                     leader: self.leader(),
@@ -310,11 +303,17 @@ impl Consensus {
                 return Ok(role);
             }
             if Instant::now() >= deadline {
-                return Err(BarrierError::Unavailable {
-                    reason: "the new leader has not committed its first entry yet".to_string(),
-                });
+                return Err(unavailable(
+                    "the new leader has not committed its first entry yet",
+                ));
             }
             tokio::time::sleep(FIRST_COMMIT_INTERVAL).await;
         }
+    }
+}
+
+fn unavailable(reason: impl ToString) -> BarrierError {
+    BarrierError::Unavailable {
+        reason: reason.to_string(),
     }
 }

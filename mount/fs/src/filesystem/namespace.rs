@@ -310,10 +310,7 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
         self.options.writable()?;
         let _pending = self.unlinked.begin_call();
-        let command = Command {
-            chunks: Vec::new(),
-            operations,
-        };
+        let command = Command::of(operations);
         let outcome = self.metadata.mutate_all(command, &[]).await?;
         for result in &outcome.results {
             match result {

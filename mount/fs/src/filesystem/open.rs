@@ -47,6 +47,14 @@ pub struct NewFile {
     pub gid: u32,
 }
 
+impl NewFile {
+    /// Describes an inode with this owner and mode. The umask is not applied.
+    pub fn inode(self, kind: NewKind) -> NewInode {
+        let NewFile { mode, uid, gid, .. } = self;
+        NewInode { kind, mode, uid, gid }
+    }
+}
+
 impl<C: Cluster> Filesystem<C> {
     /// Like [`Filesystem::open`], for a thread that may just have failed to create the file because it exists.
     pub async fn open_for(
@@ -170,12 +178,7 @@ impl<C: Cluster> Filesystem<C> {
         self.options.writable()?;
         self.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
-        let mut inode = NewInode {
-            kind: NewKind::File,
-            mode: new.mode,
-            uid: new.uid,
-            gid: new.gid,
-        };
+        let mut inode = new.inode(NewKind::File);
         let lists = self
             .metadata
             .inherit_permissions(parent, &mut inode, new.umask)

@@ -324,10 +324,7 @@ impl<C: Cluster> Filesystem<C> {
             let rest = destination.missing.split_off(count_max);
             let mut operations = Vec::new();
             let last = destination.add_directories(&mut operations, &destination.missing);
-            let command = Command {
-                chunks: Vec::new(),
-                operations,
-            };
+            let command = Command::of(operations);
             let outcome = self.metadata.mutate_all(command, &[]).await?;
             let result = match last {
                 Target::Created(index) => outcome.results.get(usize::from(index)),

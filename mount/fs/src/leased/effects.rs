@@ -7,6 +7,7 @@ use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 
 /// The names and inodes that a command may change. Operations are identified by their index.
+#[derive(Default)]
 pub struct Effects {
     /// Names in directories that are known by number, with the operation that changes them.
     pub names: Vec<(InodeNumber, Name, usize, NameUse)>,
@@ -28,13 +29,8 @@ impl Effects {
     /// Returns the effects of `command`, except those of deferred changes, which are already in the cache.
     pub fn of(command: &Command) -> Effects {
         let mut effects = Effects {
-            names: Vec::new(),
-            inodes: Vec::new(),
-            written: Vec::new(),
-            directories: Vec::new(),
-            deferred: Vec::new(),
-            in_created: false,
             has_piggyback: command.has_piggyback(),
+            ..Effects::default()
         };
         for (at, (deferred, operation)) in command.with_deferred().enumerate() {
             if deferred.is_some() && operation.signature().content.is_none() {

@@ -314,10 +314,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 inode: inode.clone(),
                 existing: IfExists::Refuse,
             };
-            let command = Command {
-                chunks: Vec::new(),
-                operations: statement.cloned().into_iter().chain([create]).collect(),
-            };
+            let command = Command::of(statement.cloned().into_iter().chain([create]).collect());
             match self.leases.send_command(command, &[], 0).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
